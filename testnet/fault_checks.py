@@ -92,7 +92,7 @@ def _partition_problem(plan: Plan) -> str:
         return f"nothing is cut off: with the back end {plan.backend}, all peers share loopback"
     if plan.backend == "docker" and plan.shaping == "none":
         return "nothing is cut off, since the links of containers are not shaped"
-    return ""
+    return "only IPv4 is cut off, not IPv6" if plan.has_ipv6 else ""
 
 
 def _shaping_problem(plan: Plan) -> str:

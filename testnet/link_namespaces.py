@@ -10,6 +10,7 @@ what a killed process leaves is removed by the next call.
 from __future__ import annotations
 
 import os
+import re
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -82,8 +83,9 @@ def shaped_namespaces(wanted: Sequence[LinkRates]) -> Iterator[list[NetworkNames
         for number, (address, link) in enumerate(zip(where.peers, wanted, strict=True), 1)
     ]
     plan = Plan(
-        run=_run_name(os.getpid()), fleet="links", backend="netns", seed=0, peers=tuple(peers),
-        bootstrap=where.bootstrap, bootstrap_port=0, shaping="rates", congestion=CONGESTION,
+        run=process_run_name(PREFIX, os.getpid()), fleet="links", backend="netns", seed=0,
+        peers=tuple(peers), bootstrap=where.bootstrap, bootstrap_port=0, shaping="rates",
+        congestion=CONGESTION,
     )  # fmt: skip
     with tempfile.TemporaryDirectory(prefix="p2pfl-links-") as directory:
         backend = NetnsBackend(plan, Path(directory))
@@ -103,17 +105,18 @@ def shaped_namespaces(wanted: Sequence[LinkRates]) -> Iterator[list[NetworkNames
             backend.remove()
 
 
-def remove_stale() -> None:
+def remove_stale(prefix: str = PREFIX) -> None:
     """Remove the namespaces of processes that have ended."""
     for run in process_tags.runs():
-        if run.startswith(PREFIX) and run != _run_name(int(run.split("-")[1])):
+        named = re.fullmatch(rf"({prefix}(\d+)-\d+)(-\d+)?", run)
+        if named and named[1] != process_run_name(prefix, int(named[2])):
             process_tags.kill_processes(run)
 
 
-def _run_name(pid: int) -> str:
+def process_run_name(prefix: str, pid: int) -> str:
     """Return the name of a process's run, with the time when it started, since ids are reused."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return ""
-    return f"{PREFIX}{pid}-{stat.rpartition(')')[2].split()[process_tags.STARTED]}"
+    return f"{prefix}{pid}-{stat.rpartition(')')[2].split()[process_tags.STARTED]}"

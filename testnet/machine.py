@@ -18,6 +18,8 @@ from testnet.cgroups import hierarchies
 from testnet.engine import connect
 from testnet.gpu import Gpu, MigSlice
 from testnet.network.command import run_command
+from testnet.network.namespaces import unshare_command
+from testnet.sites import DEVICE, PUBLIC, Site, SiteKind
 from testnet.testnet_errors import TestnetError, Unavailable
 
 NAMESPACE_TOOLS = ("ip", "tc", "nsenter", "unshare", "setsid")
@@ -52,6 +54,7 @@ class Machine:
         gpus: as listed by ``nvidia-smi``.
         mps: whether NVIDIA's MPS daemon is running.
         subnets: parts of 198.18.0.0/15 that are in use.
+        why_no_sites: why devices cannot be put behind NAT and firewalls; "" if they can.
     """
 
     linux: bool
@@ -73,14 +76,15 @@ class Machine:
     gpus: tuple[Gpu, ...] = ()
     mps: bool = False
     subnets: tuple[str, ...] = ()
+    why_no_sites: str = ""
 
 
 def inspect_machine() -> Machine:
     """Inspect this machine. What is created to try it is removed again."""
     linux = sys.platform == "linux"
     root = linux and os.geteuid() == 0
-    why_no_namespaces = _why_no_namespaces() if linux else "Network namespaces need Linux."
-    tries = not why_no_namespaces
+    no_namespaces = why_no_namespaces()
+    tries = not no_namespaces
     why_no_engine, engine_cores, engine_memory = _engine()
     congestion = tuple(_read(f"{TCP}_allowed_congestion_control").split())
     own = _read(f"{TCP}_congestion_control").strip()
@@ -89,7 +93,7 @@ def inspect_machine() -> Machine:
         root=root,
         cores=cores(),
         memory=_memory(),
-        why_no_namespaces=why_no_namespaces,
+        why_no_namespaces=no_namespaces,
         why_no_limits=_why_no_limits() if linux else "Control groups need Linux.",
         why_no_engine=why_no_engine,
         rates=tries and _succeeds(TRY_RATES),
@@ -104,6 +108,7 @@ def inspect_machine() -> Machine:
         gpus=_gpus(),
         mps=_mps(),
         subnets=_subnets(),
+        why_no_sites=no_namespaces or why_no_sites(),
     )
 
 
@@ -150,7 +155,10 @@ def read_subnets(routes: str) -> tuple[str, ...]:
     return tuple(sorted(found))
 
 
-def _why_no_namespaces() -> str:
+def why_no_namespaces() -> str:
+    """Return why network namespaces cannot be created; "" if they can."""
+    if not sys.platform.startswith("linux"):
+        return "Network namespaces need Linux."
     if missing := [tool for tool in NAMESPACE_TOOLS if shutil.which(tool) is None]:
         return f"Network namespaces need {' and '.join(missing)} (iproute2, util-linux)."
     if not _succeeds("true"):
@@ -158,11 +166,21 @@ def _why_no_namespaces() -> str:
     return ""
 
 
+def why_no_sites() -> str:
+    """Return why network namespaces cannot have NAT and firewalls; "" if they can."""
+    if shutil.which("nft") is None:
+        return "NAT and firewalls need nft: install nftables."
+    strictest = SiteKind(ipv6=True, forgets=True, only_443=True, only_tls=True)
+    router = Site(strictest, 1, str(PUBLIC[1]), 0).router_script([])
+    if not _succeeds(f"ip link add {DEVICE} type bridge && ip link set {DEVICE} up\n{router}"):
+        return "NAT and firewalls need IPv6, Linux 5.16 and nftables 1.0.1 or later."
+    return ""
+
+
 def _succeeds(script: str) -> bool:
     """Return whether a shell script succeeds in a new network namespace."""
-    user = () if os.geteuid() == 0 else ("--user", "--map-root-user")
     script = f"mount -t tmpfs none /run && {script}"
-    command = ["unshare", *user, "--net", "--mount", "--propagation", "private", "sh", "-c", script]
+    command = [*unshare_command(), "sh", "-c", script]
     try:
         run_command(command, timeout=TRY_SECONDS)
     except TestnetError:

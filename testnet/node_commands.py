@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import error_message
-from testnet import clocks, gpu
+from testnet import clocks, gpu, sites
 from testnet.backends import BOOTSTRAP, Backend, ProcessSpec
+from testnet.plan import PeerPlan, Plan
 from testnet.run_directory import RunDir
 
 MODULE = "p2pfl_torrent"
@@ -17,10 +18,10 @@ def bootstrap_process(run: RunDir, backend: Backend) -> ProcessSpec:
     """Return the command of the bootstrap node, whose link is not limited."""
     plan = backend.plan
     state = backend.path_in_node(run.state(BOOTSTRAP))
-    listen = f"/ip4/{plan.bootstrap}/tcp/{plan.bootstrap_port}"
-    return ProcessSpec(
-        MODULE, ["bootstrap", "--listen", listen, "--state", state], {}, run.log(BOOTSTRAP)
-    )
+    listen = ["--listen", f"/ip4/{plan.bootstrap}/tcp/{plan.bootstrap_port}"]
+    if plan.has_ipv6:
+        listen += ["--listen", _bootstrap_ipv6(plan)]
+    return ProcessSpec(MODULE, ["bootstrap", *listen, "--state", state], {}, run.log(BOOTSTRAP))
 
 
 def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
@@ -34,7 +35,7 @@ def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
     arguments = [
         *("join", backend.path_in_node(run.swarm), "--plain"),
         *("--part", f"{who.number}/{len(plan.peers)}"),
-        *("--listen", f"/ip4/{who.address}/tcp/{who.port}"),
+        *_network_options(run, plan, who),
         *(
             "--state",
             backend.path_in_node(run.state(name)),
@@ -44,6 +45,28 @@ def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
     ]
     environment = {**gpu.environment(who.gpu), **clocks.environment(run, name, backend)}
     return ProcessSpec(MODULE, arguments, environment, run.log(name))
+
+
+def _network_options(run: RunDir, plan: Plan, peer: PeerPlan) -> list[str]:
+    """Return where a peer listens, and the bootstrap node's address if its site needs another."""
+    site = peer.router
+    if site is None:
+        return ["--listen", f"/ip4/{peer.address}/tcp/{peer.port}"]
+    options = []
+    if site.kind.ipv4:
+        options += ["--listen", f"/ip4/{site.host_address(1)}/tcp/{peer.port}"]
+    if site.kind.ipv6:
+        options += ["--listen", f"/ip6/{site.host_address6(1)}/tcp/{peer.port}"]
+    tcp, _, node_id = (address(run.log(BOOTSTRAP)) or "").partition("/p2p/")
+    if site.kind.only_tls:
+        options += ["--bootstrap", f"{tcp}/tls/ws/p2p/{node_id}"]
+    elif not site.kind.ipv4:
+        options += ["--bootstrap", f"{_bootstrap_ipv6(plan)}/p2p/{node_id}"]
+    return options
+
+
+def _bootstrap_ipv6(plan: Plan) -> str:
+    return f"/ip6/{sites.public_ipv6(plan.bootstrap)}/tcp/{plan.bootstrap_port}"
 
 
 def size(log: Path) -> int:

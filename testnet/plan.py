@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from testnet.sites import KINDS, Site
+
 Shaping = Literal["netem", "queue", "rates", "none"]
 """How links are shaped: ``netem`` (htb for rates, netem for delay and loss), ``queue`` (htb, and a
 queue in user space for delay and loss), ``rates`` (htb alone), or not at all."""
@@ -76,8 +78,9 @@ class PeerPlan:
         number: from 1; also the number of its part of the data.
         name: ``peer-<number>``.
         device: name of its profile.
-        address: IPv4 address at which it listens.
+        address: IPv4 address at which it listens; behind a site, that of its router.
         port: TCP; 0 lets the system choose, for peers that share an address.
+        site: a key of ``sites.KINDS``; "" if the peer is not behind a router.
     """
 
     number: int
@@ -88,6 +91,12 @@ class PeerPlan:
     link: LinkShape
     limits: Limits
     gpu: GpuShare | None = None
+    site: str = ""
+
+    @property
+    def router(self) -> Site | None:
+        """Return the site whose only host is this peer; None if it has none."""
+        return Site(KINDS[self.site], self.number, self.address, self.port) if self.site else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +134,11 @@ class Plan:
     def key(self) -> str:
         """Return the name that tags the run's processes, control groups and containers."""
         return key(self.run, self.home)
+
+    @property
+    def has_ipv6(self) -> bool:
+        """Return whether a site has IPv6. The bootstrap node then has it too."""
+        return any(KINDS[peer.site].ipv6 for peer in self.peers if peer.site)
 
     def peer(self, name: str) -> PeerPlan:
         """Return the peer with this name; KeyError if there is none."""

@@ -49,7 +49,7 @@ def rows(plan: Plan) -> Iterator[tuple[str, ...]]:
         first, last = peers[0], peers[-1]
         yield (
             _span(first, last),
-            first.device,
+            f"{first.device} ({first.site})" if first.site else first.device,
             _or_all(first.limits.cpus, lambda cpus: f"{cpus:g}"),
             _or_all(first.limits.memory, units.size),
             *_link(first.link if shaped else LinkShape()),

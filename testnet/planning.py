@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from p2pfl_torrent.core.extras import install_command
-from testnet import gpu, run_addresses, units
+from testnet import gpu, run_addresses, sites, units
 from testnet.description import Fleet
 from testnet.machine import Machine
 from testnet.plan import Enforcement, GpuShare, Limits, PeerPlan, Plan, Shaping
@@ -37,9 +37,11 @@ def plan(fleet: Fleet, machine: Machine, run: str = "") -> Plan:
     planner.check_backend()
     shaping = planner.shaping()
     profiles = {name: planner.clamped(name) for name, _ in fleet.devices}
+    profiles = planner.with_possible_sites(profiles, shaping)
+    kinds = [sites.KINDS[profile.site] for profile in profiles.values() if profile.site]
     planner.check_limits(profiles)
     gpus = planner.gpus()
-    where = _addresses(fleet, machine, run, backend)
+    where = _addresses(fleet, machine, run, backend, has_sites=bool(kinds))
     return Plan(
         run=run,
         fleet=fleet.name,
@@ -47,7 +49,7 @@ def plan(fleet: Fleet, machine: Machine, run: str = "") -> Plan:
         seed=fleet.seed,
         peers=tuple(_peers(fleet, profiles, where, gpus)),
         bootstrap=where.bootstrap,
-        bootstrap_port=where.port,
+        bootstrap_port=sites.HTTPS_PORT if any(kind.only_443 for kind in kinds) else where.port,
         shaping=shaping,
         congestion=planner.congestion(),
         limited=not planner.why_no_limits(),
@@ -127,6 +129,23 @@ class _Planner:
             )
             profile = replace(profile, memory=memory)
         return profile
+
+    def with_possible_sites(
+        self, profiles: dict[str, Profile], shaping: Shaping
+    ) -> dict[str, Profile]:
+        """Return the profiles, without their sites if these cannot be built."""
+        kinds = [sites.KINDS[profile.site] for profile in profiles.values() if profile.site]
+        why = (
+            self.machine.why_no_sites
+            if self.backend == "netns"
+            else "They need the back end netns."
+        )
+        if kinds and why:
+            self.note(f"Devices are not behind their sites' NAT and firewalls. {why}")
+            return {name: replace(profile, site="") for name, profile in profiles.items()}
+        if shaping == "queue" and any(kind.ipv6 for kind in kinds):
+            self.note("IPv6 packets have no delay and no loss: this kernel has no netem.")
+        return profiles
 
     def check_limits(self, profiles: Mapping[str, Profile]) -> None:
         """Note limits that cannot be enforced, and devices that need more cores than there are."""
@@ -253,14 +272,19 @@ def _peers(
             link=profile.link,
             limits=Limits(profile.cpus, profile.memory, PIDS if limited else None, profile.disk),
             gpu=gpus.get(number),
+            site=profile.site,
         )
 
 
-def _addresses(fleet: Fleet, machine: Machine, run: str, backend: str) -> Addresses:
+def _addresses(
+    fleet: Fleet, machine: Machine, run: str, backend: str, *, has_sites: bool
+) -> Addresses:
     if backend in LOOPBACK_BACKENDS:
         return run_addresses.loopback(fleet.peers)
     # Namespaces have a network of their own; containers share the machine's.
     taken = machine.subnets if backend == "docker" else ()
+    if has_sites:
+        taken = (str(sites.PRIVATE),)
     return run_addresses.subnet_addresses(
         run_addresses.subnet(run, fleet.peers, taken), fleet.peers
     )

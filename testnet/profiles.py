@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.core.errors import quoted
-from testnet import units
+from testnet import sites, units
 from testnet.fleet_schema import FleetTable, read_toml, suggestion
 from testnet.plan import LinkShape
 from testnet.testnet_errors import DescriptionError
 
 FILE = Path(__file__).with_name("data") / "profiles.toml"
-KEYS = ("like", "cpus", "memory", "up", "down", "delay", "loss", "gpu", "disk")
+KEYS = ("like", "cpus", "memory", "up", "down", "delay", "loss", "gpu", "disk", "site")
 
 LEAST_RATE, MOST_RATE = 1e3, 1e12  # bit/s: the minimum of htb; more than any link has
 LEAST_CPUS, MOST_CPUS = 0.01, 4096.0  # the kernel's smallest quota; more cores than machines have
@@ -35,6 +35,7 @@ class Profile:
         delay: seconds that a packet takes between the device and the network, each way.
         loss: share of packets lost there, each way, from 0 to 1.
         gpu: share of one GPU, from 0 to 1.
+        site: the kind of NAT or firewall that the device is behind; "" for none.
     """
 
     cpus: float | None = None
@@ -45,6 +46,7 @@ class Profile:
     loss: float = 0.0
     gpu: float = 0.0
     disk: int | None = None
+    site: str = ""
 
     @property
     def link(self) -> LinkShape:
@@ -101,6 +103,7 @@ def _read(table: FleetTable, base: Profile) -> Profile:
         loss=table.quantity("loss", units.SHARE, 0.0, MOST_LOSS, base.loss),
         gpu=table.quantity("gpu", units.SHARE, 0.0, 1.0, base.gpu),
         disk=None if disk is None else round(disk),
+        site=table.choice("site", ("", *sites.KINDS), base.site),
     )
 
 

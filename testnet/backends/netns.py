@@ -1,8 +1,8 @@
 """Runs peers in network namespaces, each with its own address and link. Needs no root.
 
-The run's process ``switch`` holds a network namespace with a bridge, and a mount namespace with its
-own ``/run/netns``, which contains the namespaces of the nodes. Without root it also has a user
-namespace. When it ends, all of them disappear.
+The run's process ``switch`` holds all namespaces; see ``network.namespaces``. A peer behind a site
+has two: its router takes its place at the switch, with its address and its link, and the peer runs
+in a second one behind the router.
 """
 
 from __future__ import annotations
@@ -11,15 +11,16 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from testnet import process_tags
+from testnet import process_tags, sites
 from testnet.backends import BOOTSTRAP, PROBE, ProcessStatus
 from testnet.backends.plain_processes import ProcessBackend
-from testnet.network import partitions, queue
+from testnet.network import namespaces, partitions, queue
 from testnet.network import veth as wires
 from testnet.network.command import batch, run_command
+from testnet.network.namespaces import namespace_file, setup_script
 from testnet.plan import LinkShape
 from testnet.testnet_errors import BackendError, Unavailable
 
@@ -30,10 +31,6 @@ PROBE_ADDRESS = "198.19.255.254"
 PREFIX_BITS = 15  # of 198.18.0.0/15, reserved for benchmarks (RFC 2544)
 DEVICE = "eth0"
 QUEUE_NUMBER = 7  # any number: the switch's namespace has no other queue
-READY = "ready"
-
-# Replaces all of /run, since /run/netns may not exist, and iptables has its lock there.
-HOLDS = f"mount -t tmpfs none /run && mkdir /run/netns && echo {READY} && exec sleep infinity"
 
 
 class NetnsBackend(ProcessBackend):
@@ -50,6 +47,7 @@ class NetnsBackend(ProcessBackend):
         self._network.mkdir(parents=True, exist_ok=True)
         self._start_switch()
         self._create_network()
+        self._create_sites()
         if self.plan.shaping == "queue":
             self._start_queue()
 
@@ -108,7 +106,7 @@ class NetnsBackend(ProcessBackend):
                 "and iptables, or use the back end process."
             )
         try:
-            run_command([*_unshare(), "true"])
+            run_command([*namespaces.unshare_command(), "true"])
         except BackendError as error:
             raise Unavailable(
                 "This user may not create network namespaces (a container without privileges?): "
@@ -117,7 +115,7 @@ class NetnsBackend(ProcessBackend):
 
     def _start_switch(self) -> None:
         """Start the process that holds all namespaces."""
-        self._start_server(SWITCH, [*_unshare(), "sh", "-c", HOLDS], READY)
+        self._start_server(SWITCH, namespaces.holder_command(), namespaces.READY)
 
     def _create_network(self) -> None:
         """Create the switch, the nodes' namespaces and their links, and shape the links."""
@@ -137,7 +135,7 @@ class NetnsBackend(ProcessBackend):
                 *shapes[node].made,
             ]
         shaped = [line for shape in shapes.values() for line in shape.outside]
-        run_command([*switch, "sh", "-s"], stdin=_script(made, shaped))
+        run_command([*switch, "sh", "-s"], stdin=setup_script(made, shaped))
         # Permanent ARP entries: ARP packets would be neither delayed nor lost, and the kernel keeps
         # at most a thousand learnt entries for all nodes together.
         neighbours = {
@@ -154,7 +152,38 @@ class NetnsBackend(ProcessBackend):
                 f"link set {DEVICE} {segments} up",
                 *(line for other, line in neighbours.items() if other != address),
             ]
-            run_command([*inside, "sh", "-s"], stdin=_script(lines, shapes[node].inside))
+            run_command([*inside, "sh", "-s"], stdin=setup_script(lines, shapes[node].inside))
+
+    def _create_sites(self) -> None:
+        """Turn the namespace of each peer with a site into a router, and put a host behind it."""
+        routers = {peer.name: site for peer in self.plan.peers if (site := peer.router)}
+        if not routers:
+            return
+        holder = self.holder_pid()
+        self._open_internet(holder, routers)
+        for node, site in routers.items():
+            script = site.router_script([namespace_file(holder, _host_behind(node))])
+            run_command([*self._inside(holder, node), "sh", "-s"], stdin=script)
+            host = self._inside(holder, _host_behind(node))
+            self._pin_congestion(host)
+            segments = wires.segments_option(self._link(node), self.plan.shaping)
+            run_command([*host, "sh", "-s"], stdin=site.host_script(1))
+            batch("ip", host, [f"link set {DEVICE} {segments}"])
+
+    def _open_internet(self, holder: int, routers: Mapping[str, sites.Site]) -> None:
+        """Add the hosts' namespaces, and let every site reach the bootstrap node."""
+        switch, bootstrap = self._switch(holder), self._inside(holder, BOOTSTRAP)
+        batch("ip", switch, [f"netns add {_host_behind(node)}" for node in routers])
+        # Nodes run without privileges, and some sites let out only port 443.
+        run_command([*bootstrap, "sysctl", "-q", "-w", "net.ipv4.ip_unprivileged_port_start=0"])
+        if not self.plan.has_ipv6:
+            return
+        lines = [f"address add {sites.IPV6_GATEWAY}/64 dev bridge nodad"]
+        lines += [line for site in routers.values() for line in site.internet_commands()]
+        run_command([*switch, "sh", "-s"], stdin=setup_script(lines, ipv6=True))
+        run_command([*switch, "sysctl", "-q", "-w", "net.ipv6.conf.all.forwarding=1"])
+        lines = sites.public_ipv6_commands(self.plan.bootstrap)
+        run_command([*bootstrap, "sh", "-s"], stdin=setup_script(lines, ipv6=True))
 
     def _pin_congestion(self, inside: Sequence[str]) -> None:
         wanted = self.plan.congestion
@@ -183,7 +212,13 @@ class NetnsBackend(ProcessBackend):
         run_command([*switch, "iptables", "-A", *rule, "--queue-num", str(QUEUE_NUMBER)])
         program = [sys.executable, "-m", "testnet.network.queue"]
         arguments = ["--queue", str(QUEUE_NUMBER), "--seed", str(self.plan.seed)]
-        command = [*_enter(holder), "--net", *program, *arguments, str(self._table_file)]
+        command = [
+            *namespaces.enter_command(holder),
+            "--net",
+            *program,
+            *arguments,
+            str(self._table_file),
+        ]
         self._start_server(QUEUE, command, queue.READY)
 
     def _start_server(self, node: str, command: Sequence[str], ready: str) -> None:
@@ -207,10 +242,14 @@ class NetnsBackend(ProcessBackend):
         return self._require_running([SWITCH])[0].pid
 
     def _switch(self, holder: int) -> tuple[str, ...]:
-        return (*self._tag_command, *_enter(holder), "--net", "--mount")
+        return (*self._tag_command, *namespaces.enter_command(holder), "--net", "--mount")
 
     def _inside(self, holder: int, node: str) -> tuple[str, ...]:
-        return (*self._tag_command, *_enter(holder), f"--net={_namespace(holder, node)}")
+        return (
+            *self._tag_command,
+            *namespaces.enter_command(holder),
+            f"--net={namespace_file(holder, node)}",
+        )
 
     @property
     def _tag_command(self) -> tuple[str, ...]:
@@ -228,28 +267,21 @@ class NetnsBackend(ProcessBackend):
         return self.holder_pid()
 
     def _network_file(self, node: str) -> str:
-        return _namespace(self._holder_of(node), node)
+        has_site = any(peer.name == node and peer.site for peer in self.plan.peers)
+        return namespace_file(self._holder_of(node), _host_behind(node) if has_site else node)
 
     def _server_enter_command(self) -> Sequence[str]:
-        return _enter(self.holder_pid()) if os.geteuid() else ()
+        return namespaces.enter_command(self.holder_pid()) if os.geteuid() else ()
 
     def _enter_command(self, node: str) -> Sequence[str]:
+        """Enter the namespace that has the node's link, which behind a site is the router's."""
         holder = self._holder_of(node)
-        return (*_enter(holder), f"--net={_namespace(holder, node)}")
+        return (*namespaces.enter_command(holder), f"--net={namespace_file(holder, node)}")
 
 
-def _unshare() -> tuple[str, ...]:
-    user = () if os.geteuid() == 0 else ("--user", "--map-root-user")
-    return ("unshare", *user, "--net", "--mount", "--propagation", "private")
-
-
-def _enter(holder: int) -> tuple[str, ...]:
-    user = () if os.geteuid() == 0 else ("--user", "--preserve-credentials")
-    return ("nsenter", f"--target={holder}", *user)
-
-
-def _namespace(holder: int, node: str) -> str:
-    return f"/proc/{holder}/root/run/netns/{node}"
+def _host_behind(node: str) -> str:
+    """Return the namespace of a peer that is behind a router."""
+    return f"{node}-host"
 
 
 def _port(node: str) -> str:
@@ -259,17 +291,3 @@ def _port(node: str) -> str:
 
 def _mac_address(address: str) -> str:
     return "02:00:" + ":".join(f"{int(byte):02x}" for byte in address.split("."))
-
-
-def _script(links: Sequence[str], shapes: Sequence[str]) -> str:
-    """Return a shell script that sets up a network with one call of ``ip`` and one of ``tc``.
-
-    IPv6 is switched off, if the kernel has it: its neighbour discovery would bypass the queue.
-    """
-    setting = "/proc/sys/net/ipv6/conf/{}/disable_ipv6"
-    both = " ".join(setting.format(name) for name in ("all", "default"))
-    lines = [f"set -e\nfor file in {both}; do ! [ -e $file ] || echo 1 >$file; done"]
-    for tool, commands in (("ip", links), ("tc", shapes)):
-        if commands:
-            lines += [f"{tool} -batch - <<'END'", *commands, "END"]
-    return "\n".join([*lines, ""])

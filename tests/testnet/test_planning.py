@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from testnet import run_addresses
+from testnet import run_addresses, sites
 from testnet.description import BACKENDS, Fleet, from_mapping, swarm_config
 from testnet.gpu import simulated_gpus
 from testnet.plan import Plan
 from testnet.planning import plan
-from testnet.testnet_errors import Unavailable
+from testnet.testnet_errors import DescriptionError, Unavailable
 from tests.testnet.machines import a_machine
 
 SEED = {
@@ -207,3 +207,33 @@ def test_two_runs_have_different_subnets() -> None:
         taken.append(str(network))
     with pytest.raises(Unavailable, match="is free: end a run"):
         run_addresses.subnet("same", 10, ["198.18.0.0/15"])
+
+
+def fleet_behind(site: str, **values: Any) -> Fleet:
+    profiles = {"clinic": {"site": site}, "plain": {}}
+    return from_mapping({"devices": {"clinic": 2, "plain": 1}, "profiles": profiles, **values})
+
+
+@pytest.mark.parametrize(("site", "port"), [("cone", 4001), ("only443", 443), ("only443tls", 443)])
+def test_every_site_can_reach_the_bootstrap_node(site: str, port: int) -> None:
+    made = plan(fleet_behind(site), a_machine())
+    assert [peer.site for peer in made.peers] == [site, site, ""]
+    assert (made.bootstrap_port, made.not_enforced) == (port, ())
+    assert all(IPv4Address(peer.address) in sites.PUBLIC for peer in made.peers)
+    assert made.peers[0].router.host_address(1) != made.peers[1].router.host_address(1)
+
+
+@pytest.mark.parametrize(
+    ("backend", "why"), [("docker", "the back end netns"), ("netns", "install nftables")]
+)
+def test_the_plan_says_why_there_are_no_sites(backend: str, why: str) -> None:
+    made = plan(
+        fleet_behind("only443", backend=backend), a_machine(why_no_sites="install nftables")
+    )
+    assert told(made, why)
+    assert not any(peer.site for peer in made.peers)
+
+
+def test_an_unknown_site_is_refused() -> None:
+    with pytest.raises(DescriptionError, match=r"profiles\.clinic\.site .* did you mean only443"):
+        fleet_behind("only433")
