@@ -15,3 +15,6 @@ Verify = Callable[[PeerId, bytes, bytes], bool]
 """``verify(peer, message, signature)``: whether the peer signed the message. Never raises."""
 
 MAX_PEER_ID = 64  # characters: an Ed25519 id has 52, a hashed RSA id 46
+
+CIRCUIT = "/p2p-circuit"
+"""Marks an address that leads through a relay: the relay's address, this, and the peer's id."""

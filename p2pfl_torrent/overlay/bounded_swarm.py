@@ -9,6 +9,7 @@ exception in a stream handler ends the process.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 import trio
@@ -27,6 +28,7 @@ from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.limits import HostLimits, TokenBuckets
 from p2pfl_torrent.overlay.muxer import YamuxNegotiator
 from p2pfl_torrent.overlay.negotiation import BoundedSelector
+from p2pfl_torrent.overlay.route import Route
 from p2pfl_torrent.overlay.tcp_transport import BoundedTcp, ExactTcpStream
 from p2pfl_torrent.overlay.yamux import YamuxConn
 
@@ -42,8 +44,17 @@ DISCONNECT_TIMEOUT = 1.0
 """Seconds for telling a peer that its connection closes. It may be frozen and not read this."""
 
 
+def route_of(conn: INetConn) -> Route:
+    """Return the way that a connection takes."""
+    return cast(YamuxConn, conn.muxed_conn).secured_conn.route
+
+
 class BoundedSwarm(Swarm):
-    """py-libp2p's network, limited by :class:`HostLimits`."""
+    """py-libp2p's network, limited by :class:`HostLimits`.
+
+    Attributes:
+        connection_callbacks: called with each new connection. They must not raise.
+    """
 
     def __init__(self, identity: Identity, limits: HostLimits) -> None:
         keys = create_new_key_pair(identity.seed)
@@ -74,6 +85,7 @@ class BoundedSwarm(Swarm):
         )
         self.auto_connector = _NoAutoConnector(self)
         self.limits = limits
+        self.connection_callbacks: list[Callable[[SwarmConn], None]] = []
         self._handshaking = 0
         self._inbound_by_ip: dict[str, int] = {}
         self._accept_rate = TokenBuckets(limits.accepts_per_second, limits.accept_burst)
@@ -86,6 +98,19 @@ class BoundedSwarm(Swarm):
         found = cast("list[SwarmConn]", self.connections.get(peer_id, []))
         return [conn for conn in found if not conn.is_closed]
 
+    def best_connection(self, peer_id: ID, *, or_limited: bool = False) -> SwarmConn | None:
+        """The newest direct connection to a peer, or else the newest circuit.
+
+        Args:
+            or_limited: also return a circuit that its relay ends too soon for chunks.
+        """
+        usable = [
+            conn
+            for conn in reversed(self.open_connections(peer_id))
+            if or_limited or not route_of(conn).is_limited
+        ]
+        return min(usable, key=lambda conn: bool(route_of(conn).relay), default=None)
+
     def is_full(self) -> bool:
         """Whether the limit of connections is reached."""
         return len(self.get_connections()) + self._handshaking >= self.limits.connections
@@ -95,11 +120,23 @@ class BoundedSwarm(Swarm):
         for stream in list(self._tcp.open_sockets):
             stream.close_now()
 
-    async def handle_socket(self, socket: trio.SocketStream, maddr: Multiaddr) -> None:
+    async def upgrade_socket(
+        self, socket: trio.SocketStream, peer_id: ID, route: Route | None
+    ) -> SwarmConn:
+        """Do the handshake as the side that has dialled. If it fails, the socket is closed."""
+        stream = ExactTcpStream(socket, self._tcp.open_sockets, route)
+        try:
+            return await self.upgrade_outbound_raw_conn(RawConnection(stream, True), peer_id)
+        except BaseException:
+            stream.close_now()
+            raise
+
+    async def handle_socket(
+        self, socket: trio.SocketStream, maddr: Multiaddr, route: Route | None = None
+    ) -> None:
         """Handle one accepted socket until it closes. Never raises."""
-        stream = ExactTcpStream(socket, self._tcp.open_sockets)
-        address = stream.get_remote_address()
-        ip = address[0] if address else "?"
+        stream = ExactTcpStream(socket, self._tcp.open_sockets, route)
+        ip = stream.route.origin
         if not self._is_address_allowed(ip):
             log.debug("refused a connection from %s", ip)
             await stream.close()
@@ -139,6 +176,8 @@ class BoundedSwarm(Swarm):
         conn = await super().add_conn(muxed_conn, direction)
         for oldest in self.open_connections(peer_id)[: -self.limits.connections_per_peer]:
             self.manager.run_task(self.close_connection, oldest)
+        for callback in self.connection_callbacks:
+            callback(conn)
         return conn
 
     async def close_connection(self, conn: INetConn) -> None:

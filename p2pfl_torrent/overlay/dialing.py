@@ -19,11 +19,17 @@ CONNECTION_ATTEMPT_DELAY = 0.25
 attempt delay of RFC 8305, which recommends 0.25). When an attempt fails, the next one starts at
 once."""
 
+FALLBACK_DELAY = 1.0
+"""Seconds before a peer is dialled through a relay while its direct addresses do not answer."""
+
 MAX_ADDRESSES = 16
 """Addresses tried for one peer. Other peers supply them, so their number must be limited."""
 
 MAX_DIALS = 64
 """Peers dialled at a time, including those whose callers no longer wait."""
+
+MAX_DIALS_PER_PEER = 4
+"""Dials that are waited for, to different addresses of one peer. It may announce ever new ones."""
 
 DIAL_TIMEOUT = 30.0
 """Seconds until a dial is given up. Long, because on an overloaded machine giving up early makes
@@ -42,11 +48,16 @@ class DialError(P2PFLError):
     """
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Dial:
-    """A dial to one peer, at some of its addresses."""
+    """A dial to one peer, at some of its addresses.
+
+    Attributes:
+        done: set when the dial has ended, or the peer is connected in another way.
+    """
 
     addresses: frozenset[str]
+    started_at: float
     done: trio.Event = field(default_factory=trio.Event)
     failure: str | None = None
 
@@ -54,7 +65,8 @@ class _Dial:
 class Dialer:
     """Dials peers.
 
-    Callers that want the same peer share one dial, which goes on if they stop waiting.
+    Callers that want the same peer share one dial, which goes on if they stop waiting. A caller
+    with other addresses gets a dial of its own, since the first may hang until it times out.
 
     Args:
         dial: called with a peer and its addresses. Connects to it at one of them, or raises
@@ -63,7 +75,7 @@ class Dialer:
 
     def __init__(self, dial: Callable[[str, Sequence[str]], Awaitable[None]]) -> None:
         self._dial = dial
-        self._running: dict[str, _Dial] = {}
+        self._running: dict[str, list[_Dial]] = {}
 
     async def connect(
         self, nursery: trio.Nursery, peer: str, addresses: Sequence[str], timeout: float
@@ -77,40 +89,75 @@ class Dialer:
             DialError: the dial failed, or took longer than ``timeout`` seconds.
         """
         with trio.move_on_after(timeout):
-            while True:
-                dial = self._running.get(peer)
-                # If a running dial fails without having tried all addresses, dial again.
-                covers_addresses = dial is None or dial.addresses >= set(addresses)
-                if dial is None:
-                    if len(self._running) >= MAX_DIALS:
-                        raise DialError(f"{MAX_DIALS} peers are being dialled already")
-                    dial = self._running[peer] = _Dial(frozenset(addresses))
-                    nursery.start_soon(self._run, peer, addresses, dial)
-                await dial.done.wait()
-                if dial.failure is None:
-                    return
-                if covers_addresses:
-                    raise DialError(dial.failure)
+            while (dial := self._choose_dial(nursery, peer, addresses)) is None:
+                previous = self._running[peer][-1]
+                with trio.move_on_at(previous.started_at + CONNECTION_ATTEMPT_DELAY):
+                    await previous.done.wait()
+                    if previous.failure is None:
+                        return
+            await dial.done.wait()
+            if dial.failure is not None:
+                raise DialError(dial.failure)
+            return
         raise DialError(f"{peer} did not answer within {timeout:g} s")
 
+    def peer_connected(self, peer: str) -> None:
+        """Stop waiting for the dials to a peer, because it is connected.
+
+        The dials go on: if both sides cancelled theirs, each could end the other's connection.
+        """
+        for dial in self._running.get(peer, ()):
+            dial.done.set()
+
+    def _choose_dial(
+        self, nursery: trio.Nursery, peer: str, addresses: Sequence[str]
+    ) -> _Dial | None:
+        """Return a running or new dial to these addresses; None if another has only just begun."""
+        now = trio.current_time()
+        running = self._running.get(peer, [])
+        pending = [dial for dial in running if not dial.done.is_set()]
+        for dial in pending:
+            if dial.addresses >= set(addresses):
+                return dial
+        if running and running[-1] in pending:
+            if now < running[-1].started_at + CONNECTION_ATTEMPT_DELAY:
+                return None
+        if len(pending) >= MAX_DIALS_PER_PEER:
+            return pending[-1]
+        if sum(map(len, self._running.values())) >= MAX_DIALS:
+            raise DialError(f"{MAX_DIALS} peers are being dialled already")
+        dial = _Dial(frozenset(addresses), now)
+        self._running[peer] = [*running, dial]
+        nursery.start_soon(self._run, peer, addresses, dial)
+        return dial
+
     async def _run(self, peer: str, addresses: Sequence[str], dial: _Dial) -> None:
-        dial.failure = f"{peer} did not answer within {DIAL_TIMEOUT:g} s"
+        failure: str | None = f"{peer} did not answer within {DIAL_TIMEOUT:g} s"
         try:
             with trio.move_on_after(DIAL_TIMEOUT):
                 await self._dial(peer, addresses)
-                dial.failure = None
+                failure = None
         except DialError as error:
-            dial.failure = str(error)
+            failure = str(error)
         finally:
-            del self._running[peer]
-            dial.done.set()
+            self._running[peer].remove(dial)
+            if not self._running[peer]:
+                del self._running[peer]
+            if not dial.done.is_set():
+                dial.failure = failure
+                dial.done.set()
 
 
-async def happy_eyeballs(addresses: Sequence[str], attempt: Attempt) -> list[str] | None:
+async def happy_eyeballs(
+    addresses: Sequence[str], attempt: Attempt, fallbacks: Sequence[str] = ()
+) -> list[str] | None:
     """Try the addresses one after the other, overlapping, until an attempt succeeds.
 
     The other attempts are then cancelled. ``attempt`` raises :class:`DialError` if it fails.
     Returns None after a success, or else the messages of all failures.
+
+    Args:
+        fallbacks: tried in the same way when all addresses have failed, or after FALLBACK_DELAY.
     """
     failures: list[str] = []
     succeeded = False
@@ -124,14 +171,24 @@ async def happy_eyeballs(addresses: Sequence[str], attempt: Attempt) -> list[str
             failed.set()
         else:
             succeeded = True
-            nursery.cancel_scope.cancel()
+            race.cancel_scope.cancel()
 
-    async with trio.open_nursery() as nursery:
-        for address in addresses[:MAX_ADDRESSES]:
-            failed = trio.Event()
-            nursery.start_soon(try_one, address, failed)
-            with trio.move_on_after(CONNECTION_ATTEMPT_DELAY):
-                await failed.wait()
+    async def try_all(addresses: Sequence[str], all_failed: trio.Event) -> None:
+        async with trio.open_nursery() as nursery:
+            for address in addresses[:MAX_ADDRESSES]:
+                failed = trio.Event()
+                nursery.start_soon(try_one, address, failed)
+                with trio.move_on_after(CONNECTION_ATTEMPT_DELAY):
+                    await failed.wait()
+        all_failed.set()
+
+    async with trio.open_nursery() as race:
+        all_failed = trio.Event()
+        race.start_soon(try_all, addresses, all_failed)
+        if fallbacks:
+            with trio.move_on_after(FALLBACK_DELAY):
+                await all_failed.wait()
+            await try_all(fallbacks, trio.Event())
     return None if succeeded else failures
 
 

@@ -8,7 +8,6 @@ async with open_host(Identity.load_or_create(path), ["/ip4/0.0.0.0/tcp/4001"]) a
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -16,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 import trio
-from libp2p.abc import INetConn, INetStream, INetwork, INotifee
+from libp2p.abc import INetStream
 from libp2p.custom_types import TProtocol
 from libp2p.exceptions import BaseLibp2pError
 from libp2p.host.basic_host import BasicHost
@@ -25,44 +24,38 @@ from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from libp2p.protocol_muxer.multiselect import Multiselect
 from libp2p.tools.anyio_service import background_trio_service
-from libp2p.utils.address_validation import expand_wildcard_address
 from multiaddr import Multiaddr
-from multiaddr.exceptions import MultiaddrError
 
-from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.overlay.access_policy import AccessPolicy, AllowAll
-from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm
+from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm, route_of
+from p2pfl_torrent.overlay.connection_listener import ConnectionListener, PeerCallback
+from p2pfl_torrent.overlay.connector import Connector
 from p2pfl_torrent.overlay.dialing import (
     Dialer,
     DialError,
-    failure_reason,
-    happy_eyeballs,
-    parse_peer_address,
 )
 from p2pfl_torrent.overlay.identify import answer_identify
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id
 from p2pfl_torrent.overlay.isolation import isolate_library
 from p2pfl_torrent.overlay.limits import HostLimits
-from p2pfl_torrent.overlay.name_lookup import NameLookup
+from p2pfl_torrent.overlay.listening import HostError, bind_all, expand_wildcard
 from p2pfl_torrent.overlay.negotiation import (
     NEGOTIATION_ERRORS,
     BoundedCommunicator,
     select_protocol,
 )
+from p2pfl_torrent.overlay.route import Route
+from p2pfl_torrent.overlay.socket_bridge import bridge, socket_pair
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken, StreamPipe
-from p2pfl_torrent.overlay.tcp_transport import Listener
 
 if TYPE_CHECKING:
     from libp2p.network.connection.swarm_connection import SwarmConn
 
+__all__ = ["Host", "HostError", "StreamHandler", "open_host"]
+
 log = logging.getLogger(__name__)
 
 StreamHandler = Callable[[Stream], Awaitable[None]]
-PeerCallback = Callable[[str], None]
-
-
-class HostError(P2PFLError):
-    """The host cannot listen on the given address. The text says what to change."""
 
 
 class Host:
@@ -74,6 +67,7 @@ class Host:
         access_policy: which peers may have streams with this host.
         network: py-libp2p's network, for the other modules of this package.
         libp2p: py-libp2p's host, likewise.
+        connector: dials addresses, likewise.
     """
 
     def __init__(self, identity: Identity, limits: HostLimits, access_policy: AccessPolicy) -> None:
@@ -85,11 +79,12 @@ class Host:
         self.libp2p = _Libp2pHost(self.network, disable_identify_address_discovery=True)
         self.libp2p.set_stream_handler(IDENTIFY, partial(answer_identify, self.libp2p))
         self.network.set_stream_handler(self._serve_stream)
-        self._connection_listener = _ConnectionListener(self.network)
+        self._connection_listener = ConnectionListener(self.network)
         self.network.register_notifee(self._connection_listener)
-        self._name_lookup = NameLookup()
-        self._dialer = Dialer(self._connect)
-        self._nursery: trio.Nursery | None = None  # runs the dials while the host is open
+        self.connector = Connector(self.network)
+        self._dialer = Dialer(self.connector.connect)
+        self.network.connection_callbacks.append(self._on_connection)
+        self._nursery: trio.Nursery | None = None  # runs dials and bridges while the host is open
 
     # Addresses and connected peers
 
@@ -99,18 +94,28 @@ class Host:
         Wildcard addresses are replaced by those of this machine.
         """
         bound = [addr for one in self.network.listeners.values() for addr in one.get_addrs()]
-        usable = [str(addr) for bound_address in bound for addr in _expand_wildcard(bound_address)]
+        usable = [str(addr) for bound_address in bound for addr in expand_wildcard(bound_address)]
         return tuple(f"{addr}/p2p/{self.peer_id}" for addr in dict.fromkeys(usable))
 
     def connected_peers(self) -> set[str]:
         """The ids of all peers with an open connection.
 
-        A frozen peer is among them, because connections have no keep-alive. Membership detects such
+        A frozen peer is among them, because its system still answers. Membership detects such
         peers.
         """
         return {
-            str(peer) for peer in self.network.connections if self.network.open_connections(peer)
+            str(peer) for peer in self.network.connections if self.network.best_connection(peer)
         }
+
+    def route_to(self, peer_id: str) -> Route | None:
+        """The route that a new stream to a peer would take; None if it is not connected."""
+        conn = self.network.best_connection(ID.from_base58(peer_id))
+        return None if conn is None else route_of(conn)
+
+    def relay_of(self, peer_id: str) -> str:
+        """The relay that would carry a new stream to a peer; empty if there is none."""
+        route = self.route_to(peer_id)
+        return route.relay if route else ""
 
     def on_connect(self, callback: PeerCallback) -> None:
         """Call ``callback(peer_id)`` when the first connection to a peer opens."""
@@ -134,43 +139,55 @@ class Host:
             raise DialError(f"{peer_id[:80]!r} is not the id of an Ed25519 peer")
         if peer_id == self.peer_id:
             raise DialError(f"{peer_id} is this peer itself")
-        if self.network.open_connections(ID.from_base58(peer_id)):
-            return
+        if self.route_to(peer_id) is None:
+            await self._dialer.connect(self._open_nursery(), peer_id, addrs, timeout)
+
+    def _open_nursery(self) -> trio.Nursery:
         if self._nursery is None:
             raise DialError("this host is closed")
-        await self._dialer.connect(self._nursery, peer_id, addrs, timeout)
+        return self._nursery
 
-    async def _connect(self, peer_id: str, addrs: Sequence[str]) -> None:
-        """Dial a peer at its addresses. ``_dialer`` calls this once for all callers of connect."""
-        peer = ID.from_base58(peer_id)
-        if self.network.open_connections(peer):
-            return
-        if self.network.is_full():
-            raise DialError(f"there are {self.limits.connections} connections already")
-        if not addrs:
-            raise DialError(f"no address of {peer} is known")
-        self.network.unblock_peer(peer)  # py-libp2p refuses a peer for 60 s after a failed dial
-        failures = await happy_eyeballs(addrs, partial(self._dial, peer))
-        if failures is not None:
-            raise DialError("; ".join(failures))
+    def _on_connection(self, conn: SwarmConn) -> None:
+        if not route_of(conn).is_limited:
+            self._dialer.peer_connected(str(conn.muxed_conn.peer_id))
 
-    async def _dial(self, peer: ID, address: str) -> None:
-        """Dial one address, at each of its IP addresses if it has a host name."""
-        maddr = parse_peer_address(str(peer), address)
-        full_address = address if maddr.get_peer_id() else f"{address}/p2p/{peer}"
+    async def connect_over(
+        self, stream: trio.abc.Stream, peer_id: str, route: Route | None = None
+    ) -> SwarmConn:
+        """Open a connection to a peer over a byte stream, which is closed with the connection.
+
+        Args:
+            route: where the stream leads; None for a TCP socket that leads to the peer itself.
+
+        Raises:
+            DialError: the handshake failed, or another peer answered.
+        """
+        socket = self._as_socket(stream)
+        return await self.connector.connect_socket(socket, ID.from_base58(peer_id), route)
+
+    async def accept_over(self, stream: trio.abc.Stream, route: Route | None = None) -> None:
+        """Serve a connection that a peer opens over a byte stream, until it ends. Never raises.
+
+        Args:
+            route: where the stream comes from; None for a TCP socket.
+        """
         try:
-            targets = await self._name_lookup.resolve(maddr)
-        except DialError as error:
-            raise DialError(f"{full_address}: {error}") from error
-        failures = await happy_eyeballs(targets, partial(self._dial_ip, peer))
-        if failures is not None:
-            raise DialError(f"{full_address}: {'; '.join(dict.fromkeys(failures))}")
+            socket = self._as_socket(stream)
+        except DialError:
+            await trio.aclose_forcefully(stream)
+        else:
+            await self.network.handle_socket(socket, Multiaddr(""), route)
 
-    async def _dial_ip(self, peer: ID, address: str) -> None:
+    def _as_socket(self, stream: trio.abc.Stream) -> trio.SocketStream:
+        if isinstance(stream, trio.SocketStream):
+            return stream
+        nursery = self._open_nursery()
         try:
-            await self.network.dial_addr(Multiaddr(address), peer)
-        except (BaseLibp2pError, OSError, ValueError) as error:
-            raise DialError(failure_reason(error)) from error
+            near, far = socket_pair()
+        except OSError as error:
+            raise DialError(f"no socket can be opened ({error.strerror})") from error
+        nursery.start_soon(bridge, stream, near)
+        return far
 
     async def disconnect(self, peer_id: str) -> None:
         """Close every connection to a peer, in at most about two seconds."""
@@ -208,22 +225,36 @@ class Host:
         self.libp2p.remove_stream_handler(TProtocol(protocol))
         self._public_protocols.remove_handler(TProtocol(protocol))
 
-    async def open_stream(self, peer_id: str, protocol: str, timeout: float) -> Stream:
-        """Open a stream over the newest connection to a peer, which takes one round trip.
+    async def open_stream(
+        self,
+        peer_id: str,
+        protocol: str,
+        timeout: float,
+        *,
+        public: bool = False,
+        conn: SwarmConn | None = None,
+    ) -> Stream:
+        """Open a stream to a peer, which takes one round trip.
+
+        Args:
+            public: do not ask the access policy, as for protocols with a public handler.
+            conn: the connection to use instead of the best one.
 
         Raises:
             StreamBroken: the peer is not connected, does not support the protocol, broke off, or
                 did not answer within ``timeout`` seconds.
             NotAdmittedError: one side's access policy does not allow the other peer.
         """
-        conns = self.network.open_connections(ID.from_base58(peer_id)) if peer_id else []
-        if not conns:
+        is_public = public or protocol in self._public_protocols.handlers
+        if conn is None and peer_id:  # public protocols send so little that any circuit will do
+            conn = self.network.best_connection(ID.from_base58(peer_id), or_limited=is_public)
+        if conn is None:
             raise StreamBroken(f"not connected to {peer_id}")
         try:
             with trio.fail_after(timeout):
-                if protocol not in self._public_protocols.handlers:
+                if not is_public:
                     await self.access_policy.authorize(peer_id, protocol)
-                return await self._open_stream_on(conns[-1], protocol)
+                return await self._open_stream_on(conn, protocol)
         except trio.TooSlowError:
             raise StreamBroken(
                 f"{peer_id} did not answer for {protocol} within {timeout:g} s"
@@ -270,24 +301,6 @@ class Host:
             log.exception("the handler of a stream with %s failed", remote)
             await _reset(net)
 
-    # Start and end
-
-    async def _bind(self, listen: Sequence[str]) -> list[tuple[Listener, Multiaddr]]:
-        bound: list[tuple[Listener, Multiaddr]] = []
-        try:
-            for text in listen:
-                maddr, host, port = _parse_listen(text)
-                try:
-                    listener = await Listener.bind(host, port)
-                except OSError as error:
-                    raise _listen_error(host, port, error) from error
-                bound.append((listener, maddr))
-        except HostError:
-            for listener, _ in bound:
-                await listener.close()
-            raise
-        return bound
-
     async def _close(self) -> None:
         """Close all connections, telling the peers, within about two seconds."""
         async with trio.open_nursery() as nursery:
@@ -313,7 +326,7 @@ async def open_host(
     _silence_library()
     host = Host(identity, limits or HostLimits(), access_policy or AllowAll())
     network = host.network
-    bound = await host._bind(listen)
+    bound = await bind_all(listen)
     failure: BaseException | None = None
     async with trio.open_nursery() as nursery:
         host._nursery = nursery
@@ -364,90 +377,6 @@ class _Libp2pHost(BasicHost):
         pass
 
 
-class _ConnectionListener(INotifee):
-    """Reports when the first connection to a peer opens and the last one closes."""
-
-    def __init__(self, network: BoundedSwarm) -> None:
-        self._network = network
-        self._peers: set[ID] = set()
-        self.connect_callbacks: list[PeerCallback] = []
-        self.disconnect_callbacks: list[PeerCallback] = []
-
-    async def connected(self, network: INetwork, conn: INetConn) -> None:
-        peer = conn.muxed_conn.peer_id
-        if peer not in self._peers:
-            self._peers.add(peer)
-            _call_all(self.connect_callbacks, str(peer))
-
-    async def disconnected(self, network: INetwork, conn: INetConn) -> None:
-        peer = conn.muxed_conn.peer_id
-        if peer in self._peers and not self._network.open_connections(peer):
-            self._peers.discard(peer)
-            # Else the address book grows with every stranger.
-            if peer in self._network.peerstore.peer_ids():
-                self._network.peerstore.clear_peerdata(peer)
-            _call_all(self.disconnect_callbacks, str(peer))
-
-    async def opened_stream(self, network: INetwork, stream: INetStream) -> None:
-        pass
-
-    async def closed_stream(self, network: INetwork, stream: INetStream) -> None:
-        pass
-
-    async def listen(self, network: INetwork, multiaddr: Multiaddr) -> None:
-        pass
-
-    async def listen_close(self, network: INetwork, multiaddr: Multiaddr) -> None:
-        pass
-
-
-def _call_all(callbacks: Sequence[PeerCallback], peer_id: str) -> None:
-    for callback in callbacks:
-        try:
-            callback(peer_id)
-        except Exception:  # a bug in one callback must not affect the next
-            log.exception("a connection callback failed for %s", peer_id)
-
-
 async def _reset(net: INetStream) -> None:
     with trio.CancelScope(shield=True), trio.move_on_after(DISCONNECT_TIMEOUT):
         await net.reset()
-
-
-def _expand_wildcard(maddr: Multiaddr) -> list[Multiaddr]:
-    """Replace a wildcard address by this machine's addresses, loopback last."""
-    for wildcard, loopback in (("/ip4/0.0.0.0/", "/ip4/127.0.0.1/"), ("/ip6/::/", "/ip6/::1/")):
-        if str(maddr).startswith(wildcard):
-            local = Multiaddr(str(maddr).replace(wildcard, loopback, 1))
-            reachable = [one for one in expand_wildcard_address(maddr) if one not in (maddr, local)]
-            return [*reachable, local]
-    return [maddr]
-
-
-def _parse_listen(text: str) -> tuple[Multiaddr, str, int]:
-    hint = "write it like /ip4/0.0.0.0/tcp/4001"
-    try:
-        maddr = Multiaddr(text)
-        names = [protocol.name for protocol in maddr.protocols()]
-        if len(names) != 2 or names[0] not in ("ip4", "ip6") or names[1] != "tcp":
-            raise HostError(
-                f"network.listen: {text!r} is not an IP address and a TCP port: {hint}."
-            )
-        host, port = maddr.value_for_protocol(names[0]), maddr.value_for_protocol("tcp")
-    except (MultiaddrError, ValueError) as error:
-        raise HostError(f"network.listen: {text!r} is not a multiaddress: {hint}.") from error
-    assert host is not None  # both protocols have a value
-    assert port is not None
-    return maddr, host, int(port)
-
-
-def _listen_error(host: str, port: int, error: OSError) -> HostError:
-    if error.errno == errno.EADDRINUSE:
-        return HostError(
-            f"Port {port} on {host} is taken: listen on another (network.listen or --listen), or "
-            "on 0 for any that is free."
-        )
-    return HostError(
-        f"Cannot listen on {host} port {port} ({error.strerror or error}): choose an address of "
-        "this machine (network.listen or --listen)."
-    )

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import socket as stdlib_socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from weakref import WeakSet
 
 import trio
@@ -15,9 +17,17 @@ from libp2p.transport.exceptions import OpenConnectionError
 from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
+from p2pfl_torrent.overlay.route import Endpoint, Route
+
 # Bytes, two Noise messages; during the handshake a peer may announce any length.
 MAX_READ = 128 << 10
 READ_AHEAD = 256 << 10
+
+KEEPALIVE_IDLE = 25
+"""Seconds of silence before TCP probes a connection. Some routers forget one after 30 seconds."""
+
+KEEPALIVE_INTERVAL = 5  # seconds between unanswered probes
+KEEPALIVE_PROBES = 4  # unanswered probes after which the connection is closed
 
 _sockets: WeakSet[trio.socket.SocketType] = WeakSet()
 
@@ -37,16 +47,45 @@ def _close_inherited_sockets() -> None:
 os.register_at_fork(after_in_child=_close_inherited_sockets)
 
 
+def keep_alive(stream: trio.SocketStream) -> None:
+    """Keep a silent TCP connection known to the routers on its way, and notice if it is lost."""
+    tcp = stdlib_socket.IPPROTO_TCP
+    with suppress(OSError):  # it is closed already, or not TCP
+        stream.setsockopt(tcp, stdlib_socket.TCP_KEEPIDLE, KEEPALIVE_IDLE)
+        stream.setsockopt(tcp, stdlib_socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL)
+        stream.setsockopt(tcp, stdlib_socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
+        stream.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_KEEPALIVE, 1)
+
+
+def _tcp_route(stream: trio.SocketStream) -> Route:
+    if stream.socket.family == stdlib_socket.AF_UNIX:
+        return Route()
+    try:
+        return Route(stream.socket.getpeername()[:2], stream.socket.getsockname()[:2])
+    except OSError:  # the other side has reset the connection already
+        return Route()
+
+
 class ExactTcpStream(TrioTCPStream):
     """A socket whose ``read(n)`` waits for ``n`` bytes (at most ``MAX_READ``) or the end.
 
     py-libp2p reads a Noise message in at most 101 pieces and then closes the connection. A message
     of 64 KiB would exceed that in TCP segments of less than 650 bytes. Reading ahead also saves a
     system call and a turn of the event loop for each 2-byte length.
+
+    Args:
+        route: the way to the other peer, if that is not simply this socket's.
     """
 
-    def __init__(self, stream: trio.SocketStream, open_sockets: set[ExactTcpStream]) -> None:
+    def __init__(
+        self,
+        stream: trio.SocketStream,
+        open_sockets: set[ExactTcpStream],
+        route: Route | None = None,
+    ) -> None:
         super().__init__(stream)
+        self.route = route or _tcp_route(stream)
+        keep_alive(stream)
         _sockets.add(stream.socket)
         self._read_ahead = bytearray()
         self._open_sockets = open_sockets
@@ -72,6 +111,10 @@ class ExactTcpStream(TrioTCPStream):
             taken = bytes(self._read_ahead[:maximum])
             del self._read_ahead[:maximum]
             return taken
+
+    def get_remote_address(self) -> Endpoint | None:
+        """The other side's IP address and port. py-libp2p's method returns None for IPv6."""
+        return self.route.remote
 
     def take_buffered(self) -> bytearray:
         """Return the bytes read ahead, for a caller that reads the socket itself from now on."""

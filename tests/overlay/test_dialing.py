@@ -8,6 +8,7 @@ from trio.testing import MockClock
 
 from p2pfl_torrent.overlay.dialing import (
     CONNECTION_ATTEMPT_DELAY,
+    FALLBACK_DELAY,
     MAX_ADDRESSES,
     DialError,
     happy_eyeballs,
@@ -60,3 +61,21 @@ async def test_number_of_tried_addresses_is_limited(autojump_clock: MockClock) -
     assert len(attempts.tried) == MAX_ADDRESSES
     assert failures is not None
     assert len(failures) == MAX_ADDRESSES
+
+
+@pytest.mark.parametrize(
+    ("direct", "reached", "seconds"),
+    [
+        (["0.9 ok"], "0.9 ok", 0.9),
+        (["0.1 no", "0.1 no"], "0.05 ok", 0.25),
+        (["9 ok"], "0.05 ok", FALLBACK_DELAY + 0.05),
+        ([], "0.05 ok", 0.05),
+    ],
+)
+async def test_fallbacks_wait_for_the_other_addresses(
+    direct: list[str], reached: str, seconds: float, autojump_clock: MockClock
+) -> None:
+    attempts = Addresses()
+    assert await happy_eyeballs(direct, attempts, fallbacks=["0.05 ok"]) is None
+    assert attempts.reached == [reached]
+    assert trio.current_time() == pytest.approx(seconds)

@@ -82,3 +82,29 @@ async def test_number_and_duration_of_dials_are_limited(autojump_clock: MockCloc
         with pytest.raises(DialError, match=f"within {DIAL_TIMEOUT:g} s"):
             await dials.connect(nursery, "0", AT, 2 * DIAL_TIMEOUT)
     assert len(network.dialled) == MAX_DIALS
+
+
+async def test_new_addresses_do_not_wait_for_a_dial_that_hangs(autojump_clock: MockClock) -> None:
+    async def dial(peer: str, addresses: Sequence[str]) -> None:
+        if addresses == AT:
+            await trio.sleep_forever()
+
+    dials = Dialer(dial)
+    async with trio.open_nursery() as nursery:
+        with pytest.raises(DialError):
+            await dials.connect(nursery, "a", AT, 0.1)
+        await dials.connect(nursery, "a", ["/ip4/127.0.0.1/tcp/2"], 1.0)
+        nursery.cancel_scope.cancel()
+
+
+async def test_callers_stop_waiting_when_the_peer_connects_by_itself(
+    autojump_clock: MockClock,
+) -> None:
+    dials = Dialer(Network().dial)
+    async with trio.open_nursery() as background:
+        async with trio.open_nursery() as callers:
+            callers.start_soon(dials.connect, background, "a", AT, 10.0)
+            await wait_all_tasks_blocked()
+            dials.peer_connected("a")
+        assert trio.current_time() == 0
+        background.cancel_scope.cancel()

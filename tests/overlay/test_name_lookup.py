@@ -10,6 +10,7 @@ import trio
 from multiaddr import Multiaddr
 from trio.testing import MockClock
 
+from p2pfl_torrent.overlay import name_lookup
 from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.name_lookup import LOOKUP_TIMEOUT, NameLookup
@@ -70,3 +71,42 @@ async def test_lookup_times_out(monkeypatch: pytest.MonkeyPatch, autojump_clock:
     with pytest.raises(DialError, match=r"looking up the name hub took more than 10 s"):
         await NameLookup().resolve(Multiaddr("/dns/hub/tcp/1"))
     assert trio.current_time() == pytest.approx(LOOKUP_TIMEOUT)
+
+
+def publish_records(monkeypatch: pytest.MonkeyPatch, records: dict[str, list[str]]) -> list[str]:
+    """Answers requests for TXT records. Returns the names requested, as they come."""
+    requested: list[str] = []
+
+    async def text_records(name: str) -> list[str]:
+        requested.append(name)
+        return records[name]
+
+    monkeypatch.setattr(name_lookup, "text_records", text_records)
+    return requested
+
+
+async def test_dnsaddr_is_dialled_at_the_addresses_of_its_peer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with a_host() as ours, a_host() as theirs:
+        records = {
+            "_dnsaddr.swarm.test": [
+                "something else",
+                f"dnsaddr={ours.addrs()[0]}",
+                f"dnsaddr=/dnsaddr/eu.swarm.test/p2p/{theirs.peer_id}",
+            ],
+            "_dnsaddr.eu.swarm.test": [f"dnsaddr={theirs.addrs()[0]}"],
+        }
+        publish_records(monkeypatch, records)
+        await ours.connect(theirs.peer_id, [f"/dnsaddr/swarm.test/p2p/{theirs.peer_id}"], PATIENCE)
+        assert ours.connected_peers() == {theirs.peer_id}
+
+
+async def test_dnsaddr_that_refers_to_itself_fails_after_a_few_lookups(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    address = "/dnsaddr/loop.test/p2p/peer"
+    requested = publish_records(monkeypatch, {"_dnsaddr.loop.test": [f"dnsaddr={address}"]})
+    with pytest.raises(DialError, match="list no address of this peer"):
+        await NameLookup().expand_dnsaddr(address, "peer")
+    assert len(requested) == name_lookup.MAX_DNSADDR_NAMES

@@ -1,0 +1,117 @@
+"""Opens a connection to a peer at the first of its addresses that works."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+from libp2p.exceptions import BaseLibp2pError
+from libp2p.peer.id import ID
+from multiaddr import Multiaddr
+
+from p2pfl_torrent.core.peers import CIRCUIT
+from p2pfl_torrent.overlay.addresses import dial_order, local_interfaces
+from p2pfl_torrent.overlay.bounded_swarm import BoundedSwarm
+from p2pfl_torrent.overlay.dialing import (
+    MAX_ADDRESSES,
+    DialError,
+    failure_reason,
+    happy_eyeballs,
+    parse_peer_address,
+)
+from p2pfl_torrent.overlay.name_lookup import DNSADDR, NameLookup
+from p2pfl_torrent.overlay.route import Route
+
+if TYPE_CHECKING:
+    from libp2p.network.connection.swarm_connection import SwarmConn
+
+_DIAL_ERRORS = (BaseLibp2pError, OSError, ValueError)
+
+
+class Connector:
+    """Dials the addresses of a peer: direct ones first, and then those that lead through a relay.
+
+    Attributes:
+        dial_circuit: connects to a peer at a circuit address, or raises :class:`DialError`. None if
+            this host does not use relays.
+    """
+
+    def __init__(self, network: BoundedSwarm) -> None:
+        self.dial_circuit: Callable[[str, str], Awaitable[None]] | None = None
+        self._network = network
+        self._name_lookup = NameLookup()
+
+    async def connect(self, peer_id: str, addrs: Sequence[str]) -> None:
+        """Connect to a peer, unless it is connected already.
+
+        Raises:
+            DialError: no address worked.
+        """
+        peer = ID.from_base58(peer_id)
+        if self._network.best_connection(peer):
+            return
+        if self._network.is_full():
+            raise DialError(f"there are {self._network.limits.connections} connections already")
+        if not addrs:
+            raise DialError(f"no address of {peer} is known")
+        self._network.unblock_peer(peer)  # py-libp2p refuses a peer for 60 s after a failed dial
+        addrs = addrs[:MAX_ADDRESSES]
+        circuits = [address for address in addrs if CIRCUIT in address and self.dial_circuit]
+        direct = [address for address in addrs if address not in circuits]
+        if len(direct) > 1:
+            direct = dial_order(direct, local_interfaces())
+        failures = await happy_eyeballs(direct, partial(self._dial, peer), fallbacks=circuits)
+        if failures is not None:
+            raise DialError("; ".join(dict.fromkeys(failures)))
+
+    async def _dial(self, peer: ID, address: str) -> None:
+        if CIRCUIT in address and self.dial_circuit is not None:
+            await self.dial_circuit(str(peer), address)
+        elif address.startswith(DNSADDR):
+            await self._dial_listed(peer, address)
+        else:
+            await self._dial_direct(peer, address)
+
+    async def _dial_direct(self, peer: ID, address: str) -> None:
+        """Dial one address, at each of its IP addresses if it has a host name."""
+        maddr = parse_peer_address(str(peer), address)
+        full_address = address if maddr.get_peer_id() else f"{address}/p2p/{peer}"
+        try:
+            targets = await self._name_lookup.resolve(maddr)
+        except DialError as error:
+            raise DialError(f"{full_address}: {error}") from error
+        failures = await happy_eyeballs(targets, partial(self._dial_ip, peer))
+        if failures is not None:
+            raise DialError(f"{full_address}: {'; '.join(dict.fromkeys(failures))}")
+
+    async def _dial_listed(self, peer: ID, address: str) -> None:
+        """Dial the addresses that DNS lists for a ``/dnsaddr`` address."""
+        try:
+            listed = await self._name_lookup.expand_dnsaddr(address, str(peer))
+        except DialError as error:
+            raise DialError(f"{address}: {error}") from error
+        ordered = dial_order(listed, local_interfaces())
+        failures = await happy_eyeballs(ordered, partial(self._dial, peer))
+        if failures is not None:
+            raise DialError(f"{address}: {'; '.join(failures)}")
+
+    async def _dial_ip(self, peer: ID, address: str) -> None:
+        try:
+            await self._network.dial_addr(Multiaddr(address), peer)
+        except _DIAL_ERRORS as error:
+            raise DialError(failure_reason(error)) from error
+
+    async def connect_socket(
+        self, socket: trio.SocketStream, peer: ID, route: Route | None
+    ) -> SwarmConn:
+        """Open a connection over a connected socket, which is closed if that fails.
+
+        Raises:
+            DialError: the handshake failed, or another peer answered.
+        """
+        try:
+            return await self._network.upgrade_socket(socket, peer, route)
+        except _DIAL_ERRORS as error:
+            raise DialError(failure_reason(error)) from error
