@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
@@ -116,3 +117,17 @@ def duration(seconds: float) -> str:
         return f"{seconds:.3g} s"
     minutes = round(seconds / 60)
     return f"{minutes} min" if minutes < 120 else f"{minutes // 60} h {minutes % 60} min"
+
+
+def rounded_up(value: float) -> str:
+    """Format an upper bound with two decimals, so that it stays one."""
+    return f"{math.ceil(value * 100) / 100:.2f}"
+
+
+def describe_privacy_loss(updates: int, epsilon: float, record_epsilon: float, delta: float) -> str:
+    """State a ``PrivacyLoss`` in one sentence."""
+    return (
+        f"Privacy loss after {counted(updates, 'update')}: epsilon {rounded_up(epsilon)} for a "
+        f"site's contribution, {rounded_up(record_epsilon)} for any change of its records, with "
+        f"delta {delta:g}."
+    )

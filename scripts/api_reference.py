@@ -44,6 +44,7 @@ ON_THE_PAGE_OF_LOGS = {
     "Reports and statistics": (
         "RoundReport",
         "OwnerReport",
+        "PrivacyLoss",
         "PeerStatistics",
         "NeighbourStatistics",
         "UpdateProgress",

@@ -23,6 +23,7 @@ from p2pfl_torrent.core.user_events import (
     OwnerReport,
     PeerEvent,
     PeerStatistics,
+    PrivacyLoss,
     RoundReport,
     UpdateProgress,
 )
@@ -226,7 +227,7 @@ def markdown() -> str:
     parts = [INTRODUCTION]
     for event in EXAMPLES:
         parts += section(type(event), encode_event(T, event).decode())
-    parts += [*section(RoundReport), *section(OwnerReport)]
+    parts += [*section(RoundReport), *section(OwnerReport), *section(PrivacyLoss)]
     parts += [SAMPLES, *table(Sample), "## Snapshots\n", *section(PeerStatistics)]
     parts += [*section(NeighbourStatistics), *section(UpdateProgress), *section(Ban)]
     lines = [line for event in EXAMPLES if (line := exchange_line(event)) is not None]

@@ -25,6 +25,7 @@ from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.user_events import RoundReport
 from p2pfl_torrent.progress.display import Display, create_console
 from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.wording import describe_privacy_loss
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -86,6 +87,9 @@ def run(arguments: Namespace) -> int:
             reports = train_rounds(peer, task, trainer, allow_solo=not config.bittorrent.enable)
     if config.federate.overlap:  # `exchange` does not return the report of the last but one round
         reports = list(swarm.peers[label].reports.values())
+    if reports and (loss := reports[-1].privacy):
+        text = describe_privacy_loss(loss.updates, loss.epsilon, loss.record_epsilon, loss.delta)
+        console.print(text, markup=False, soft_wrap=True)
     write_json(arguments.json, {"peer_id": peer.peer_id, "addrs": addrs, "rounds": reports})
     return 0
 

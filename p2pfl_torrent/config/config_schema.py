@@ -634,6 +634,32 @@ class SecuritySection:
 
 
 @dataclass(frozen=True, slots=True)
+class PrivacySection:
+    """Differential privacy."""
+
+    clip_norm: float = shared_key(
+        0.0,
+        "largest L2 norm of the change in an update; all members then have the same weight; 0: no "
+        "limit",
+        "depends on the model; docs/how-to/privacy.md says how to choose it",
+        Bounds(0, 10**9),
+    )
+    noise_multiplier: float = shared_key(
+        0.0,
+        "standard deviation of the noise that hides an update, as a multiple of `clip_norm`; 0: no "
+        "noise",
+        "noise costs accuracy",
+        Bounds(0, 10**6),
+    )
+    delta: float = local_key(
+        1e-5,
+        "the delta for which reports give epsilon",
+        "a common choice; keep it far below one over the number of records",
+        Bounds(above=0, most=0.1),
+    )
+
+
+@dataclass(frozen=True, slots=True)
 class StorageSection:
     """Directories for state and logs."""
 

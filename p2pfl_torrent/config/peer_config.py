@@ -20,6 +20,7 @@ from p2pfl_torrent.config.config_schema import (
     FederateSection,
     MetricsSection,
     NetworkSection,
+    PrivacySection,
     SecuritySection,
     StorageSection,
     SwarmSection,
@@ -29,6 +30,7 @@ from p2pfl_torrent.config.config_schema import (
     section,
 )
 from p2pfl_torrent.config.key_validation import check_keys, merge_keys, readable_error
+from p2pfl_torrent.config.privacy_settings import check_privacy, privacy_terms
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.errors import ConfigError, quoted
@@ -66,6 +68,7 @@ class PeerConfig:
     storage: StorageSection = section(StorageSection)
     metrics: MetricsSection = section(MetricsSection)
     task: TaskSection = section(TaskSection)
+    privacy: PrivacySection = section(PrivacySection)
 
     @classmethod
     def load(cls, path: str | Path, *others: str | Path) -> PeerConfig:
@@ -180,6 +183,7 @@ class PeerConfig:
                 "or lower federate.byzantine."
             )
         self._check_num_updates(aggregator)
+        check_privacy(self, aggregator)
         return self
 
     def _check_num_updates(self, aggregator: Aggregator) -> None:
@@ -400,6 +404,7 @@ class PeerConfig:
             overlap=federate.overlap,
             clip_norm=federate.clip_norm,
             admission=self.admission_terms(),
+            privacy=privacy_terms(self),
         )
         return terms.within_bounds()
 

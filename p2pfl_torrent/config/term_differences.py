@@ -28,6 +28,7 @@ _KEYS = {
     "topology.graph": "the hash of topology.custom_graph and topology.members",
     "admission.policy": "security.admission",
     "admission.authorities": "security.authorities",
+    "privacy.noise_shares": "the number of members that share the noise",
     "rounds.total": "federate.total_round_num",
     "rounds.exchange_timeout": "bittorrent.timeout",
     "rounds.min_completion_ratio": "bittorrent.min_completion_ratio",

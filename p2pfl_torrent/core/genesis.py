@@ -15,6 +15,7 @@ import msgspec
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionTerms
 from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms
+from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
 
 MAX_GENESIS_BYTES = 32768
 _FOUNDING_BYTES = 256  # of a genesis without its terms: run id, creator and hash
@@ -119,6 +120,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         clip_norm: limit on an owner's change of a chunk, as a multiple of the median change; see
             ``clipping``. 0, for no limit, is not encoded.
         admission: which peers may take part; not encoded for an open swarm.
+        privacy: how updates are clipped and get noise; None, for neither, is not encoded.
     """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -136,6 +138,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     overlap: bool = False
     clip_norm: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.0
     admission: AdmissionTerms = OPEN_ADMISSION
+    privacy: PrivacyTerms | None = None
 
     def within_bounds(self) -> Terms:
         """Return a copy that fits into a genesis, with a hash in place of a long topology."""
@@ -240,7 +243,8 @@ def difference(ours: Terms, theirs: Terms) -> str:
     lines: list[str] = []
 
     def compare(path: str, a: Any, b: Any) -> None:
-        if isinstance(a, dict) and isinstance(b, dict):
+        if isinstance(a, dict) or isinstance(b, dict):
+            a, b = a or {}, b or {}  # None is a feature that is off
             for key in sorted(a.keys() | b.keys(), key=str):
                 compare(f"{path}.{key}" if path else str(key), a.get(key), b.get(key))
         elif a != b:

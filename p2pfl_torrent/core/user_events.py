@@ -62,6 +62,26 @@ class OwnerReport:
 
 
 @dataclass(frozen=True, slots=True)
+class PrivacyLoss:
+    """How much all updates that this peer has shared so far can reveal: differential privacy.
+
+    Attributes:
+        epsilon: bounds how well others can distinguish this site's updates from updates that change
+            nothing. This is the usual figure of federated learning.
+        record_epsilon: the same for any two data sets of this site, for example with and without
+            one person's records. It is larger, because their updates may point in opposite
+            directions.
+        delta: for which both hold; ``privacy.delta``.
+        updates: how many are counted, those from before a restart included.
+    """
+
+    epsilon: float
+    record_epsilon: float
+    delta: float
+    updates: int
+
+
+@dataclass(frozen=True, slots=True)
 class RoundReport:
     """The result of one call of ``exchange``.
 
@@ -111,6 +131,7 @@ class RoundReport:
             a peer merges only its neighbours' updates.
         never_joined: how many of the expected members never joined, so that ``owners`` cannot list
             them.
+        privacy: the privacy loss so far; None without ``privacy.noise_multiplier``.
     """
 
     round: int
@@ -142,6 +163,7 @@ class RoundReport:
     metrics: Mapping[str, float] = field(default_factory=dict)
     expected: int = 0
     never_joined: int = 0
+    privacy: PrivacyLoss | None = None
 
     @property
     def counted(self) -> tuple[PeerId, ...]:

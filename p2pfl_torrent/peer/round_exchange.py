@@ -28,6 +28,7 @@ from p2pfl_torrent.core.user_events import (
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.peer.base_models import BaseModels, Residuals
 from p2pfl_torrent.peer.control_variate_store import ControlVariateStore
+from p2pfl_torrent.peer.differential_privacy import DifferentialPrivacy
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.importance_scorer import ImportanceScorer
 from p2pfl_torrent.peer.owner_reports import owner_reports, refused_updates
@@ -131,6 +132,7 @@ class RoundExchange:
         feed: EventFeed,
         residuals: Residuals | None,
         controls: ControlVariateStore | None,
+        privacy: DifferentialPrivacy | None,
     ) -> None:
         self.life = life
         self._runtime = runtime
@@ -149,6 +151,7 @@ class RoundExchange:
         patience = FETCH_SHARE * genesis.terms.rounds.exchange_timeout
         self.bases = BaseModels(store, checkpoints, catch_up, initial, patience)
         self._controls = controls
+        self._privacy = privacy
         self._publisher = UpdatePublisher(
             local=self._local,
             sign=sign,
@@ -268,6 +271,13 @@ class RoundExchange:
         )
 
         async def make_update() -> Manifest:
+            if self._privacy is not None:
+                # The number of samples and the ranks of chunks would reveal data without noise.
+                noisy = await self._privacy.privatize(
+                    arrays, self._checkpoints.load(self.round - 1)
+                )
+                ranks = range(len(self._layout.chunks))
+                return await self._publisher.publish(self.round, self.base_hash, noisy, 1, ranks)
             pending.method = self._scorer.method
             return await self._publisher.publish(self.round, self.base_hash, arrays, num_samples)
 
@@ -379,7 +389,7 @@ class RoundExchange:
         change each round. So it becomes a part of this peer's next update.
         """
         trained = self._publisher.load_update(missed)
-        if trained is None:
+        if trained is None or self._privacy is not None:  # it would add mostly noise
             return dict(weights)
         return apply_delayed_average(self._layout.spec, weights, start, trained)
 
@@ -443,6 +453,8 @@ class RoundExchange:
         """Report a round without an exchange, and finish it if it is over."""
         round, base_hash = self.round, self.base_hash
         if self.life.is_over_alone:
+            if self._privacy is not None:
+                arrays = {}  # other members can download a checkpoint
             state = {**self._checkpoints.load(round - 1), **arrays}  # an optimizer's moments stay
             base_hash = await trio.to_thread.run_sync(model_hash, self._state_spec, state)
             if self._controls is not None:

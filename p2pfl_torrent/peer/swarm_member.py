@@ -33,6 +33,7 @@ from p2pfl_torrent.peer.components import (
     restore_updates,
 )
 from p2pfl_torrent.peer.control_variate_store import ControlVariateStore
+from p2pfl_torrent.peer.differential_privacy import DifferentialPrivacy
 from p2pfl_torrent.peer.importance_scorer import GradientSource
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.overlapped_rounds import OverlappedRounds
@@ -117,6 +118,11 @@ class SwarmMember:
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime)
         keeps_unsent = layout.compression.keeps_unsent
         has_controls = make_aggregator(genesis.terms.aggregator).has_controls
+        self._privacy: DifferentialPrivacy | None = None
+        if (privacy := genesis.terms.privacy) is not None:
+            self._privacy = DifferentialPrivacy(
+                privacy, config.privacy.delta, layout.spec, local.state_dir, exchange.disk_writer
+            )
         self.rounds = RoundExchange(
             life=self.life,
             runtime=self.runtime,
@@ -131,6 +137,7 @@ class SwarmMember:
             feed=local.feed,
             residuals=Residuals(local.state_dir, layout) if keeps_unsent else None,
             controls=ControlVariateStore(local.state_dir, layout.spec) if has_controls else None,
+            privacy=self._privacy,
         )
         self._overlapped: OverlappedRounds | None = None
         if genesis.terms.overlap:
@@ -139,7 +146,7 @@ class SwarmMember:
                 spec=setup.model,
                 total=config.federate.total_round_num,
                 nursery=nursery,
-                on_report=self.report_round,
+                on_report=lambda report: self.report_round(self._with_privacy(report)),
             )
         self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints)
         self._joining = trio.CancelScope()
@@ -244,7 +251,11 @@ class SwarmMember:
         started_at = trio.current_time()
         await self.life.prepare_exchange(has_data=num_samples != 0)
         rounds = self.rounds if self._overlapped is None else self._overlapped
-        return await rounds.exchange(arrays, num_samples, metrics, started_at)
+        result = await rounds.exchange(arrays, num_samples, metrics, started_at)
+        return replace(result, report=self._with_privacy(result.report))
+
+    def _with_privacy(self, report: RoundReport) -> RoundReport:
+        return report if self._privacy is None else replace(report, privacy=self._privacy.loss())
 
     def report_round(self, report: RoundReport) -> None:
         """Report a finished round to the user. Call this when the model has its result."""

@@ -13,6 +13,7 @@ from p2pfl_torrent.wording import (
     describe_rounds,
     mean,
     number,
+    rounded_up,
 )
 
 MAX_ANNOUNCED = 12  # most peers to announce one by one; of more, only when half and all are there
@@ -126,6 +127,7 @@ class EventNarrator:
         after = mean([report.accuracy_after for report in reports])
         before = mean([report.accuracy_before for report in reports])
         models = len({report.model_hash for report in reports})
+        epsilons = [report.privacy.epsilon for report in reports if report.privacy]
         attendance = self._run.attendance(round)
         counted = "" if together else "no peer merged another's update"
         if attendance is not None:
@@ -137,6 +139,7 @@ class EventNarrator:
             f"merging took accuracy from {number(before)} to {number(after)}" if after else "",
             counted,
             "" if complete in (1, None) else f"{complete:.0%} arrived",
+            f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",
             f"{len(reports)} peers, {'one model' if models == 1 else f'{models} models'}",
         ]
         return f"round {round} is over: {', '.join(part for part in parts if part)}"

@@ -11,6 +11,7 @@ from p2pfl_torrent.wording import (
     describe_counted_updates,
     milliseconds,
     rate,
+    rounded_up,
     size,
 )
 
@@ -112,6 +113,8 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
         parts.append("too few updates for the aggregator's guarantee")
     if report.untouched:
         parts.append(f"chunks without any update: {report.untouched}")
+    if report.privacy is not None:
+        parts.append(f"epsilon {rounded_up(report.privacy.epsilon)} so far")
     parts.append(f"{size(report.bytes_payload)} in {report.seconds:.1f} s")
     parts.append(f"model {report.model_hash[:8]}")
     return f"round {report.round} finished: {', '.join(parts)}"

@@ -11,7 +11,16 @@ from p2pfl_torrent.report.plotting import format_bit_rate
 from p2pfl_torrent.report.round_attendance import describe_attendance, round_attendance
 from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
 from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links
-from p2pfl_torrent.wording import ALONE, LATE, counted, describe_rounds, duration, in_rounds, named
+from p2pfl_torrent.wording import (
+    ALONE,
+    LATE,
+    counted,
+    describe_privacy_loss,
+    describe_rounds,
+    duration,
+    in_rounds,
+    named,
+)
 
 MAX_SENTENCES = 5  # most peers with a sentence each; more are summarised
 ABSENT = ("missing", "dead", "dropped")
@@ -47,6 +56,7 @@ def highlights(run: RunSummary) -> list[str]:
     return [
         *_learning(run),
         *_models(run),
+        *_privacy(run),
         *_links(run, links),
         *_absent(run, links),
         *_late(run),
@@ -91,6 +101,15 @@ def _models(run: RunSummary) -> Iterator[str]:
         yield f"{who} peers hold the same model after round {last}."
     elif count > 1:
         yield f"After round {last} the peers hold {len(hashes)} different models."
+
+
+def _privacy(run: RunSummary) -> Iterator[str]:
+    """State the largest privacy loss of any peer."""
+    reports = (peer.last_report for peer in run.peers.values())
+    losses = [report.privacy for report in reports if report and report.privacy]
+    if losses:
+        worst = max(losses, key=lambda loss: loss.epsilon)
+        yield describe_privacy_loss(worst.updates, worst.epsilon, worst.record_epsilon, worst.delta)
 
 
 def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:

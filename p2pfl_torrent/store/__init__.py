@@ -9,6 +9,7 @@ from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import Checkpoints
 from p2pfl_torrent.store.database import check_format, has_database, quarantine
 from p2pfl_torrent.store.lock import locked
+from p2pfl_torrent.store.privacy_account import load_account, save_account
 from p2pfl_torrent.store.store_errors import DamagedError, StoreError
 from p2pfl_torrent.store.stored_genesis import delete_swarm, load_genesis, save_genesis
 from p2pfl_torrent.store.update_store import Store
@@ -21,6 +22,8 @@ __all__ = [
     "check_format",
     "delete_swarm",
     "has_database",
+    "load_account",
+    "save_account",
     "save_addresses",
     "save_genesis",
     "load_addresses",

@@ -68,6 +68,21 @@ def as_floats(dtype: str, values: Array) -> npt.NDArray[np.floating]:
     return values  # type: ignore[return-value]  # a float dtype by the spec
 
 
+def widened(values: Array) -> npt.NDArray[np.float64]:
+    """Return a float64 copy of an array of any exchanged dtype."""
+    is_bfloat16 = values.dtype == NUMPY_DTYPES["BF16"]
+    return (as_floats("BF16", values) if is_bfloat16 else values).astype(np.float64)
+
+
+def float64_change(values: Array, before: Array) -> npt.NDArray[np.float64]:
+    """Return ``values - before`` in float64, with 0 where that is not finite, as in a mask."""
+    change = widened(values)
+    with np.errstate(over="ignore", invalid="ignore"):
+        change -= widened(before)
+    change[~np.isfinite(change)] = 0.0
+    return change
+
+
 def write_rounded(out: Array, values: npt.NDArray[np.float64]) -> None:
     """Write float64 values to an array of any float dtype, rounding each once."""
     out[...] = float64_to_bfloat16(values) if out.dtype == NUMPY_DTYPES["BF16"] else values

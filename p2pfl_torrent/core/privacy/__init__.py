@@ -1,0 +1,1 @@
+"""Differential privacy: updates are clipped and get noise, and the privacy loss is counted."""
