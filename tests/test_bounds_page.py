@@ -25,6 +25,7 @@ WIRE = (
     "overlay.gossip", "overlay.gossip_packets", "overlay.limits", "overlay.name_lookup",
     "overlay.receive_budget", "protocols.admission_protocol", "protocols.member_protocol",
     "protocols.state_protocol",
+    "overlay.http_proxy", "overlay.websocket",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, cast
 
 import trio
@@ -30,6 +31,7 @@ from p2pfl_torrent.overlay.muxer import YamuxNegotiator
 from p2pfl_torrent.overlay.negotiation import BoundedSelector
 from p2pfl_torrent.overlay.route import Route
 from p2pfl_torrent.overlay.tcp_transport import BoundedTcp, ExactTcpStream
+from p2pfl_torrent.overlay.websocket_transport import unwrap_websocket
 from p2pfl_torrent.overlay.yamux import YamuxConn
 
 if TYPE_CHECKING:
@@ -142,14 +144,8 @@ class BoundedSwarm(Swarm):
             await stream.close()
             return
         self._inbound_by_ip[ip] = self._inbound_by_ip.get(ip, 0) + 1
-        raw = RawConnection(stream, False)
         try:
-            self._handshaking += 1
-            try:
-                muxed = await self.upgrade_inbound_raw_conn(raw, maddr)
-            finally:
-                self._handshaking -= 1
-            await cast(YamuxConn, muxed).event_closed.wait()
+            await self._serve_connection(stream, maddr)
         except Exception:
             # py-libp2p has no common error class for what a stranger's bytes can cause. Whatever it
             # raises, only this socket is closed.
@@ -160,6 +156,18 @@ class BoundedSwarm(Swarm):
                 self._inbound_by_ip[ip] = remaining
             with trio.CancelScope(shield=True):
                 await stream.close()
+
+    async def _serve_connection(self, stream: ExactTcpStream, maddr: Multiaddr) -> None:
+        """Do the handshakes as the side that was dialled, and wait until the connection closes."""
+        unwrapping = unwrap_websocket(stream, self._tcp.open_sockets, self.limits.handshake_timeout)
+        async with AsyncExitStack() as stack:
+            self._handshaking += 1
+            try:
+                raw = RawConnection(await stack.enter_async_context(unwrapping), False)
+                muxed = await self.upgrade_inbound_raw_conn(raw, maddr)
+            finally:
+                self._handshaking -= 1
+            await cast(YamuxConn, muxed).event_closed.wait()
 
     def _is_address_allowed(self, ip: str) -> bool:
         return (

@@ -23,6 +23,7 @@ from p2pfl_torrent.overlay.dialing import (
 )
 from p2pfl_torrent.overlay.name_lookup import DNSADDR, NameLookup
 from p2pfl_torrent.overlay.route import Route
+from p2pfl_torrent.overlay.websocket_transport import ConnectOver, WebSocketAddress, WebSocketDialer
 
 if TYPE_CHECKING:
     from libp2p.network.connection.swarm_connection import SwarmConn
@@ -38,10 +39,11 @@ class Connector:
             this host does not use relays.
     """
 
-    def __init__(self, network: BoundedSwarm) -> None:
+    def __init__(self, network: BoundedSwarm, connect_over: ConnectOver) -> None:
         self.dial_circuit: Callable[[str, str], Awaitable[None]] | None = None
         self._network = network
         self._name_lookup = NameLookup()
+        self._websockets = WebSocketDialer(self._name_lookup, connect_over)
 
     async def connect(self, peer_id: str, addrs: Sequence[str]) -> None:
         """Connect to a peer, unless it is connected already.
@@ -79,6 +81,9 @@ class Connector:
         maddr = parse_peer_address(str(peer), address)
         full_address = address if maddr.get_peer_id() else f"{address}/p2p/{peer}"
         try:
+            if (websocket := WebSocketAddress.parse(maddr)) is not None:
+                await self._websockets.dial(str(peer), maddr, websocket)
+                return
             targets = await self._name_lookup.resolve(maddr)
         except DialError as error:
             raise DialError(f"{full_address}: {error}") from error

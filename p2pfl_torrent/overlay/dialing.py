@@ -37,6 +37,7 @@ things worse: both sides lose the work they have done, the next dial starts from
 in the end none succeeds."""
 
 _HOST_PROTOCOLS = ("ip4", "ip6", "dns", "dns4", "dns6")
+_TRANSPORTS = ("tcp", "tcp/ws", "tcp/wss", "tcp/tls/ws", "tcp/tls/sni/ws")
 
 Attempt = Callable[[str], Awaitable[None]]
 
@@ -206,8 +207,9 @@ def parse_peer_address(peer_id: str, address: str) -> Multiaddr:
         raise DialError(f"{address[:80]!r} is not a multiaddress") from error
     if named_peer not in (None, peer_id):
         raise DialError(f"{address} is another peer's address")
-    if names[1:] not in (["tcp"], ["tcp", "p2p"]) or names[0] not in _HOST_PROTOCOLS:
-        raise DialError(f"{address}: only TCP addresses can be reached")
+    transport = "/".join(names[1:]).removesuffix("/p2p")
+    if transport not in _TRANSPORTS or names[0] not in _HOST_PROTOCOLS:
+        raise DialError(f"{address}: only TCP and WebSocket addresses can be reached")
     return maddr
 
 

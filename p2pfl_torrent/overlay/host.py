@@ -81,7 +81,7 @@ class Host:
         self.network.set_stream_handler(self._serve_stream)
         self._connection_listener = ConnectionListener(self.network)
         self.network.register_notifee(self._connection_listener)
-        self.connector = Connector(self.network)
+        self.connector = Connector(self.network, self.connect_over)
         self._dialer = Dialer(self.connector.connect)
         self.network.connection_callbacks.append(self._on_connection)
         self._nursery: trio.Nursery | None = None  # runs dials and bridges while the host is open

@@ -23,6 +23,8 @@ from p2pfl_torrent.overlay.route import Endpoint, Route
 MAX_READ = 128 << 10
 READ_AHEAD = 256 << 10
 
+RESET = "the other side reset the connection"
+
 KEEPALIVE_IDLE = 25
 """Seconds of silence before TCP probes a connection. Some routers forget one after 30 seconds."""
 
@@ -99,9 +101,7 @@ class ExactTcpStream(TrioTCPStream):
                 try:
                     data = await self.stream.receive_some(READ_AHEAD)
                 except trio.BrokenResourceError as error:
-                    raise ConnectionClosedError(
-                        "the other side reset the connection", transport="tcp"
-                    ) from error
+                    raise ConnectionClosedError(RESET, transport="tcp") from error
                 # Closed by this side; py-libp2p expects this to look like the end.
                 except trio.ClosedResourceError:
                     data = b""
@@ -157,17 +157,27 @@ class BoundedTcp(TCP):
         if host is None or port is None:
             raise OpenConnectionError(f"{maddr} has no TCP address")
         try:
-            stream = await trio.open_tcp_stream(host, int(port))
+            stream = await open_tcp_socket(host, int(port))
         except OSError as error:
-            raise OpenConnectionError(_plain_reason(error)) from error
+            raise OpenConnectionError(plain_reason(error)) from error
         return RawConnection(ExactTcpStream(stream, self.open_sockets), True)
 
 
-def _plain_reason(error: OSError) -> str:
+async def open_tcp_socket(host: str, port: int) -> trio.SocketStream:
+    """Open a TCP connection that is kept alive, and that forked children do not keep open."""
+    stream = await trio.open_tcp_stream(host, port)
+    keep_alive(stream)
+    _sockets.add(stream.socket)
+    return stream
+
+
+def plain_reason(error: OSError) -> str:
     """Return the reasons of a failed dial, which trio keeps in a list behind a general message."""
     causes = getattr(error.__cause__, "exceptions", ()) or (error,)
     return "; ".join(
-        os.strerror(cause.errno) if cause.errno else cause.strerror or str(cause)
+        os.strerror(cause.errno)
+        if cause.errno and cause.errno > 0
+        else cause.strerror or str(cause)
         for cause in causes
         if isinstance(cause, OSError)
     )

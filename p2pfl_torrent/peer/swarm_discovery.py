@@ -37,13 +37,15 @@ from p2pfl_torrent.core.membership.member_messages import (
     swarm_rank,
 )
 from p2pfl_torrent.core.membership.member_table import MemberTable
-from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.peers import CIRCUIT, PeerId
 from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError, NotAdmittedError
+from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.gossip import Gossip
 from p2pfl_torrent.overlay.host import Host, StreamHandler
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.overlay.stream import Stream
+from p2pfl_torrent.overlay.websocket_transport import with_tls
 from p2pfl_torrent.peer.adapters import StreamAdapter, open_stream
 from p2pfl_torrent.peer.admission_controller import ask_refusal_reason
 from p2pfl_torrent.protocols.member_protocol import (
@@ -57,6 +59,7 @@ from p2pfl_torrent.store import load_addresses
 
 JOIN_TIMEOUT = 10.0  # seconds for one answer of a bootstrap node, dialling included
 GRACE_PERIOD = 1.0  # seconds in which the others may still answer after one knows the swarm
+HTTPS_PORT = 443
 RETRY_PAUSE = 0.5  # seconds before the second attempt; doubles each time
 
 
@@ -237,9 +240,9 @@ async def _find_known(
 async def _find_new(
     host: Host, bootstrap: Sequence[str], terms: Terms, proposed: Genesis, attempts: int
 ) -> SwarmInfo:
-    listed = parse_bootstrap(bootstrap)
+    listed = group_by_peer(parse_bootstrap(bootstrap))
     # Sorted, so that peers which propose a swarm at the same time do so at the same bootstrap node.
-    nodes = sorted({node for node in listed if node[0] != host.peer_id})
+    nodes = sorted(node for node in listed.items() if node[0] != host.peer_id)
     request = Join(encode_terms(terms), b"", b"")
     failures: dict[str, str] = {}
     reached: list[_BootstrapNode] = []
@@ -253,7 +256,7 @@ async def _find_new(
         reached = list(answers)
         if len(reached) == len(nodes):
             break
-    may_be_first = len(nodes) < len(set(listed))  # this peer is listed: others will find it
+    may_be_first = host.peer_id in listed  # this peer is listed: others will find it
     if nodes and not reached and not may_be_first:
         raise BootstrapUnreachableError(_unreachable_message(failures, attempts))
     return await _propose(host, reached, terms, proposed)
@@ -267,12 +270,23 @@ def _unreachable_message(failures: Mapping[str, str], attempts: int) -> str:
     tries = "1 attempt" if attempts == 1 else f"{attempts} attempts"
     return (
         f"No bootstrap peer could be reached after {tries}: {reasons}. Check "
-        "network.bootstrap, and that the peer there is running."
+        f"network.bootstrap, and that the peer there is running.{_tls_hint(failures)}"
     )
 
 
-_BootstrapNode = tuple[PeerId, str]
-"""A bootstrap node and its address."""
+def _tls_hint(failures: Mapping[str, str]) -> str:
+    """Suggest TLS if a firewall may have ended a plain connection to the port for HTTPS."""
+    for address in failures:
+        if f"/tcp/{HTTPS_PORT}/p2p/" in address and CIRCUIT not in address:
+            return (
+                " This network may let only TLS through, or have a proxy (HTTPS_PROXY): if its "
+                f"staff agree, use {with_tls(address)}."
+            )
+    return ""
+
+
+_BootstrapNode = tuple[PeerId, tuple[str, ...]]
+"""A bootstrap node and its addresses. Messages name it by the first."""
 
 
 async def _propose(
@@ -305,15 +319,15 @@ async def _ask_all(
     async with trio.open_nursery() as nursery:
 
         async def ask_one(node: _BootstrapNode) -> None:
-            peer, address = node
+            peer, addresses = node
             try:
-                answer = await ask_peer(host, peer, [address], request, JOIN_TIMEOUT)
+                answer = await ask_peer(host, peer, addresses, request, JOIN_TIMEOUT)
             except NotAdmittedError as error:
                 answer = Refused(str(error)[:MAX_REFUSAL])
             except (EdgeClosedError, RemoteProtocolError) as error:
                 refusal = await ask_refusal_reason(host, peer, name)
                 if refusal is None:
-                    failures[address] = str(error)
+                    failures[addresses[0]] = str(error)
                     return
                 answer = Refused(refusal[:MAX_REFUSAL])
             answers[node] = answer
@@ -336,7 +350,7 @@ def _swarms_in(
     """
     found: list[SwarmInfo] = []
     mismatch: GenesisMismatchError | None = None
-    for (peer, address), answer in answers.items():
+    for (peer, (address, *_)), answer in answers.items():
         try:
             if isinstance(answer, Welcome):
                 found.append(read_welcome(answer, peer, terms))

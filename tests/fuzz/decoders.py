@@ -59,6 +59,7 @@ from p2pfl_torrent.overlay.identity import Identity, is_peer_id
 from p2pfl_torrent.overlay.negotiation import NEGOTIATION_ERRORS, BoundedCommunicator
 from p2pfl_torrent.overlay.noise import NoiseSession
 from p2pfl_torrent.overlay.send_queue import DATA, FIN, HEADER, PING, SYN, WINDOW_UPDATE
+from p2pfl_torrent.overlay.websocket_transport import WebSocketAddress
 from p2pfl_torrent.overlay.yamux import YamuxConn
 from p2pfl_torrent.protocols import member_protocol, state_protocol
 from tests.fuzz import admission
@@ -274,7 +275,7 @@ def address(data: bytes) -> None:
     """An address from a member's record. The same text is also tried as a PeerId."""
     text = data.decode("utf-8", "replace")
     is_peer_id(text)
-    parse_peer_address(PEER, text)
+    WebSocketAddress.parse(parse_peer_address(PEER, text))
 
 
 def gossip(data: bytes) -> None:
@@ -428,7 +429,11 @@ def _decoders() -> dict[str, Decoder]:
     available = tuple(
         bytes.fromhex(c["frame"])[5:] for c in EXCHANGE["messages"] if c["name"] == "Availability"
     )
-    addresses = (b"/ip4/192.0.2.1/tcp/4001", b"/dns/a.example/tcp/4001/p2p/" + PEER.encode())
+    addresses = (
+        b"/ip4/192.0.2.1/tcp/4001",
+        b"/dns/a.example/tcp/4001/p2p/" + PEER.encode(),
+        b"/dns4/a.example/tcp/443/tls/sni/b.example/ws",
+    )
     state_questions = [case for case in STATE["messages"] if case["name"] == "GetState"]
     state_answers = [case for case in STATE["messages"] if case["name"] != "GetState"]
     sizes = tuple(len(q).to_bytes(4, "big") + q for q in questions)
