@@ -55,6 +55,7 @@ ON_THE_PAGE_OF_LOGS = {
         "WaitingForMembers",
         "MemberChanged",
         "EdgeChanged",
+        "ReachabilityChanged",
         "StateProgress",
         "RoundStarted",
         "TrainingProgress",

@@ -47,6 +47,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.WaitingForMembers(3, 6, 87.0),
     user_events.MemberChanged(B, "dead", (A,)),
     user_events.EdgeChanged(B, "open", seconds=0.142),
+    user_events.ReachabilityChanged("hidden", "", (f"/dns4/meet.example.org/tcp/443/p2p/{B}",)),
     user_events.StateProgress(31457280, 46800000, (A, B), 5.0),
     user_events.RoundStarted(1, HASH, 6),
     user_events.TrainingProgress(1, 15, 63, 1.44),

@@ -24,7 +24,8 @@ WIRE = (
     "exchange.exchange_driver", "exchange.membership_driver", "overlay.dialing",
     "overlay.gossip", "overlay.gossip_packets", "overlay.limits", "overlay.name_lookup",
     "overlay.receive_budget", "protocols.admission_protocol", "protocols.member_protocol",
-    "protocols.state_protocol",
+    "protocols.state_protocol", "overlay.autonat", "overlay.hole_punching",
+    "overlay.libp2p_messages", "overlay.observed_address",
     "overlay.http_proxy", "overlay.websocket",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
@@ -56,7 +57,14 @@ def test_all_bounds_of_a_module_are_documented(module: str) -> None:
     assert not missing
 
 
-@pytest.mark.parametrize("limits", ["overlay.limits.HostLimits", "overlay.gossip.GossipLimits"])
+@pytest.mark.parametrize(
+    "limits",
+    [
+        "overlay.limits.HostLimits",
+        "overlay.gossip.GossipLimits",
+        "overlay.relay_server.RelayLimits",
+    ],
+)
 def test_all_limits_of_a_host_are_documented(limits: str) -> None:
     fields = dataclasses.fields(pkgutil.resolve_name(PACKAGE + limits))
     assert {f"{limits}.{field.name}" for field in fields} <= ROWS.keys()

@@ -26,6 +26,7 @@ from p2pfl_torrent.core.user_events import (
     PeerDropped,
     PeerEvent,
     PeerStatistics,
+    ReachabilityChanged,
     RoundClosed,
     RoundFinished,
     RoundReport,
@@ -85,6 +86,7 @@ EVERY_KIND: tuple[PeerEvent, ...] = (
     WaitingForMembers(1, 2, 60.0),
     MemberChanged(B, "dead", (A,)),
     EdgeChanged(B, "open", seconds=0.25),
+    ReachabilityChanged("hidden", "", (f"/dns4/meet.example.org/tcp/443/p2p/{B}",)),
     StateProgress(1000, 2000, (A,), 5.0),
     RoundStarted(1, "ab" * 32, 2),
     TrainingProgress(1, 3, 10, 0.5),
@@ -182,7 +184,14 @@ def test_each_event_is_written_to_the_right_files(tmp_path: Path) -> None:
             log.write(event)
     assert [logged.event for logged in read_events(tmp_path)] == list(EVERY_KIND)
     connections = [json.loads(line)["event"] for line in lines(tmp_path / CONNECTIONS)]
-    assert connections == ["Joined", "MemberChanged", "EdgeChanged", "PeerDropped", "Left"]
+    assert connections == [
+        "Joined",
+        "MemberChanged",
+        "EdgeChanged",
+        "ReachabilityChanged",
+        "PeerDropped",
+        "Left",
+    ]
     exchange = lines(tmp_path / EXCHANGE)
     words = [line.split()[1] for line in exchange]
     assert words == [

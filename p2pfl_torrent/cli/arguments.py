@@ -214,6 +214,14 @@ def _bootstrap(commands: Any) -> None:
         help="address to listen on, repeatable (/ip4/127.0.0.1/tcp/0)",
     )  # fmt: skip
     command.add_argument(
+        "--announce", action="append", metavar="MULTIADDR",
+        help="address that peers should use instead, such as a host name; repeatable",
+    )  # fmt: skip
+    command.add_argument(
+        "--relay-rate", type=_megabits, default=100.0, metavar="MBIT",
+        help="Mbit/s relayed in all for members that cannot be dialled; 0: none (100)",
+    )  # fmt: skip
+    command.add_argument(
         "--state", metavar="DIR", help="keep the key here, so that the address stays the same"
     )
     _add_json_option(command, "the addresses")
@@ -367,6 +375,12 @@ def _positive_number(unit: str, most: float) -> Any:
         return value
 
     return amount
+
+
+def _megabits(text: str) -> float:
+    if not re.fullmatch(r"\d{1,6}(\.\d{1,3})?", text):
+        raise argparse.ArgumentTypeError(f"{quoted(text)} is not a number of Mbit/s, such as 100")
+    return float(text)
 
 
 def _data_part(text: str) -> tuple[int, int]:

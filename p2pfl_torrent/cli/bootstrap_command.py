@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from pathlib import Path
 
 from p2pfl_torrent.cli.command_output import STDOUT, check_writable, write_json
 
 DEFAULT_LISTEN = ("/ip4/127.0.0.1/tcp/0",)  # reachable from this machine only
+BYTES_PER_MEGABIT = 125_000
 
 
 def run(arguments: Namespace) -> int:
@@ -21,10 +23,18 @@ def run(arguments: Namespace) -> int:
         if arguments.json != STDOUT:
             for address in addrs:
                 print(address, flush=True)
+        if arguments.relay_rate and (arguments.listen or arguments.announce):
+            print(
+                f"relays for members that cannot be dialled, {arguments.relay_rate:g} Mbit/s in "
+                "all (--relay-rate; 0: off)",
+                file=sys.stderr,  # scripts take each line of standard output for an address
+            )
 
     run_bootstrap(
         tuple(arguments.listen or DEFAULT_LISTEN),
         Path(arguments.state) if arguments.state else None,
         ready,
+        tuple(arguments.announce or ()),
+        arguments.relay_rate * BYTES_PER_MEGABIT,
     )
     return 0

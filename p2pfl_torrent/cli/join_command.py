@@ -148,6 +148,10 @@ def train_rounds(
         reports.append(report)
         solo = solo + 1 if report.solo and not allow_solo else 0
         if solo == MAX_SOLO:
+            if unreachable := peer.statistics().unreachable:
+                from p2pfl_torrent.peer.connectivity import describe_unreachable
+
+                raise NoOtherMembersError(describe_unreachable(unreachable))
             raise NoOtherMembersError(
                 f"There was no other member for {MAX_SOLO} rounds in a row. Start the others, then "
                 "run this command again."

@@ -581,8 +581,8 @@ class NetworkSection:
     listen: list[str] = local_key(
         ["/ip4/127.0.0.1/tcp/0"],
         "multiaddrs to listen on",
-        "this machine only; /ip4/0.0.0.0/tcp/4001 accepts other machines, too",
-        Bounds(1, 16),
+        "this machine only; /ip4/0.0.0.0/tcp/4001 accepts other machines, too; [] nobody",
+        Bounds(most=16),
         normalize=_without_blanks,
     )
     bootstrap: list[str] = local_key(
@@ -595,7 +595,19 @@ class NetworkSection:
     announce: list[str] = local_key(
         [],
         "addresses that others should use instead, such as a router's",
-        "right without a router or firewall between the peers",
+        "a bootstrap node finds out how this peer can be reached",
+        Bounds(most=16),
+        normalize=_without_blanks,
+    )
+    relay: bool = local_key(
+        False,
+        "relay for members that cannot be dialled and have this peer in `bootstrap`",
+        "a site carries no traffic of others unless it agrees to",
+    )
+    relay_nodes: list[str] = local_key(
+        [],
+        "addresses of libp2p relays through which others reach this peer if it cannot be dialled",
+        "the nodes in `bootstrap` relay",
         Bounds(most=16),
         normalize=_without_blanks,
     )

@@ -264,6 +264,8 @@ class PeerConfig:
         _check_form("network.announce", network.announce, _ADDRESS, "/ip4/192.0.2.1/tcp/4001")
         _check_form("network.bootstrap", network.bootstrap, _ADDRESS_OF_PEER,
                     "/ip4/192.0.2.1/tcp/4001/p2p/12D3KooW..., as that peer printed it")  # fmt: skip
+        _check_form("network.relay_nodes", network.relay_nodes, _ADDRESS_OF_PEER,
+                    "/ip4/192.0.2.1/tcp/4001/p2p/12D3KooW...")  # fmt: skip
         _check_form("security.allow", self.security.allow, peer_id, "12D3KooW...")
         _check_form("security.authorities", self.security.authorities, peer_id, "12D3KooW...")
         _check_form("topology.members", self.topology.members, peer_id, "12D3KooW...")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NewType
 
 PeerId = NewType("PeerId", str)
@@ -18,3 +18,8 @@ MAX_PEER_ID = 64  # characters: an Ed25519 id has 52, a hashed RSA id 46
 
 CIRCUIT = "/p2p-circuit"
 """Marks an address that leads through a relay: the relay's address, this, and the peer's id."""
+
+
+def is_hidden(addrs: Iterable[str]) -> bool:
+    """Whether a member with these addresses expects that others cannot dial it directly."""
+    return any(CIRCUIT in address for address in addrs)

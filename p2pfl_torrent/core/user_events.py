@@ -321,6 +321,10 @@ class PeerStatistics:
         requests_sent: blocks requested.
         blocks_refused: blocks that did not match their owner's hash.
         banned: peers banned for breaking the protocol, the worst first; at most 16.
+        bytes_relayed_down, bytes_relayed_up: all bytes so far that went through relays, with their
+            encryption and control messages.
+        unreachable: members that this peer cannot dial, and that cannot dial it, for lack of a
+            relay.
     """
 
     peer: PeerId
@@ -343,6 +347,9 @@ class PeerStatistics:
     requests_sent: int
     blocks_refused: int
     banned: tuple[Ban, ...] = ()
+    bytes_relayed_down: int = 0
+    bytes_relayed_up: int = 0
+    unreachable: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -394,19 +401,38 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class EdgeChanged:
-    """A connection to a neighbour was opened or closed.
+    """A connection to a neighbour was opened or closed, or cannot be opened.
 
     Attributes:
         neighbour: the peer at the other end.
-        change: "open" or "closed".
-        reason: why the connection was refused, "" otherwise.
+        change: "open", "closed", or "unreachable" for a member that cannot be dialled and has not
+            been reached through a relay for several seconds.
+        reason: why the connection was refused or the member is unreachable, "" otherwise.
         seconds: from the first dial until it was open; None if it was closed.
+        via: the address of the relay that carries an open connection; "" if it is direct.
     """
 
     neighbour: PeerId
     change: str
     reason: str = ""
     seconds: float | None = None
+    via: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ReachabilityChanged:
+    """This peer has found out how others reach it. Not reported within one local network.
+
+    Attributes:
+        status: "open" (it can be dialled), "hidden" (it cannot), or "unknown" (no bootstrap node
+            could test it).
+        address: where an open peer was reached; "" otherwise.
+        relays: the addresses of the relays through which others can reach it.
+    """
+
+    status: str
+    address: str = ""
+    relays: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -635,6 +661,7 @@ PeerEvent = (
     | WaitingForMembers
     | MemberChanged
     | EdgeChanged
+    | ReachabilityChanged
     | StateProgress
     | RoundStarted
     | TrainingProgress

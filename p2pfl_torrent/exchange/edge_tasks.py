@@ -96,11 +96,19 @@ class EdgeTasks:
             self._tasks.pop(peer).scope.cancel()
         for peer, addrs in desired.items():
             task = self._tasks.get(peer)
+            if task is not None and self._dials_in_vain(peer, task, addrs):
+                self._tasks.pop(peer).scope.cancel()
+                task = None
             if task is not None:
                 task.addrs = addrs or task.addrs
             elif self.nursery is not None:
                 task = self._tasks[peer] = EdgeTask(addrs, trio.CancelScope())
                 self.nursery.start_soon(self._run, peer, task)
+
+    def _dials_in_vain(self, peer: PeerId, task: EdgeTask, addrs: Sequence[str]) -> bool:
+        """Whether a task still tries to connect, although the neighbour has new addresses."""
+        is_open = peer in self._edges and self._edges[peer].open
+        return not is_open and not set(addrs) <= set(task.addrs)
 
     async def _run(self, peer: PeerId, task: EdgeTask) -> None:
         with task.scope:

@@ -1,8 +1,8 @@
 """Drives one membership machine: its timers, probes, synchronisation and gossip.
 
 The node that owns the driver reports what it receives on the chunk streams, and builds the overlay
-from the roster. All methods except ``run`` and ``leave`` are synchronous, and none fails because of
-data from another peer, unless its docstring says so.
+from the roster. All methods except ``run``, ``introduce`` and ``leave`` are synchronous, and none
+fails because of data from another peer, unless its docstring says so.
 """
 
 from __future__ import annotations
@@ -164,6 +164,16 @@ class MembershipDriver:
     def set_ready(self, joined_round: int) -> None:
         """See ``Membership.set_ready``."""
         self._apply(self.machine.set_ready(joined_round))
+
+    def moved(self, addrs: Sequence[str]) -> None:
+        """See ``Membership.moved``."""
+        self._apply(self.machine.moved(addrs))
+
+    async def introduce(self, node: PeerId, addrs: Sequence[str]) -> None:
+        """Send a bootstrap node the records that it lacks, and return when that is done."""
+        effect = SyncWith(node, tuple(addrs), self.machine.policy.sync_timeout)
+        for _ in range(2):  # the first time, it may only learn of the swarm
+            await self._synchronise_with(effect)
 
     def round_changed(self, round: int) -> None:
         """See ``Membership.round_changed``."""

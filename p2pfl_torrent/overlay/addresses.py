@@ -30,6 +30,11 @@ def group_by_peer(addresses: Iterable[tuple[PeerId, str]]) -> dict[PeerId, tuple
     return {peer: tuple(group) for peer, group in groups.items()}
 
 
+def with_peer_id(addresses: Iterable[str], peer: str) -> tuple[str, ...]:
+    """Append a peer's id to those addresses that have none: users need not write it."""
+    return tuple(one if "/p2p/" in one else f"{one.rstrip('/')}/p2p/{peer}" for one in addresses)
+
+
 def ip_of(address: str) -> IpAddress | None:
     """Return the IP address with which a multiaddr begins; None if it begins otherwise."""
     parts = address.split("/", 3)

@@ -35,12 +35,12 @@ class Connector:
     """Dials the addresses of a peer: direct ones first, and then those that lead through a relay.
 
     Attributes:
-        dial_circuit: connects to a peer at a circuit address, or raises :class:`DialError`. None if
-            this host does not use relays.
+        dial_circuit: connects to a peer at circuit addresses with one relay, or raises
+            :class:`DialError`. None if this host does not use relays.
     """
 
     def __init__(self, network: BoundedSwarm, connect_over: ConnectOver) -> None:
-        self.dial_circuit: Callable[[str, str], Awaitable[None]] | None = None
+        self.dial_circuit: Callable[[str, Sequence[str]], Awaitable[None]] | None = None
         self._network = network
         self._name_lookup = NameLookup()
         self._websockets = WebSocketDialer(self._name_lookup, connect_over)
@@ -59,19 +59,34 @@ class Connector:
         if not addrs:
             raise DialError(f"no address of {peer} is known")
         self._network.unblock_peer(peer)  # py-libp2p refuses a peer for 60 s after a failed dial
-        addrs = addrs[:MAX_ADDRESSES]
-        circuits = [address for address in addrs if CIRCUIT in address and self.dial_circuit]
-        direct = [address for address in addrs if address not in circuits]
+        direct = [address for address in addrs[:MAX_ADDRESSES] if CIRCUIT not in address]
         if len(direct) > 1:
             direct = dial_order(direct, local_interfaces())
-        failures = await happy_eyeballs(direct, partial(self._dial, peer), fallbacks=circuits)
+        circuits = self._circuits_by_relay(addrs[:MAX_ADDRESSES])
+
+        async def attempt(address: str) -> None:
+            if address in circuits and self.dial_circuit is not None:
+                await self.dial_circuit(peer_id, circuits[address])
+            else:
+                await self._dial(peer, address)
+
+        failures = await happy_eyeballs(direct, attempt, fallbacks=list(circuits))
         if failures is not None:
             raise DialError("; ".join(dict.fromkeys(failures)))
 
+    def _circuits_by_relay(self, addrs: Sequence[str]) -> dict[str, list[str]]:
+        """Group the circuit addresses under the first with each relay, connected relays first."""
+        groups: dict[str, list[str]] = {}
+        for address in addrs:
+            if CIRCUIT in address:
+                relay = address.partition(CIRCUIT)[0].rpartition("/")[2]
+                groups.setdefault(relay, []).append(address)
+        connected = set(map(str, self._network.connections)) if len(groups) > 1 else set()
+        ordered = sorted(groups, key=lambda relay: relay not in connected)
+        return {groups[relay][0]: groups[relay] for relay in ordered}
+
     async def _dial(self, peer: ID, address: str) -> None:
-        if CIRCUIT in address and self.dial_circuit is not None:
-            await self.dial_circuit(str(peer), address)
-        elif address.startswith(DNSADDR):
+        if address.startswith(DNSADDR):
             await self._dial_listed(peer, address)
         else:
             await self._dial_direct(peer, address)

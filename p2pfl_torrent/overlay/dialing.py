@@ -12,6 +12,7 @@ from multiaddr import Multiaddr
 from multiaddr.exceptions import MultiaddrError
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.peers import CIRCUIT
 from p2pfl_torrent.overlay.negotiation import NEGOTIATION_ERRORS
 
 CONNECTION_ATTEMPT_DELAY = 0.25
@@ -20,7 +21,8 @@ attempt delay of RFC 8305, which recommends 0.25). When an attempt fails, the ne
 once."""
 
 FALLBACK_DELAY = 1.0
-"""Seconds before a peer is dialled through a relay while its direct addresses do not answer."""
+"""Seconds before a peer is dialled through a relay while its direct addresses, or another relay, do
+not answer."""
 
 MAX_ADDRESSES = 16
 """Addresses tried for one peer. Other peers supply them, so their number must be limited."""
@@ -158,7 +160,7 @@ async def happy_eyeballs(
     Returns None after a success, or else the messages of all failures.
 
     Args:
-        fallbacks: tried in the same way when all addresses have failed, or after FALLBACK_DELAY.
+        fallbacks: tried in turn when all addresses have failed, or after FALLBACK_DELAY.
     """
     failures: list[str] = []
     succeeded = False
@@ -174,22 +176,22 @@ async def happy_eyeballs(
             succeeded = True
             race.cancel_scope.cancel()
 
-    async def try_all(addresses: Sequence[str], all_failed: trio.Event) -> None:
+    async def try_all(addresses: Sequence[str], delay: float, all_failed: trio.Event) -> None:
         async with trio.open_nursery() as nursery:
             for address in addresses[:MAX_ADDRESSES]:
                 failed = trio.Event()
                 nursery.start_soon(try_one, address, failed)
-                with trio.move_on_after(CONNECTION_ATTEMPT_DELAY):
+                with trio.move_on_after(delay):
                     await failed.wait()
         all_failed.set()
 
     async with trio.open_nursery() as race:
         all_failed = trio.Event()
-        race.start_soon(try_all, addresses, all_failed)
+        race.start_soon(try_all, addresses, CONNECTION_ATTEMPT_DELAY, all_failed)
         if fallbacks:
             with trio.move_on_after(FALLBACK_DELAY):
                 await all_failed.wait()
-            await try_all(fallbacks, trio.Event())
+            await try_all(fallbacks, FALLBACK_DELAY, trio.Event())
     return None if succeeded else failures
 
 
@@ -211,6 +213,35 @@ def parse_peer_address(peer_id: str, address: str) -> Multiaddr:
     if transport not in _TRANSPORTS or names[0] not in _HOST_PROTOCOLS:
         raise DialError(f"{address}: only TCP and WebSocket addresses can be reached")
     return maddr
+
+
+def is_dialable(peer_id: str, address: str) -> bool:
+    """Whether this is a well-formed direct address of a peer, of a kind that can be dialled."""
+    try:
+        parse_peer_address(peer_id, address)
+    except DialError:
+        return False
+    return True
+
+
+def parse_circuit_address(peer_id: str, address: str) -> tuple[str, str]:
+    """Return the relay in an address of a peer that leads through one, and the relay's address.
+
+    Raises:
+        DialError: the address is malformed, names another peer, or names no relay.
+    """
+    relay_address, _, rest = address.partition(CIRCUIT)
+    if rest not in ("", f"/p2p/{peer_id}"):
+        raise DialError(f"{address[:200]!r} is not a circuit to this peer")
+    if not relay_address:
+        raise DialError("it accepts no connections, and has no relay")
+    try:
+        relay = Multiaddr(relay_address).get_peer_id()
+    except (MultiaddrError, ValueError) as error:
+        raise DialError(f"{address[:80]!r} is not a multiaddress") from error
+    if relay is None or relay == peer_id:
+        raise DialError(f"{address} names no relay")
+    return str(relay), relay_address
 
 
 def failure_reason(error: BaseException) -> str:

@@ -117,6 +117,10 @@ class Host:
         route = self.route_to(peer_id)
         return route.relay if route else ""
 
+    def relays_in_use(self) -> set[str]:
+        """The relays that carry connections of this host."""
+        return {route_of(conn).relay for conn in self.network.get_connections()} - {""}
+
     def on_connect(self, callback: PeerCallback) -> None:
         """Call ``callback(peer_id)`` when the first connection to a peer opens."""
         self._connection_listener.connect_callbacks.append(callback)

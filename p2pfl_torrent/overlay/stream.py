@@ -22,6 +22,9 @@ from p2pfl_torrent.overlay.yamux_stream import YamuxStream
 if TYPE_CHECKING:
     from libp2p.network.stream.net_stream import NetStream
 
+    from p2pfl_torrent.overlay.route import Route
+    from p2pfl_torrent.overlay.yamux import YamuxConn
+
 CLOSE_TIMEOUT = 5.0
 LIBP2P_ERRORS = (
     BaseLibp2pError,
@@ -81,6 +84,36 @@ class Stream:
 
     def __repr__(self) -> str:
         return f"<Stream {self.protocol} with {self.remote}>"
+
+    @property
+    def connection(self) -> YamuxConn:
+        """The connection that carries the stream."""
+        return self._muxed.conn
+
+    @property
+    def route(self) -> Route:
+        """The way that the stream's connection takes."""
+        return self._muxed.conn.secured_conn.route
+
+    def fix_window(self, size: int) -> None:
+        """Let the other side send ``size`` bytes ahead, however much the stream carries."""
+        self._muxed.fix_window(size)
+
+    async def read_some(self, limit: int) -> bytearray:
+        """Return up to ``limit`` bytes, and wait for the first.
+
+        Raises:
+            EndOfStream: the other side closed the stream normally.
+            StreamBroken: the stream or its connection broke.
+        """
+        self._check_usable("read")
+        self._reading = True
+        try:
+            return await self._muxed.receive_buffer.read_some(limit)
+        except LIBP2P_ERRORS as error:
+            self._raise_stream_error("read", error)
+        finally:
+            self._reading = False
 
     async def read_exactly(self, count: int, timeout: float | None = None) -> bytearray:
         """Return the next ``count`` bytes. Limit a ``count`` that comes from the other peer.

@@ -80,6 +80,20 @@ class SwarmRegistry:
         swarm = self._swarms.get(name)
         return None if swarm is None else swarm.admission
 
+    def are_in_one_swarm(self, *peers: str) -> bool:
+        """Whether there is a swarm of which all these peers are admitted members."""
+        return any(
+            all(self._is_member(swarm, PeerId(peer)) for peer in peers)
+            for swarm in self._swarms.values()
+        )
+
+    def _is_member(self, swarm: _Swarm, peer: PeerId) -> bool:
+        record = swarm.census.get(peer)
+        if record is None or record.status == LEFT:
+            return False
+        swarm.admission.tick(self._wall_clock())
+        return swarm.admission.is_allowed(peer)
+
     def store_credential(self, peer: PeerId, credential: bytes) -> None:
         """Store the credential that a peer presented.
 

@@ -97,6 +97,7 @@ class YamuxConn(IMuxedConn):
         send_queue: the queue of everything that is sent.
         buffer_pool: memory for messages, shared by the host's connections.
         reservations: limits the memory for messages that are being received.
+        num_received: grows whenever something is received.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class YamuxConn(IMuxedConn):
         self.send_queue = SendQueue(self.secured_conn)
         self.buffer_pool = buffer_pool if buffer_pool is not None else BufferPool()
         self.reservations = Reservations()
+        self.num_received = 0
         self.streams: dict[int, YamuxStream] = {}
         self._is_stream_allowed = stream_filter
         self._next_id = 1 if conn.is_initiator else 2
@@ -216,6 +218,10 @@ class YamuxConn(IMuxedConn):
                 # A bug in py-libp2p or in a listener, see start().
                 log.exception("closing the connection with %s failed", self.peer_id)
 
+    def ping(self) -> None:
+        """Make the other side send something."""
+        self.send_queue.send_control(PING, SYN, 0)
+
     # Streams
 
     def num_inbound_streams(self) -> int:
@@ -277,6 +283,7 @@ class YamuxConn(IMuxedConn):
 
     def _on_body_received(self) -> None:
         """Handle the end of a frame's body, if this was its last part."""
+        self.num_received += 1
         self._budget.enforce_limit()  # closes this connection if it holds the most unread data
         if self.event_shutting_down.is_set():
             raise SessionBroken("too much unread data on all connections together")
@@ -297,6 +304,7 @@ class YamuxConn(IMuxedConn):
                 this field for the credit (WINDOW_UPDATE), a value to send back (PING) or the reason
                 (GO_AWAY).
         """
+        self.num_received += 1
         if version or frame_type > GO_AWAY:
             raise ProtocolError("the received data is not yamux")
         if frame_type == GO_AWAY:

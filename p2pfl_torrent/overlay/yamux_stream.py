@@ -50,6 +50,7 @@ class YamuxStream(IMuxedStream):
         self.recv_closed = False
         self.reset_received = False
         self.has_large_window = False
+        self._is_window_fixed = False
         self._credit_to_return = 0
         self._changed = trio.Event()
 
@@ -85,11 +86,19 @@ class YamuxStream(IMuxedStream):
             return
         granted, self._credit_to_return = self._credit_to_return, 0
         # So much was received that the stream carries more than small requests.
-        if not self.has_large_window and self.conn.reserve_large_window():
+        if (
+            not (self.has_large_window or self._is_window_fixed)
+            and self.conn.reserve_large_window()
+        ):
             self.has_large_window = True
             granted += LARGE_WINDOW - INITIAL_WINDOW
         self.recv_window += granted
         self.conn.send_queue.send_window_update(self.stream_id, granted)
+
+    def fix_window(self, size: int) -> None:
+        """Set the receive window once and for all, before much was read."""
+        self._is_window_fixed = True
+        self._return_credit(size - INITIAL_WINDOW)
 
     # Reading and writing
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError, FrameStream, MessageStream
+from p2pfl_torrent.core.peers import PeerId, is_hidden
+from p2pfl_torrent.exchange.interfaces import EdgeClosedError, MessageStream
 from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken
@@ -26,6 +26,11 @@ class StreamAdapter:
     def remote(self) -> PeerId:
         """The authenticated peer at the other end."""
         return PeerId(self._stream.remote)
+
+    @property
+    def relay(self) -> str:
+        """The relay that carries the stream; empty if it is direct."""
+        return self._stream.route.relay
 
     async def read_exactly(self, count: int, timeout: float | None = None) -> bytearray:
         """Read ``count`` bytes; EdgeClosedError if the stream ends or ``timeout`` passes first."""
@@ -76,7 +81,9 @@ def _as_edge_closed() -> Iterator[None]:
         raise EdgeClosedError(str(error)) from error
 
 
-async def open_stream(host: Host, peer: PeerId, addrs: Sequence[str], protocol: str) -> FrameStream:
+async def open_stream(
+    host: Host, peer: PeerId, addrs: Sequence[str], protocol: str
+) -> StreamAdapter:
     """Open a stream to a peer, connecting first if needed; EdgeClosedError if that fails."""
     try:
         if peer not in host.connected_peers():
@@ -87,13 +94,29 @@ async def open_stream(host: Host, peer: PeerId, addrs: Sequence[str], protocol: 
 
 
 class HostDialer:
-    """Opens chunk streams through the host. ``max_control`` limits the size of control frames."""
+    """Opens chunk streams through the host. ``max_control`` limits the size of control frames.
+
+    Attributes:
+        relays: for each neighbour whose last stream went through a relay, that relay.
+        failures: for each hidden neighbour whose last stream could not be opened, the reason.
+    """
 
     def __init__(self, host: Host, max_control: int) -> None:
         self._host = host
         self._max_control = max_control
+        self.relays: dict[PeerId, str] = {}
+        self.failures: dict[PeerId, str] = {}
 
     async def open_message_stream(self, peer: PeerId, addrs: Sequence[str]) -> MessageStream:
         """Open the chunk stream to a neighbour."""
-        stream = await open_stream(self._host, peer, addrs, PROTOCOL_ID)
+        self.relays.pop(peer, None)
+        try:
+            stream = await open_stream(self._host, peer, addrs, PROTOCOL_ID)
+        except EdgeClosedError as error:
+            if is_hidden(addrs):
+                self.failures[peer] = str(error)
+            raise
+        self.failures.pop(peer, None)
+        if stream.relay:
+            self.relays[peer] = stream.relay
         return ChunkChannel(stream, self._max_control)

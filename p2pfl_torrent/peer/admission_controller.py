@@ -78,6 +78,7 @@ class AdmissionController:
         bootstrap_nodes: those of the configuration. The members protocol is used with them even if
             they are not admitted: whoever configured them trusts them with the members' addresses.
         state_dir: where revocations are stored, so that they survive a restart.
+        relay_nodes: those of the configuration. They may stay connected without being admitted.
 
     Raises:
         CredentialError: this peer itself is not admitted.
@@ -90,11 +91,13 @@ class AdmissionController:
         local: PeerId,
         bootstrap_nodes: Collection[PeerId],
         state_dir: Path,
+        relay_nodes: Collection[PeerId] = (),
     ) -> None:
         terms = config.admission_terms()
         self.machine = Admission(terms, config.swarm.name, verify, time.time())
         self._local = local
         self._bootstrap_nodes = frozenset(bootstrap_nodes)
+        self._relay_nodes = frozenset(relay_nodes)
         self._path = state_dir / "revocations.msgpack"
         self._exchanged_with: set[PeerId] = set()
         self._unadmitted_since: dict[PeerId, float] = {}  # only connected peers
@@ -253,10 +256,9 @@ class AdmissionController:
         """Peers that have been connected for ``STRANGER_SECONDS`` without being admitted."""
         connected = map(PeerId, self._host.connected_peers())
         strangers = [peer for peer in connected if not self.is_allowed(peer)]
+        needed = self._bootstrap_nodes | self._relay_nodes | self._host.relays_in_use()
         self._unadmitted_since = {
-            peer: self._unadmitted_since.get(peer, now)
-            for peer in strangers
-            if peer not in self._bootstrap_nodes
+            peer: self._unadmitted_since.get(peer, now) for peer in strangers if peer not in needed
         }
         return [
             peer

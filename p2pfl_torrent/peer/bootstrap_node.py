@@ -1,4 +1,4 @@
-"""A bootstrap node that is not a member of any swarm: it only helps peers to find each other."""
+"""A bootstrap node that is a member of no swarm: it helps peers to find and reach each other."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from pathlib import Path
 
 import trio
 
-from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError
+from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError, quoted
 from p2pfl_torrent.core.membership.admission import EMPTY_REVOCATIONS_DIGEST, ShareRevocations
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
-from p2pfl_torrent.overlay.host import Host, open_host
+from p2pfl_torrent.overlay.addresses import with_peer_id
+from p2pfl_torrent.overlay.autonat import serve_autonat
+from p2pfl_torrent.overlay.dialing import is_dialable
+from p2pfl_torrent.overlay.host import Host, HostError, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
+from p2pfl_torrent.overlay.relay_server import RelayLimits, serve_relay
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
 from p2pfl_torrent.peer.admission_controller import (
     admission_handler,
@@ -41,15 +45,19 @@ async def serve_bootstrap(
     listen: Sequence[str],
     state_dir: Path | None,
     on_ready: OnReady,
+    announce: Sequence[str] = (),
+    relay_rate: float = RelayLimits.rate,
 ) -> None:
     """Run a bootstrap node until cancelled.
 
     Args:
         state_dir: keeps the node's key, and so its address; None for a new key each time.
         on_ready: called with the addresses to give to peers.
+        announce: those addresses, if they are not the ones on which it listens.
+        relay_rate: bytes per second that it relays for members; 0 for none.
 
     Raises:
-        HostError: an address cannot be listened on.
+        HostError: an address cannot be listened on or announced.
         IdentityError: the key cannot be read or created.
     """
     identity = (
@@ -57,13 +65,25 @@ async def serve_bootstrap(
         if state_dir is None
         else Identity.load_or_create(state_dir / "identity.key")
     )
+    announced = with_peer_id(announce, identity.peer_id)
+    for given, address in zip(announce, announced, strict=True):
+        if not is_dialable(identity.peer_id, address):
+            raise HostError(
+                f"--announce: {quoted(given)} is not an address of this node: write it like "
+                "/dns4/meet.example.org/tcp/443."
+            )
     async with open_host(identity, listen) as host:
         registry = SwarmRegistry(verify, trio.current_time)
         async with trio.open_nursery() as nursery:
             admission = BootstrapAdmission(registry, host, nursery)
             host.set_handler(MEMBERS, members_handler(host, registry.answer))
             host.set_handler(ADMISSION, admission_handler(host, admission))
-            on_ready(host.addrs())
+            serve_autonat(host)
+            if relay_rate:
+                serve_relay(
+                    host, registry.are_in_one_swarm, RelayLimits(rate=relay_rate), announced
+                )
+            on_ready(announced or host.addrs())
             await trio.sleep_forever()
 
 
@@ -105,7 +125,13 @@ class BootstrapAdmission:
             pass  # disconnected, or not in that swarm; members pass the revocation on as well
 
 
-def run_bootstrap(listen: Sequence[str], state_dir: Path | None, on_ready: OnReady) -> None:
+def run_bootstrap(
+    listen: Sequence[str],
+    state_dir: Path | None,
+    on_ready: OnReady,
+    announce: Sequence[str] = (),
+    relay_rate: float = RelayLimits.rate,
+) -> None:
     """Blocking form of ``serve_bootstrap``.
 
     Raises:
@@ -113,7 +139,8 @@ def run_bootstrap(listen: Sequence[str], state_dir: Path | None, on_ready: OnRea
         HostError, IdentityError: as ``serve_bootstrap``.
     """
     interrupted = trio.run(
-        _until_interrupted, partial(serve_bootstrap, listen, state_dir, on_ready)
+        _until_interrupted,
+        partial(serve_bootstrap, listen, state_dir, on_ready, announce, relay_rate),
     )
     if interrupted:
         raise KeyboardInterrupt

@@ -26,6 +26,7 @@ from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy
 from p2pfl_torrent.core.user_events import StorageChanged
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.importance_scorer import GradientHistory, GradientSource, ImportanceScorer
@@ -134,12 +135,11 @@ def make_membership_machine(
         known_members: members' addresses from before a restart.
         next_round: the first round that this peer has not finished.
     """
-    bootstrap = parse_bootstrap(local.config.network.bootstrap)
-    entry_points = [(peer, (address,)) for peer, address in bootstrap]
+    entry_points = group_by_peer(parse_bootstrap(local.config.network.bootstrap)).items()
     admission = local.admission.machine
     machine = Membership(
         local=local.id,
-        addrs=local.addrs[:16],
+        addrs=local.traversal.addrs,
         swarm=genesis.swarm_id,
         seed=genesis.terms.seed,
         sign=local.identity.sign,

@@ -12,9 +12,12 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.overlay.addresses import group_by_peer, with_peer_id
+from p2pfl_torrent.overlay.autonat import serve_autonat
 from p2pfl_torrent.overlay.gossip import Gossip, open_gossip
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.nat_traversal import NatTraversal, open_nat_traversal
 from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
@@ -28,6 +31,7 @@ class LocalPeer:
     Attributes:
         state_dir: the configured one, locked; or a temporary one.
         addrs: the multiaddrs at which others can reach this peer.
+        traversal: keeps it reachable behind NAT, and has the addresses for its record.
         resources: closed after the host, and before the state directory is unlocked.
     """
 
@@ -40,6 +44,7 @@ class LocalPeer:
     host: Host
     gossip: Gossip
     addrs: tuple[str, ...]
+    traversal: NatTraversal
     resources: ExitStack
 
     @property
@@ -59,14 +64,18 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
     """
     with _open_state_dir(config.storage.state_dir) as state_dir, ExitStack() as resources:
         identity = Identity.load_or_create(state_dir / "identity.key")
-        bootstrap_nodes = [peer for peer, _ in parse_bootstrap(config.network.bootstrap)]
+        bootstrap_nodes = group_by_peer(parse_bootstrap(config.network.bootstrap))
+        relays = group_by_peer(parse_bootstrap(config.network.relay_nodes))
         local = PeerId(identity.peer_id)
-        admission = AdmissionController(config, local, bootstrap_nodes, state_dir)
+        admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays)
+        announced = with_peer_id(config.network.announce, local)
         async with (
             open_host(identity, config.network.listen, access_policy=admission) as host,
             open_gossip(host) as gossip,
+            open_nat_traversal(host, bootstrap_nodes, relays, announced) as traversal,
         ):
             admission.attach(host, gossip)
+            serve_autonat(host)
             yield LocalPeer(
                 config=config,
                 feed=feed,
@@ -76,7 +85,8 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
                 admission=admission,
                 host=host,
                 gossip=gossip,
-                addrs=_announced_addrs(config, local) or host.addrs(),
+                addrs=announced or host.addrs(),
+                traversal=traversal,
                 resources=resources,
             )
 
@@ -105,12 +115,3 @@ def _make_directory(state_dir: Path) -> None:
             f"storage.state_dir: {state_dir} cannot be made ({reason}); name a directory that this "
             "user may write."
         ) from error
-
-
-def _announced_addrs(config: PeerConfig, local: PeerId) -> tuple[str, ...]:
-    """Return ``network.announce`` with this peer's id, which users need not write."""
-    own = f"/p2p/{local}"
-    return tuple(
-        address if "/p2p/" in address else address.rstrip("/") + own
-        for address in config.network.announce
-    )

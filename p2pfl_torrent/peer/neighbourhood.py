@@ -8,7 +8,7 @@ import trio
 
 from p2pfl_torrent.core.membership.membership_effects import Member
 from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, neighbours, overlay_seed
-from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
 from p2pfl_torrent.peer.gossip_topics import GossipTopics
@@ -71,7 +71,10 @@ class Neighbourhood:
         if self._local.id not in self.members:
             return
         seed = overlay_seed(self._seed, self._topology, self._exchange.machine.round)
-        overlay = neighbours(list(self.members), self._topology, seed)
+        hidden = {peer for peer, member in self.members.items() if is_hidden(member.addrs)}
+        if not self._exchange.machine.mode.has_common_model:
+            hidden.clear()  # the overlay decides what is averaged: networks must not change that
+        overlay = neighbours(list(self.members), self._topology, seed, hidden)
         addrs = {peer: self.members[peer].addrs for peer in overlay.get(self._local.id, ())}
         self._exchange.set_neighbours(addrs)
         self._membership.watch(addrs)

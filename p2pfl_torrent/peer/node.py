@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 import trio
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import Left, PeerStatistics, RoundReport, TrainingProgress
@@ -15,6 +16,7 @@ from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.gossip import GossipCounters
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.peer.connectivity import describe_unreachable
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local_peer import LocalPeer
@@ -108,7 +110,10 @@ class Node:
             for address in local.addrs:
                 self._on_address(address)
         assert self._search is not None
-        return await self._search.run(local)
+        swarm = await self._search.run(local)
+        if self.config.bittorrent.enable:
+            await local.traversal.wait_for_first_result()
+        return swarm
 
     async def join(self, nursery: trio.Nursery, swarm: SwarmInfo) -> SwarmInfo | None:
         """Join a swarm, and return when there is a round to train. As ``SwarmMember.join``."""
@@ -116,7 +121,13 @@ class Node:
         self._member = SwarmMember(
             self.local, swarm, self._search, self._method, self._gradients, nursery
         )
-        other = await self._member.join()
+        try:
+            other = await self._member.join()
+        except JoinError as error:
+            unreachable = self._member.connection.connectivity.unreachable
+            if unreachable:
+                raise JoinError(describe_unreachable(unreachable)) from error
+            raise
         if other is None:
             self._search = None  # frees the start weights, which are in a checkpoint now
         return other

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from heapq import nlargest
 
 from p2pfl_torrent.core.peers import PeerId
@@ -29,8 +29,10 @@ def take_statistics(
     topology: str,
     members: Sequence[PeerId],
     now: float,
+    relayed: tuple[int, int] = (0, 0),
+    unreachable: Collection[PeerId] = (),
 ) -> PeerStatistics:
-    """Return a snapshot at trio's time ``now``."""
+    """Return a snapshot at trio's time ``now``. ``relayed`` are the bytes down and up."""
     machine = exchange.machine
     progress = machine.progress()
     deadline = machine.clock.deadline if machine.clock is not None else None
@@ -60,6 +62,9 @@ def take_statistics(
         requests_sent=machine.downloader.requests_sent,
         blocks_refused=machine.downloader.blocks_refused,
         banned=tuple(nlargest(MAX_BANS, machine.reputation.bans(now), key=_penalty)),
+        bytes_relayed_down=relayed[0],
+        bytes_relayed_up=relayed[1],
+        unreachable=tuple(sorted(unreachable)),
     )
 
 

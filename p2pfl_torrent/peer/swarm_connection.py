@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import trio
 
@@ -22,6 +23,7 @@ from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.interfaces import ByteStream
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
 from p2pfl_torrent.peer.adapters import HostDialer, open_stream
+from p2pfl_torrent.peer.connectivity import Connectivity
 from p2pfl_torrent.peer.event_rate_limiter import EventRateLimiter
 from p2pfl_torrent.peer.gossip_topics import GossipTopics
 from p2pfl_torrent.peer.local_peer import LocalPeer
@@ -77,6 +79,9 @@ class SwarmConnection:
         self.neighbourhood = Neighbourhood(
             local, genesis.terms.seed, self.exchange, self.membership, self._topics
         )
+        self.connectivity = Connectivity(
+            local, self.exchange, self.membership, dialer, local.feed.emit
+        )
         self._server: ProtocolServer | None = None
 
     async def start(self, checkpoints: StateSource) -> None:
@@ -97,6 +102,7 @@ class SwarmConnection:
         )
         self._nursery.start_soon(self._local.admission.run, self)
         self._nursery.start_soon(self.neighbourhood.run)
+        self._nursery.start_soon(self.connectivity.run)
         self._nursery.start_soon(self._topics.run_publisher)
         self._nursery.start_soon(self._topics.run_subscriptions, self.exchange, self.membership)
         await self._nursery.start(self.exchange.run)  # type: ignore[arg-type]  # trio's protocol
@@ -176,6 +182,8 @@ class SwarmConnection:
 
     def report_event(self, event: PeerEvent) -> None:
         """As ``PeerCallbacks.report_event``. Events about non-members are rate-limited."""
+        if isinstance(event, EdgeChanged) and event.change == "open":
+            event = replace(event, via=self.connectivity.via(event.neighbour))
         if self._event_limiter.allows(event, self.neighbourhood.members, trio.current_time()):
             self._local.feed.emit(event)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import astuple, replace
 
 import trio
 
@@ -274,6 +274,8 @@ class SwarmMember:
             topology=self.genesis.terms.topology.type,
             members=tuple(self.connection.neighbourhood.members),
             now=trio.current_time(),
+            relayed=astuple(self._local.traversal.circuits.bytes),
+            unreachable=self.connection.connectivity.unreachable,
         )
 
     def _bytes_sent(self) -> int:

@@ -31,6 +31,7 @@ class EventNarrator:
         self._described: set[object] = set()
         self._joined: set[str] = set()
         self._dead: set[str] = set()
+        self._relay_of: dict[tuple[str, str], str] = {}  # of each peer's edge to each neighbour
         self._last_described_round = 0  # the last round whose result was described
 
     def describe(self, label: str, event: events.PeerEvent) -> list[str]:
@@ -52,12 +53,13 @@ class EventNarrator:
             case (
                 events.BlockRefused()
                 | events.PeerDropped()
+                | events.ReachabilityChanged()
                 | events.StateProgress()
                 | events.UpdateRefused()
             ):
                 return [f"{label} {text}"]
             case events.EdgeChanged():
-                return [f"{label} {text}"] if event.reason else []
+                return self._edge_changed(label, event, text)
             case events.RoundStarted():
                 text = f"round {event.round} begins: each peer trains on its own data"
                 key = (event.round,)
@@ -98,6 +100,17 @@ class EventNarrator:
         if count in ((total + 1) // 2, total):
             return [f"{count} of {total} peers have joined"]
         return []
+
+    def _edge_changed(self, label: str, event: events.EdgeChanged, text: str) -> list[str]:
+        """Describe failures and, unless there are many peers, edges that change their way."""
+        if event.change != "open" or len(self._run.peers) > MAX_ANNOUNCED:
+            return [f"{label} {text}"] if event.reason else []
+        before = self._relay_of.pop((label, event.neighbour), "")
+        if event.via:
+            self._relay_of[label, event.neighbour] = event.via
+        else:
+            text = f"is connected to {self._run.name_of(event.neighbour)} directly now"
+        return [] if event.via == before else [f"{label} {text}"]
 
     def _is_new_status(self, event: events.MemberChanged) -> bool:
         """Whether a member is newly dead or returned; its own log shows when it joins or leaves."""

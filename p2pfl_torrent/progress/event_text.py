@@ -50,7 +50,12 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return f"{name_of(event.member)} {MEMBER_CHANGES.get(event.change, event.change)}"
         case events.EdgeChanged(change="open"):
             took = "" if event.seconds is None else f" in {milliseconds(event.seconds)}"
-            return f"is connected to {name_of(event.neighbour)}{took}"
+            through = event.via and f" through {_host_in(event.via, name_of)}"
+            return f"is connected to {name_of(event.neighbour)}{through}{took}"
+        case events.EdgeChanged(change="unreachable"):
+            return f"cannot reach {name_of(event.neighbour)}, which is there: {event.reason}"
+        case events.ReachabilityChanged():
+            return _describe_reachability(event, name_of)
         case events.EdgeChanged():
             reason = event.reason and f": {event.reason}"
             return f"is no longer connected to {name_of(event.neighbour)}{reason}"
@@ -89,6 +94,23 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {event.reason}"
     return None
+
+
+def _describe_reachability(event: events.ReachabilityChanged, name_of: NameOf) -> str:
+    if event.status == "open":
+        return f"can be dialled from outside at {event.address}"
+    state = "cannot be dialled" if event.status == "hidden" else "may not be reachable"
+    if not event.relays:
+        return f"{state} from outside and has no relay: it reaches only members that can be dialled"
+    hosts = dict.fromkeys(_host_in(relay, name_of) for relay in event.relays)
+    return f"{state} from outside: others come through {' and '.join(hosts)}"
+
+
+def _host_in(address: str, name_of: NameOf) -> str:
+    """Return the host name or IP address in a multiaddr, or else the name of its peer."""
+    kind, _, rest = address.removeprefix("/").partition("/")
+    value = rest.partition("/")[0]
+    return name_of(value) if kind == "p2p" else value
 
 
 def describe_round(report: events.RoundReport, name_of: NameOf) -> str:

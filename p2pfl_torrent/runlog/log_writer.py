@@ -22,6 +22,7 @@ from p2pfl_torrent.core.user_events import (
     PeerDropped,
     PeerEvent,
     PeerStatistics,
+    ReachabilityChanged,
     RoundFinished,
     RoundReport,
 )
@@ -41,7 +42,7 @@ from p2pfl_torrent.runlog.log_format import (
 )
 from p2pfl_torrent.runlog.resource_samples import Sample
 
-_ABOUT_CONNECTIONS = (Joined, MemberChanged, EdgeChanged, PeerDropped, Left)
+_ABOUT_CONNECTIONS = (Joined, MemberChanged, EdgeChanged, ReachabilityChanged, PeerDropped, Left)
 _FINISHED = b'"event":"RoundFinished"'
 
 METRICS_RATE = 100_000  # average bytes/s for metrics.json, which is rewritten and always longer

@@ -230,6 +230,7 @@ def test_control_characters_in_an_error_are_escaped(capsys: pytest.CaptureFixtur
 
 def test_an_invalid_address_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert "nonsense" in failure(["bootstrap", "--listen", "nonsense"], capsys)
+    assert "/dns4/meet.example.org" in failure(["bootstrap", "--announce", "meet.org"], capsys)
 
 
 @pytest.mark.slow

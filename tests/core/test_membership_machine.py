@@ -450,3 +450,16 @@ def test_a_member_publishes_its_renewed_invitation() -> None:
     other, known = closed()
     other.receive_statements(gossip.data, A, 0.0)
     assert known.credential(A) == invited("a", 5000)
+
+
+def test_new_addresses_are_sent_to_members_and_bootstrap_nodes_once() -> None:
+    m = new_machine(rendezvous="z")
+    receive(m, record("b"))
+    addrs = ("/ip4/192.0.2.1/tcp/1",)
+    effects = m.moved(addrs)
+    assert m.addrs(A) == addrs
+    assert GossipStatements(m.record()) in effects
+    assert RosterChanged() in effects
+    syncs = [(each.peer, each.news) for each in effects if isinstance(each, SyncWith)]
+    assert syncs == [(B, m.record()), ("z", m.record())]
+    assert m.moved(addrs) == []

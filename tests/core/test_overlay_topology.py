@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import (
+    MAX_ADDED_EDGES,
     TOPOLOGY_TYPES,
     Neighbours,
     min_neighbours,
@@ -256,3 +257,28 @@ def test_the_error_names_what_is_wrong(wrong: TopologyTerms, client_num: int, sa
 def test_an_unknown_type_has_no_overlay() -> None:
     with pytest.raises(ConfigError, match=r"topology\.type"):
         neighbours(roster_of(3), terms("mehs"), 0)
+
+
+@pytest.mark.parametrize("kind", ["star", "tree"])
+def test_hidden_members_are_not_the_centre(kind: str) -> None:
+    *hidden, open_member = roster = roster_of(3)
+    assert neighbours(roster, terms(kind, arity=2), 0, hidden) == neighbours(
+        [open_member, *hidden], terms(kind, arity=2), 0
+    )
+
+
+@pytest.mark.parametrize(("size", "num_open"), [(8, 2), (8, 1), (40, 3), (8, 0), (8, 8)])
+def test_each_hidden_member_of_a_mesh_gets_an_open_neighbour(size: int, num_open: int) -> None:
+    roster = roster_of(size)
+    hidden = set(roster[num_open:])
+    plain, overlay = (neighbours(roster, terms("mesh"), 0, marked) for marked in ((), hidden))
+    lacking = [peer for peer in hidden if plain[peer] <= hidden and num_open]
+    assert all(overlay[peer] - hidden for peer in lacking)
+    assert edges(plain) <= edges(overlay)
+    assert len(edges(overlay)) == len(edges(plain)) + len(lacking)
+
+
+def test_one_open_member_does_not_become_everybodys_neighbour() -> None:
+    only_open, *hidden = roster = roster_of(100)
+    plain, overlay = (neighbours(roster, terms("mesh"), 0, marked) for marked in ((), hidden))
+    assert len(overlay[only_open]) == len(plain[only_open]) + MAX_ADDED_EDGES

@@ -62,7 +62,7 @@ from p2pfl_torrent.overlay.send_queue import DATA, FIN, HEADER, PING, SYN, WINDO
 from p2pfl_torrent.overlay.websocket_transport import WebSocketAddress
 from p2pfl_torrent.overlay.yamux import YamuxConn
 from p2pfl_torrent.protocols import member_protocol, state_protocol
-from tests.fuzz import admission
+from tests.fuzz import admission, reachability
 
 VECTORS = Path(__file__).parents[1] / "vectors"
 CORPUS = Path(__file__).parent / "corpus"
@@ -468,6 +468,10 @@ def _decoders() -> dict[str, Decoder]:
         **{
             name: Decoder(decode, (*remote, *admission.MALFORMED), seeds)
             for name, (decode, seeds) in admission.DECODERS.items()
+        },
+        **{
+            name: Decoder(decode, reachability.ERRORS, seeds)
+            for name, (decode, seeds) in reachability.DECODERS.items()
         },
     }
 

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.user_events import (
     MemberChanged,
     PeerDropped,
     PeerEvent,
+    ReachabilityChanged,
     RoundFinished,
     RoundStarted,
     StorageChanged,
@@ -112,4 +113,29 @@ def test_repeated_events_are_shown_again_but_duplicates_are_not() -> None:
     full = StorageChanged("full", "no space left")
     assert swarm.handle_event("peer-2", full) == [
         "peer-2: the state directory is full: no space left"
+    ]
+
+
+def test_a_peer_says_how_it_is_reached() -> None:
+    swarm, _ = joined(2)
+    relay, other = "/dns4/meet.example.org/tcp/443/p2p/relay", PeerId("id-1")
+    events: list[PeerEvent] = [
+        ReachabilityChanged("hidden"),
+        ReachabilityChanged("hidden", "", (relay,)),
+        EdgeChanged(other, "unreachable", "its relay is gone"),
+        EdgeChanged(other, "open", via=relay),
+        EdgeChanged(other, "closed"),
+        EdgeChanged(other, "open", via=relay),
+        EdgeChanged(other, "open"),
+        EdgeChanged(other, "open"),
+        ReachabilityChanged("open", "/ip4/192.0.2.1/tcp/4001"),
+    ]
+    assert [line for event in events for line in swarm.handle_event("peer-1", event)] == [
+        "peer-1 cannot be dialled from outside and has no relay: it reaches only members that can "
+        "be dialled",
+        "peer-1 cannot be dialled from outside: others come through meet.example.org",
+        "peer-1 cannot reach peer-2, which is there: its relay is gone",
+        "peer-1 is connected to peer-2 through meet.example.org",
+        "peer-1 is connected to peer-2 directly now",
+        "peer-1 can be dialled from outside at /ip4/192.0.2.1/tcp/4001",
     ]

@@ -139,6 +139,7 @@ class Membership:
         self._presumed_dead_at = float("-inf")
         self._refuted_at = float("-inf")
         self._effects: list[MembershipEffect] = []
+        self._addrs = tuple(addrs)  # the record may have room for only some of them
         self._own_record = MemberRecord(VERSION, swarm, local, 1, JOINING, 0, tuple(addrs))
         self._publish_record()
         self._effects.clear()  # there is no other peer yet
@@ -234,6 +235,17 @@ class Membership:
             raise LocalProtocolError(f"members join in round 1 or later, not in {joined_round}")
         self._publish_record(status=ACTIVE, joined_round=joined_round)
         self._send_to_random(self.record())
+        return self._take_effects()
+
+    def moved(self, addrs: Sequence[str]) -> list[MembershipEffect]:
+        """Announce this peer's addresses if they have changed, also to the entry points."""
+        if tuple(addrs) != self._addrs and self._own_record.status != LEFT:
+            self._addrs = tuple(addrs)
+            self._publish_record()
+            self._send_to_random(self.record())
+            timeout = self._failure_detector.scaled_timeout(self.policy.sync_timeout)
+            for entry_point in self._sync_scheduler.sample_entry_points(NUM_DIRECT):
+                self._effects.append(SyncWith(*entry_point, timeout, self.record()))
         return self._take_effects()
 
     def leave(self) -> list[MembershipEffect]:
@@ -353,7 +365,7 @@ class Membership:
             incarnation,
             own.status if status is None else status,
             own.joined_round if joined_round is None else joined_round,
-            own.addrs,
+            self._addrs,
             self._sign,
             None if self._admission is None else self._admission.credential(self.local),
         )

@@ -11,7 +11,7 @@ from __future__ import annotations
 import difflib
 import hashlib
 import itertools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     import networkx as nx
 
 MESH_WINDOW = 8  # positions on a hash ring searched for a missing edge: nearly always enough
+
+MAX_ADDED_EDGES = 16  # from hidden members to one open member of a mesh, which must serve them all
 
 REDRAW_INTERVAL = 0.1
 """Minimum seconds between two overlays that a peer computes.
@@ -45,7 +47,9 @@ def seeded_hash(seed: int, peer: PeerId, label: str = "") -> bytes:
     return hashlib.sha256(seed.to_bytes(8, "big") + label.encode() + peer.encode()).digest()
 
 
-def neighbours(roster: Sequence[PeerId], terms: TopologyTerms, seed: int) -> Neighbours:
+def neighbours(
+    roster: Sequence[PeerId], terms: TopologyTerms, seed: int, hidden: Collection[PeerId] = ()
+) -> Neighbours:
     """Compute the neighbours of every member.
 
     The overlay is symmetric, without self loops, and connected. Only a star, a tree and a custom
@@ -54,6 +58,8 @@ def neighbours(roster: Sequence[PeerId], terms: TopologyTerms, seed: int) -> Nei
 
     Args:
         roster: the members in join order.
+        hidden: those that cannot be dialled. An edge between two of them may need a relay, so they
+            come last in a star or tree, and get an open neighbour in a mesh.
 
     Raises:
         ConfigError: the topology type is unknown.
@@ -61,7 +67,11 @@ def neighbours(roster: Sequence[PeerId], terms: TopologyTerms, seed: int) -> Nei
     build = _BUILDERS.get(terms.type)
     if build is None:
         raise ConfigError(_unknown_type(terms.type))
+    if terms.type in ("star", "tree"):
+        roster = sorted(roster, key=lambda peer: peer in hidden)
     graph = _Graph(roster, build(roster, terms, seed))
+    if terms.type == "mesh" and hidden:
+        _add_open_neighbours(graph, _hash_ring(roster, seed, "open"), hidden)
     return {peer: frozenset(graph.adjacent[peer]) for peer in roster}
 
 
@@ -256,6 +266,21 @@ def _mesh(roster: Sequence[PeerId], terms: TopologyTerms, seed: int) -> list[_Ed
         if max(graph.degree(a), graph.degree(b)) < connections:
             graph.connect(a, b)  # has no effect if they are neighbours already
     return graph.edges()
+
+
+def _add_open_neighbours(graph: _Graph, ring: Sequence[PeerId], hidden: Collection[PeerId]) -> None:
+    """Connect each hidden member without an open neighbour to the open one with the fewest edges.
+
+    Of several, the first on the ring is chosen.
+    """
+    room = {peer: MAX_ADDED_EDGES for peer in ring if peer not in hidden}
+    for peer in ring:
+        if room and peer in hidden and all(other in hidden for other in graph.adjacent[peer]):
+            chosen = min(room, key=graph.degree)
+            graph.connect(peer, chosen)
+            room[chosen] -= 1
+            if not room[chosen]:
+                del room[chosen]
 
 
 @lru_cache(HASH_CACHE_SIZE)

@@ -93,3 +93,7 @@ class SyncScheduler:
     def sample(self, peers: Sequence[PeerId], count: int) -> list[PeerId]:
         """Choose up to ``count`` of the peers at random."""
         return self._rng.sample(peers, min(count, len(peers)))
+
+    def sample_entry_points(self, count: int) -> list[PeerAddress]:
+        """Choose up to ``count`` of the entry points at random."""
+        return self._rng.sample(self._entry_points, min(count, len(self._entry_points)))
