@@ -56,7 +56,6 @@ SAMPLE_SECONDS = 0.25
 IDLE = 0.5  # a sample with less than this share of the mean rate counts as idle
 WINDOW = 1.5  # times the best possible time: the deadline of the round with the slowest device
 PATIENCE = 10.0  # times the best possible time: a deadline that the first round never needs
-CHUNKS_PER_PEER = 4  # in the mode ``reduce``, so that peers can share out the work
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +170,6 @@ class SwarmTrial:
     def specs(self) -> list[MemberSpec]:
         """Return what its peers are to do."""
         count = len(self.places)
-        chunks = {"num_chunks": CHUNKS_PER_PEER * count} if self.mode == "reduce" else {}
         return [
             MemberSpec(
                 {
@@ -181,14 +179,16 @@ class SwarmTrial:
                         "total_round_num": 2,
                         "join_timeout": 120.0,
                     },
-                    "chunk": chunks,
                     "topology": self.topology,
                     "bittorrent": {"timeout": self.deadline, "linger": 0.0},
                     "storage": {"run_dir": f"{self.run_dir}/{index}" if self.run_dir else ""},
                 },
                 index,
                 self.size / 1e6,
-                network={"listen": [f"/ip4/{self.places[index].address}/tcp/0"]},
+                network={
+                    "listen": [f"/ip4/{self.places[index].address}/tcp/0"],
+                    "uplink": 8 * self.goodputs[index].up / MBIT,
+                },
             )
             for index in range(count)
         ]

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     )
     from p2pfl_torrent.core.model.importance import register_importance
     from p2pfl_torrent.core.user_events import (
+        AverageRejected,
         Ban,
         BlockRefused,
         ChunkReceived,
@@ -95,6 +96,7 @@ __all__ = [
     "StorageChanged",
     "TrainingProgress",
     "UpdateRefused",
+    "AverageRejected",
     "WaitingForMembers",
     # errors
     "ConfigError",

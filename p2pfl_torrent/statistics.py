@@ -4,6 +4,7 @@ They import these classes from here, so that they do not depend on other parts o
 """
 
 from p2pfl_torrent.core.user_events import (
+    AverageRejected,
     Ban,
     BlockRefused,
     ChunkReceived,
@@ -58,5 +59,6 @@ __all__ = [
     "TrainingProgress",
     "UpdateProgress",
     "UpdateRefused",
+    "AverageRejected",
     "WaitingForMembers",
 ]

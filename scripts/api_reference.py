@@ -64,6 +64,7 @@ ON_THE_PAGE_OF_LOGS = {
         "ChunkReceived",
         "BlockRefused",
         "UpdateRefused",
+        "AverageRejected",
         "PeerDropped",
         "DeadlineSet",
         "RoundClosed",

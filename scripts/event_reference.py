@@ -56,6 +56,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.ChunkReceived(B, 1, 7, 2752, 6, B),
     user_events.BlockRefused(B, A, 1, 3, 0),
     user_events.UpdateRefused(B, 1, 2, "chunk 3 holds NaN or infinity in 'w'"),
+    user_events.AverageRejected(B, 1, 8, "it signed two different averages"),
     user_events.PeerDropped(B, "block 0 of chunk 3 was altered", 60.0),
     user_events.DeadlineSet(1, 45.0, "quorum"),
     user_events.RoundClosed(1, "complete", 1.0),

@@ -62,6 +62,8 @@ SWARMS: Mapping[str, Sections] = {
         "federate": {"aggregator": "scaffold"},
         "chunk": {"importance_method": "magnitude"},
     },
+    "reduce": {"federate": {"mode": "reduce"}, "topology": {"type": "full"}},
+    "killed-reduce": {"federate": {"mode": "reduce"}, "topology": {"type": "full"}},
     "killed": {},
     "killed-int8": {"chunk": {"compression": "int8"}},
 }

@@ -97,7 +97,7 @@ RULES = {
     "__main__": may_import("cli"),
 }
 
-CORE_LAYERS = ("model", "privacy", "transfer", "membership", "rounds", "lifecycle")
+CORE_LAYERS = ("model", "privacy", "transfer", "membership", "rounds", "reduce", "lifecycle")
 """The packages in core, the lowest first. Each may import those below it.
 
 All may import the modules directly in core, such as ``core.peers``.

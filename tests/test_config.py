@@ -278,6 +278,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "chunk.importance_config.adaptive.late": "delta",
         "chunk.importance_config.adaptive.slow": 0.5,
         "chunk.importance_config.adaptive.patience": 5,
+        "network.uplink": 5.0,
         "network.listen": ["/ip4/127.0.0.1/tcp/1"], "network.announce": ["/ip4/1.2.3.4/tcp/1"],
         "network.relay": True,
         "network.relay_nodes": [
@@ -311,6 +312,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
     # only `join` reads.
     untried = set(scopes) - set(other)
     assert {path for path in untried if not path.startswith("task.")} == {
+        "federate.collect_share",
         "federate.fragment_share", "topology.custom_graph", "topology.members",
         "chunk.importance_config.l2_norm.depth_boost",
         "chunk.importance_config.l2_norm.normalize_by_size",
@@ -341,6 +343,15 @@ def test_the_admission_policy_is_shared_but_a_peers_invitation_is_not() -> None:
     )
     assert terms(admission="allowlist", allow=[other, PEER, PEER]) == closed[0]
     assert terms(admission="invitation", authorities=[PEER], invitation="some.file") == closed[2]
+
+
+def test_collect_share_is_only_a_term_in_the_mode_reduce() -> None:
+    spec = ModelSpec((TensorSpec("w", "F32", (10, 10)),))
+    for mode, expected in (("swarm", 0.0), ("reduce", 0.4)):
+        config = PeerConfig.from_mapping(
+            {"federate": {"mode": mode, "collect_share": 0.4}, "topology": {"type": "full"}}
+        )
+        assert config.terms(spec, config.plan_layout(spec)).collect_share == expected
 
 
 def test_fragment_share_is_only_a_term_in_fragment_mode() -> None:

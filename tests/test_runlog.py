@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import (
+    AverageRejected,
     BlockRefused,
     ChunkReceived,
     DeadlineSet,
@@ -95,6 +96,7 @@ EVERY_KIND: tuple[PeerEvent, ...] = (
     ChunkReceived(B, 1, 3, 250, 2, B),
     BlockRefused(B, A, 1, 3, 0),
     UpdateRefused(B, 1, 2, "chunk 3 holds NaN or infinity in 'w'"),
+    AverageRejected(B, 1, 8, "it signed two different averages"),
     PeerDropped(B, "bad block", 60.0),
     DeadlineSet(1, 30.0, "quorum"),
     RoundClosed(1, "complete", 1.0),
@@ -195,7 +197,7 @@ def test_each_event_is_written_to_the_right_files(tmp_path: Path) -> None:
     exchange = lines(tmp_path / EXCHANGE)
     words = [line.split()[1] for line in exchange]
     assert words == [
-        "manifest", "chunk", "refused", "unusable", "deadline", "closed", "finished"
+        "manifest", "chunk", "refused", "unusable", "outvoted", "deadline", "closed", "finished"
     ]  # fmt: skip
     assert exchange[1] == (
         "1970-01-01T00:00:00.000+00:00 chunk round=1 owner=12D3KooWB chunk=3 bytes=250 rank=2 "

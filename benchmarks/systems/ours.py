@@ -35,15 +35,12 @@ from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 
 ROUNDS = 3  # more than are measured, so that no peer leaves after the last one
-CHUNKS_PER_PEER = 4  # with ``reduce``, so that peers can share out the work
 
 
 def configuration(task: SystemTask, bootstrap: list[str], reduces: bool) -> PeerConfig:
-    """Return the default configuration, except for longer time-outs and what ``reduce`` needs."""
-    chunks = {"num_chunks": CHUNKS_PER_PEER * task.peers} if reduces else {}
+    """Return the default configuration, except for longer time-outs and the mode."""
     return PeerConfig.from_mapping(
         {
-            "chunk": chunks,
             "federate": {
                 "mode": "reduce" if reduces else "swarm",
                 "client_num": task.peers,

@@ -172,6 +172,12 @@ class FederateSection:
         "with four neighbours, two thirds of the model are updated in each round",
         Bounds(above=0, most=1),
     )
+    collect_share: float = shared_key(
+        0.65,
+        "for mode `reduce`: the share of `bittorrent.timeout` in which updates are collected",
+        "uplinks are slower than downlinks; the rest is for spreading the averages",
+        Bounds(0.1, 0.9),
+    )
     overlap: bool = shared_key(
         False,
         "train the next round during the exchange; each average then comes one round late",
@@ -610,6 +616,12 @@ class NetworkSection:
         "the nodes in `bootstrap` relay",
         Bounds(most=16),
         normalize=_without_blanks,
+    )
+    uplink: float = local_key(
+        0.0,
+        "for mode `reduce`: how many Mbit/s this peer can send; 0: as many as most others",
+        "right for equal links; on others, faster peers should do more of the averaging",
+        Bounds(0, 1e6),
     )
 
 

@@ -45,6 +45,7 @@ from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.core.reduce.committees import chunks_to_share_out
 from p2pfl_torrent.core.rounds.exchange_modes import MODES
 
 _PEER_ID = "[1-9A-HJ-NP-Za-km-z]{40,64}"  # base58; decoded only where it is used
@@ -231,7 +232,7 @@ class PeerConfig:
                 "{} needs the same weights at every peer when a round starts, but with "
                 f"federate.mode: {name} they differ: choose another, or mode: swarm.",
             )
-        if mode.exchanges_per_round > 1:
+        if mode.has_committees:
             self._check_averaging_by_chunk(aggregator)
         if not mode.uses_num_samples and self.federate.importance_weighting:
             raise ConfigError(
@@ -243,9 +244,7 @@ class PeerConfig:
         """Reject settings that need whole updates or more than an average in one place."""
         refused = {
             f"federate.aggregator: {aggregator.name}": (
-                aggregator.choose is not None
-                or aggregator.optimizer is not None
-                or aggregator.has_controls
+                aggregator.choose is not None or aggregator.has_controls
             ),
             "chunk.delta": self.chunk.delta,
             f"chunk.compression: {self.chunk.compression}": self.chunk.compression != "none",
@@ -343,7 +342,9 @@ class PeerConfig:
             architecture: the model's layers; without it, all chunks get about the same size.
         """
         spec = make_aggregator(self.federate.aggregator).update_spec(spec)
-        for_members = MODES[self.federate.mode].chunks_per_member * self.federate.client_num
+        for_members = 0
+        if MODES[self.federate.mode].has_committees:
+            for_members = chunks_to_share_out(self.federate.client_num)
         wanted = max(self.chunk.num_chunks, for_members)
         num_chunks = max(1, min(wanted, spec.nbytes // MIN_CHUNK_BYTES))
         block_size = self.chunk.block_size
@@ -373,8 +374,7 @@ class PeerConfig:
     def terms(self, spec: ModelSpec, layout: Layout) -> Terms:
         """Return the genesis's terms: all settings that the peers of a swarm must share."""
         federate = self.federate
-        exchanges = MODES[federate.mode].exchanges_per_round
-        is_reduced = exchanges > 1  # late updates and older chunks are of no use to an average
+        is_reduced = MODES[federate.mode].has_committees  # which average no late or older chunks
         terms = Terms(
             name=self.swarm.name,
             mode="swarm" if federate.mode == "distributed" else federate.mode,
@@ -384,12 +384,12 @@ class PeerConfig:
             layout=layout.digest,
             topology=self.topology_terms(),
             rounds=RoundTerms(
-                total=federate.total_round_num * exchanges,
+                total=federate.total_round_num,
                 client_num=federate.client_num,
                 min_members=federate.min_members,
                 join_timeout=federate.join_timeout,
                 train_timeout=federate.train_timeout,
-                exchange_timeout=self.bittorrent.timeout / exchanges,
+                exchange_timeout=self.bittorrent.timeout,
                 quorum=federate.quorum,
                 min_completion_ratio=self.bittorrent.min_completion_ratio,
                 max_staleness=0 if is_reduced else federate.max_staleness,
@@ -401,6 +401,7 @@ class PeerConfig:
             ),
             compression=layout.compression.name,
             fragment_share=federate.fragment_share if federate.mode == "fragment" else 1.0,
+            collect_share=federate.collect_share if is_reduced else 0.0,
             aggregation=self._aggregation(),
             architecture=self.chunk.architecture,
             overlap=federate.overlap,

@@ -20,6 +20,7 @@ _KEYS = {
     "seed": "swarm.seed",
     "mode": "federate.mode",
     "fragment_share": "federate.fragment_share",
+    "collect_share": "federate.collect_share",
     "aggregator": "federate.aggregator",
     "overlap": "federate.overlap",
     "clip_norm": "federate.clip_norm",

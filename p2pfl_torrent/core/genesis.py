@@ -115,6 +115,8 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
             encoded.
         fragment_share: for the mode ``fragment``, see ``exchange_modes.ModeTerms``; 1 is not
             encoded.
+        collect_share: for the mode ``reduce``, the share of the exchange window in which updates
+            are collected; 0, in other modes, is not encoded.
         overlap: whether a round is exchanged while the next one is trained, from weights that are
             one round old; False is not encoded.
         clip_norm: limit on an owner's change of a chunk, as a multiple of the median change; see
@@ -135,6 +137,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     aggregation: AggregationTerms = DEFAULT_TERMS
     architecture: Annotated[str, msgspec.Meta(min_length=1, max_length=64)] = "auto"
     fragment_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
+    collect_share: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     overlap: bool = False
     clip_norm: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.0
     admission: AdmissionTerms = OPEN_ADMISSION

@@ -6,7 +6,7 @@ The logs, the metrics and all views of a run are made from these alone.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.peers import PeerId
 
@@ -132,6 +132,8 @@ class RoundReport:
         never_joined: how many of the expected members never joined, so that ``owners`` cannot list
             them.
         privacy: the privacy loss so far; None without ``privacy.noise_multiplier``.
+        unconfirmed: in the mode ``reduce``, the number of chunks whose average no second member
+            has checked.
     """
 
     round: int
@@ -164,6 +166,7 @@ class RoundReport:
     expected: int = 0
     never_joined: int = 0
     privacy: PrivacyLoss | None = None
+    unconfirmed: int = 0
 
     @property
     def counted(self) -> tuple[PeerId, ...]:
@@ -576,6 +579,23 @@ class UpdateRefused:
 
 
 @dataclass(frozen=True, slots=True)
+class AverageRejected:
+    """In the mode ``reduce``, a member signed averages that other members have outvoted.
+
+    Attributes:
+        member: the member that signed them.
+        round: the round of the averages.
+        chunks: the number of chunks.
+        reason: what was wrong with them.
+    """
+
+    member: PeerId
+    round: int
+    chunks: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class PeerDropped:
     """A peer broke the protocol or was refused, and is ignored for a while.
 
@@ -670,6 +690,7 @@ PeerEvent = (
     | ChunkReceived
     | BlockRefused
     | UpdateRefused
+    | AverageRejected
     | PeerDropped
     | DeadlineSet
     | RoundClosed
@@ -678,29 +699,3 @@ PeerEvent = (
     | Left
 )
 """All events that a peer reports. ``events.jsonl`` has one per line, with its type as ``event``."""
-
-
-def in_user_rounds(event: PeerEvent, exchanges_per_round: int) -> PeerEvent | None:
-    """An event of an exchange, with the number of the round that the user trains.
-
-    Returns:
-        None for the end of an exchange that does not end the round, and for the start of one that
-        no training precedes.
-    """
-    if isinstance(event, RoundClosed) and event.round % exchanges_per_round:
-        return None
-    if isinstance(event, RoundStarted) and event.round % exchanges_per_round != 1:
-        return None
-    if isinstance(
-        event,
-        RoundStarted
-        | ImportanceSwitched
-        | ManifestSeen
-        | ChunkReceived
-        | BlockRefused
-        | UpdateRefused
-        | DeadlineSet
-        | RoundClosed,
-    ):
-        return replace(event, round=-(-event.round // exchanges_per_round))
-    return event

@@ -6,6 +6,7 @@ ever sees the machine between two states.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
@@ -113,6 +114,7 @@ class ExchangeDriver:
         edges: all peers that have a stream open or had one.
         removed_edges: total traffic of the edges that were removed from ``edges``.
         disk_writer: writes what the machine wants to store.
+        jobs: what the machine wants computed; another task has to take them from here.
     """
 
     def __init__(
@@ -128,6 +130,7 @@ class ExchangeDriver:
         self.removed_edges = Edge(machine.local)
         self._store = store
         self.disk_writer = DiskWriter(store, self._storage_changed)
+        self._new_jobs, self.jobs = trio.open_memory_channel[ev.Job](math.inf)  # the machine limits
         self._dialer = dialer
         self._callbacks = callbacks
         self._edge_tasks = EdgeTasks(
@@ -520,6 +523,8 @@ class ExchangeDriver:
                 self._callbacks.gossip_availability(effect.data)
             elif isinstance(effect, ev.Drop):
                 self._disconnect(effect.peer, effect.reason)
+            elif isinstance(effect, ev.Job):
+                self._new_jobs.send_nowait(effect)
             else:
                 self._outcome = effect
                 self._round_ended.set()

@@ -11,17 +11,16 @@ from functools import partial
 
 import trio
 
-from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.reduce_machine import machine_class
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, decode_manifest
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy
 from p2pfl_torrent.core.user_events import StorageChanged
@@ -44,11 +43,6 @@ from p2pfl_torrent.store import (
     quarantine,
     save_genesis,
 )
-
-
-def count_exchanges(config: PeerConfig, genesis: Genesis) -> int:
-    """Return the number of exchanges of a run. Some modes have several in a round."""
-    return config.federate.total_round_num * MODES[genesis.terms.mode].exchanges_per_round
 
 
 def open_store(
@@ -80,7 +74,7 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
     terms = genesis.terms.rounds
 
     def decode(data: bytes) -> Manifest:
-        return decode_manifest(
+        return machine_class(genesis.terms).decode_manifest(
             data,
             layout=layout,
             swarm=genesis.swarm_id,
@@ -110,11 +104,12 @@ def make_exchange_machine(local: LocalPeer, genesis: Genesis, layout: Layout) ->
             endgame_holders=torrent.endgame_holders,
         ),
         uploads=UploadPolicy(upload_slots=torrent.upload_slots),
+        uplink=round(local.config.network.uplink * 1e6 / 8),
     )
-    return ExchangeMachine(
+    return machine_class(genesis.terms)(
         local=local.id,
         genesis=genesis,
-        total=count_exchanges(local.config, genesis),
+        total=local.config.federate.total_round_num,
         layout=layout,
         policy=policy,
         verify=verify,
@@ -176,7 +171,7 @@ def make_lifecycle(
             members=config.federate.wait_timeout,
             linger=config.bittorrent.linger,
         ),
-        total=count_exchanges(config, genesis),
+        total=config.federate.total_round_num,
         is_networked=config.bittorrent.enable,
         recent_members=partial(recent_members, store),
     )
@@ -211,7 +206,7 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
                 f"{manifest.round} are damaged, and are fetched again"
             )
             feed.emit(StorageChanged("damaged", detail))
-        is_own = manifest.owner == exchange.machine.local
+        is_own = manifest.owner == exchange.machine.local and not manifest.sources
         if is_own and manifest.update != store.published and len(recorded) < len(held):
             # A kill interrupted it before it was published, so no peer knows it. Delete it: the new
             # update for this round must be the only one, since two would look like equivocation.
@@ -221,7 +216,5 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
 
 
 def _verified_blocks(store: Store, manifest: Manifest) -> dict[int, Bitfield]:
-    return {
-        chunk: store.verified_blocks(manifest.update, chunk)
-        for chunk in range(len(manifest.entries))
-    }
+    chunks = manifest.sources or range(len(manifest.entries))
+    return {chunk: store.verified_blocks(manifest.update, chunk) for chunk in chunks}

@@ -7,7 +7,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 
-from p2pfl_torrent.core.user_events import PeerEvent, in_user_rounds
+from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.peer.event_logging import log_event
 
 DEFAULT_BACKLOG = 10_000  # events that a slow subscriber may lag behind: at most some 20 MB
@@ -62,14 +62,9 @@ class Subscription(Iterator[PeerEvent]):
 
 
 class EventFeed:
-    """Delivers each event to all subscriptions.
-
-    Attributes:
-        exchanges_per_round: events name exchanges as rounds; users see the rounds that they train.
-    """
+    """Delivers each event to all subscriptions."""
 
     def __init__(self) -> None:
-        self.exchanges_per_round = 1
         self._subscriptions: list[Subscription] = []
         self._lock = threading.Lock()
         self._ended = False
@@ -85,11 +80,6 @@ class EventFeed:
 
     def emit(self, event: PeerEvent) -> None:
         """Send an event to every subscriber and to Python's logging."""
-        if self.exchanges_per_round > 1:
-            seen = in_user_rounds(event, self.exchanges_per_round)
-            if seen is None:
-                return
-            event = seen
         log_event(event)
         t = time.time()
         for subscription in self._subscriptions:

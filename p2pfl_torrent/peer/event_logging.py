@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import fields
 
 from p2pfl_torrent.core.user_events import (
+    AverageRejected,
     BlockRefused,
     ImportanceSwitched,
     Joined,
@@ -28,7 +29,7 @@ log = logging.getLogger("p2pfl_torrent.peer")
 log.addHandler(logging.NullHandler())
 
 LEVELS: Mapping[type[PeerEvent], int] = {
-    **dict.fromkeys((BlockRefused, PeerDropped, UpdateRefused), logging.WARNING),
+    **dict.fromkeys((AverageRejected, BlockRefused, PeerDropped, UpdateRefused), logging.WARNING),
     **dict.fromkeys(
         (
             Joined,

@@ -41,7 +41,7 @@ class PeerRuntime:
 
     Args:
         start: the weights with which this peer would start a swarm.
-        total: number of exchanges of the run.
+        total: number of rounds of the run.
         is_networked: whether updates are exchanged at all.
         num_checkpoints: how many checkpoints to keep.
         bytes_sent: as ``Runtime.bytes_sent``.

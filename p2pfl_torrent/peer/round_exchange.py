@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -15,11 +15,11 @@ from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
 from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
 from p2pfl_torrent.core.peers import Sign
+from p2pfl_torrent.core.reduce.carry_over import averaged_chunks, carry_over, counted_chunks
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.user_events import (
     ImportanceSwitched,
     RoundReport,
@@ -64,44 +64,18 @@ class _PendingExchange:
         began: trio's time when the user called.
         duplicate, uploaded: the machine's bytes so far when it began.
         method: by which the update was ranked; empty for one from before a restart.
-        result: of the exchange after training, where the round has another one.
     """
 
     began: float
     duplicate: int
     uploaded: int
     method: str = ""
-    result: ExchangeResult | None = None
 
 
 class _Finished(msgspec.Struct):
     """What the report of a finished round says of its members; 0 if the round was taken over."""
 
     members: int = 0
-
-
-def _joined(first: ExchangeResult, last: ExchangeResult) -> ExchangeResult:
-    """The result of a round that had two exchanges."""
-    trained, shared = first.report, last.report
-    report = replace(
-        trained,
-        next_round=shared.next_round,
-        closed_by=trained.closed_by if shared.closed_by == "complete" else shared.closed_by,
-        completeness=shared.completeness,
-        bytes_payload=trained.bytes_payload + shared.bytes_payload,
-        bytes_duplicate=trained.bytes_duplicate + shared.bytes_duplicate,
-        bytes_uploaded=trained.bytes_uploaded + shared.bytes_uploaded,
-        seconds=trained.seconds + shared.seconds,
-        exchange_seconds=trained.exchange_seconds + shared.exchange_seconds,
-        aggregate_seconds=trained.aggregate_seconds + shared.aggregate_seconds,
-        model_hash=shared.model_hash,
-        extended=trained.extended or shared.extended,
-        below_min_completion=trained.below_min_completion or shared.below_min_completion,
-        untouched=shared.untouched,
-        late=trained.late or shared.late,
-        attested=trained.attested if shared.attested is None else shared.attested,
-    )
-    return ExchangeResult(last.weights, report, last.own_controls)
 
 
 def recent_members(store: Store) -> list[int]:
@@ -161,7 +135,6 @@ class RoundExchange:
             checkpoints=checkpoints,
             storing=exchange.disk_writer,
             ledger=exchange.machine.registry,
-            exchanges_per_round=exchange.machine.mode.exchanges_per_round,
             bases=self.bases,
             scorer=scorer,
             residuals=residuals,
@@ -250,8 +223,7 @@ class RoundExchange:
             self._pending = await self._publish_update(arrays, num_samples, began)
         why = self._scorer.observe(self.round, metrics.get("loss"))
         if why is not None:
-            following = self.round + self._exchange.machine.mode.exchanges_per_round
-            self._feed.emit(ImportanceSwitched(following, self._scorer.method, why))
+            self._feed.emit(ImportanceSwitched(self.round + 1, self._scorer.method, why))
         return await self._train_alone(arrays, metrics, began) if self._pending is None else None
 
     async def _publish_update(
@@ -294,78 +266,30 @@ class RoundExchange:
         """
         pending = self._pending
         assert pending is not None
-        if pending.result is None:
-            pending.result = await self._close_exchange(pending, metrics)
-        while self._has_averages_to_share:
-            pending.result = _joined(pending.result, await self._share_averages())
+        result = await self._close_exchange(pending, metrics)
         self._pending = None
-        merged = pending.result
-        return ExchangeResult(
-            merged.weights, self._in_user_rounds(merged.report), merged.own_controls
-        )
-
-    async def finish_interrupted_round(self) -> None:
-        """Do what is left of a round whose training was over when this peer joined."""
-        with self.exclusive_call():
-            while self._has_averages_to_share:
-                await self._share_averages()
-
-    @property
-    def _has_averages_to_share(self) -> bool:
-        """Whether the mode has another exchange before the next training."""
-        return not self.life.has_training and self.round <= self.life.total
-
-    def _in_user_rounds(self, report: RoundReport) -> RoundReport:
-        """The report with numbers of rounds in place of those of exchanges."""
-        mode = self._exchange.machine.mode
-        if mode.exchanges_per_round == 1:
-            return report
-        owners = tuple(
-            replace(owner, trained_round=mode.round_of(owner.trained_round))
-            for owner in report.owners
-        )
-        return replace(
-            report,
-            round=mode.round_of(report.round),
-            next_round=mode.round_of(report.next_round),
-            owners=owners,
-        )
-
-    async def _share_averages(self) -> ExchangeResult:
-        """Publish the averages of the chunks that this peer leads, and fetch the others."""
-        machine, began = self._exchange.machine, trio.current_time()
-        state = self._checkpoints.load(self.round - 1)
-        pending = _PendingExchange(
-            began, machine.downloader.bytes_duplicate, machine.uploader.bytes_uploaded
-        )
-
-        async def make_update() -> Manifest:
-            ranks = range(len(self._layout.chunks))
-            weights = self.weights(state)
-            return await self._publisher.publish(self.round, self.base_hash, weights, 1, ranks)
-
-        if await self.life.publish(make_update):
-            return await self._close_exchange(pending, {})
-        alone = await self._train_alone(state, {}, began)
-        return ExchangeResult(self.weights(state), alone.report)
+        return result
 
     async def _close_exchange(
         self, pending: _PendingExchange, metrics: Mapping[str, float]
     ) -> ExchangeResult:
-        reports: list[RoundReport] = []
+        merged: list[tuple[ev.CloseRound, RoundReport]] = []
 
         async def merge(close: ev.CloseRound) -> bytes:
             report = await self._merge(close, pending, metrics)
-            reports.append(report)
+            merged.append((close, report))
             return bytes.fromhex(report.model_hash)
 
-        missed, start = self.round, self._checkpoints.load(self.round - 1)
+        round, start = self.round, self._checkpoints.load(self.round - 1)
         taken = await self.life.close(merge)
         if taken is None:
+            close, report = merged[-1]
             weights = self.weights(self._checkpoints.load(self.round - 1))
-            return ExchangeResult(weights, reports[-1], self.own_controls())
+            counted: Collection[int] = counted_chunks(close, self._local)
+            weights = await self._carry_over(weights, round, start, counted)
+            return ExchangeResult(weights, report, self.own_controls())
         report = report_without_merging(
-            round=missed,
+            round=round,
             next_round=taken.round,
             closed_by=TAKEN,
             members=self.members,
@@ -377,21 +301,27 @@ class RoundExchange:
             attested=taken.attested,
             metrics=metrics,
         )
-        weights = self.weights(taken.arrays)
-        if self._exchange.machine.mode.exchanges_per_round > 1 and self.round <= self.life.total:
-            weights = await trio.to_thread.run_sync(self._add_missed_update, weights, missed, start)
+        own = self._exchange.machine.registry.find(self._local, round)
+        counted = averaged_chunks(self._exchange.machine.registry, own) if own else ()
+        weights = await self._carry_over(self.weights(taken.arrays), round, start, counted)
         return ExchangeResult(weights, report, self.own_controls())
 
-    def _add_missed_update(self, weights: Arrays, missed: int, start: Arrays) -> dict[str, Array]:
-        """Add to the common weights what this peer learned in a round that it missed.
-
-        In other modes, the others merge a late update themselves. Here nobody does, because leads
-        change each round. So it becomes a part of this peer's next update.
-        """
-        trained = self._publisher.load_update(missed)
-        if trained is None or self._privacy is not None:  # it would add mostly noise
-            return dict(weights)
-        return apply_delayed_average(self._layout.spec, weights, start, trained)
+    async def _carry_over(
+        self, weights: dict[str, Array], round: int, start: Arrays, counted: Collection[int]
+    ) -> dict[str, Array]:
+        """Add what this peer learned in a round to the weights, where the averages lack it."""
+        is_needed = self._exchange.machine.mode.has_committees and self.round <= self.life.total
+        if not is_needed or len(counted) == len(self._layout.chunks):
+            return weights
+        if self._privacy is not None:  # it would add mostly noise
+            return weights
+        with trio.CancelScope(shield=True):  # the round is over, so the call cannot be repeated
+            trained = await trio.to_thread.run_sync(self._publisher.load_update, round)
+            if trained is None:
+                return weights
+            return await trio.to_thread.run_sync(
+                carry_over, self._layout, weights, start, trained, counted
+            )
 
     async def _merge(
         self, close: ev.CloseRound, pending: _PendingExchange, metrics: Mapping[str, float]
@@ -413,9 +343,7 @@ class RoundExchange:
             members=close.members,
             owners=owners,
             completeness=close.completeness,
-            bytes_payload=sum(
-                received.get(count.manifest.update, 0) for count in close.contributions
-            ),
+            bytes_payload=sum(received.get(update, 0) for update in self._fetched_for(close)),
             bytes_duplicate=machine.downloader.bytes_duplicate - pending.duplicate,
             bytes_uploaded=machine.uploader.bytes_uploaded - pending.uploaded,
             seconds=trio.current_time() - pending.began,
@@ -432,6 +360,8 @@ class RoundExchange:
             metrics=dict(metrics),
             expected=close.absentees.expected,
             never_joined=close.absentees.never_joined,
+            unconfirmed=close.unconfirmed,
+            late=self._has_missed_averages(close),
         )
         await self._runtime.record_merged()
         counted = [count.manifest.update for count in close.contributions]
@@ -446,6 +376,18 @@ class RoundExchange:
             )
         )
         return report
+
+    def _fetched_for(self, close: ev.CloseRound) -> list[UpdateId]:
+        """The updates, and manifests of averages, whose chunks were fetched for a round."""
+        if close.averages is None:
+            return [contribution.manifest.update for contribution in close.contributions]
+        manifests = (known.manifest for known in self._exchange.machine.registry)
+        return [manifest.update for manifest in manifests if manifest.round == close.round]
+
+    def _has_missed_averages(self, close: ev.CloseRound) -> bool:
+        """Whether this peer has an update of the round, and the averages were made without it."""
+        has_update = self._exchange.machine.registry.find(self._local, close.round) is not None
+        return has_update and bool(close.averages) and not counted_chunks(close, self._local)
 
     async def _train_alone(
         self, arrays: Arrays, metrics: Mapping[str, float], began: float

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Mapping, Set
+from dataclasses import dataclass, replace
 
 from p2pfl_torrent.core.genesis import Terms
-from p2pfl_torrent.core.model.aggregation import AggregateResult, aggregate
-from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator
+from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
+from p2pfl_torrent.core.model.aggregators import Aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.chunk_sources import chunk_sources, fills_by_change
+from p2pfl_torrent.core.rounds.chunk_sources import plan_merge
 from p2pfl_torrent.core.rounds.exchange_modes import MODES
 from p2pfl_torrent.core.rounds.round_closing import other_start
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -21,8 +21,6 @@ from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.exchange.disk_writer import DiskWriter
 from p2pfl_torrent.peer.base_models import BaseModels, updates_without_base
 from p2pfl_torrent.store import Checkpoints, Store
-
-PASS_ON = make_aggregator("fedavg")  # of averages: there is one version of each chunk
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,19 +72,18 @@ class RoundMerger:
 
     async def merge(self, close: ev.CloseRound, base_hash: bytes) -> MergedRound:
         """Average a round that this peer started from the weights ``base_hash``."""
-        chunks = chunk_sources(self._layout, close, self._terms)
-        changes = fills_by_change(close, self._terms)
-        manifests = self._with_bases(chunks, changes)
+        plan = plan_merge(self._layout, close, self._terms, self._own_source(close.round))
+        manifests = self._with_bases(plan)
         bases = await self._bases.fetch_missing(manifests, await self._bases.load(manifests))
         baseless = updates_without_base(bases)
         chunks = {
             chunk: [source for source in sources if source[1] not in baseless]
-            for chunk, sources in chunks.items()
+            for chunk, sources in plan.sources.items()
         }
         start = await self._common_start(close, base_hash)
         await self._storing.wait_until_written()
         result, new_hash = await self._storing.run_in_thread(
-            self._average, close.round, chunks, start, bases, changes
+            self._average, close.round, replace(plan, sources=chunks), start, bases
         )
         return MergedRound(result, new_hash, baseless)
 
@@ -100,37 +97,23 @@ class RoundMerger:
                     return found
         return self._checkpoints.load(close.round - 1)
 
-    def _with_bases(
-        self, chunks: Mapping[int, Sequence[ChunkSource]], changes: Set[UpdateId]
-    ) -> list[Manifest]:
+    def _with_bases(self, plan: AggregationPlan) -> list[Manifest]:
         """The manifests of updates that can be merged only with the weights they began from."""
-        updates = {update for sources in chunks.values() for _, update, _ in sources}
+        updates = {update for sources in plan.sources.values() for _, update, _ in sources}
         if not self._layout.compression.needs_base:
-            updates &= changes
+            updates.intersection_update(plan.recycled)
         return [self._ledger[update].manifest for update in updates if update is not None]
 
     def _average(
         self,
         round: int,
-        chunks: Mapping[int, Sequence[ChunkSource]],
+        plan: AggregationPlan,
         start: Arrays,
         bases: Mapping[UpdateId, Arrays | None],
-        changes: Set[UpdateId],
     ) -> tuple[AggregateResult, bytes]:
         """Average into the round's checkpoint, in a worker thread; also the new weights' hash."""
         with self._checkpoints.open_writer(round) as draft:
-            result = aggregate(
-                self._layout,
-                chunks,
-                self._store.chunk,
-                start,
-                draft.write_slice,
-                bases.get,
-                self._aggregator if self._mode.has_training(round) else PASS_ON,
-                changes,
-                self._own_source(round),
-                self._terms.clip_norm,
-            )
+            result = plan.merge(self._store.chunk, start, draft.write_slice, bases.get)
             new_hash = draft.model_hash()
         self._checkpoints.prune(self._kept_checkpoints)
         return result, new_hash

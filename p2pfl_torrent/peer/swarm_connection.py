@@ -16,7 +16,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.transfer.manifest import max_wire_bytes
+from p2pfl_torrent.core.transfer.average_manifest import max_average_bytes
 from p2pfl_torrent.core.transfer.messages import MAX_CONTROL_FRAME, REFUSE_SWARM, Hello, Refuse
 from p2pfl_torrent.core.user_events import EdgeChanged, MemberChanged, PeerEvent
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
@@ -62,7 +62,7 @@ class SwarmConnection:
         self._genesis = genesis
         self._nursery = nursery
         self._event_limiter = EventRateLimiter()
-        self._max_control = max(MAX_CONTROL_FRAME, max_wire_bytes(layout))
+        self._max_control = max(MAX_CONTROL_FRAME, max_average_bytes(layout))
         self._topics = GossipTopics(local.gossip, genesis.swarm_id, local.id)
         dialer = HostDialer(local.host, self._max_control)
         self.exchange = ExchangeDriver(exchange, store, dialer, self, local.rng)

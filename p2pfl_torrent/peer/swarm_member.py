@@ -22,9 +22,9 @@ from p2pfl_torrent.core.user_events import (
     RoundFinished,
     RoundReport,
 )
+from p2pfl_torrent.peer.average_worker import AverageWorker
 from p2pfl_torrent.peer.base_models import Residuals
 from p2pfl_torrent.peer.components import (
-    count_exchanges,
     make_exchange_machine,
     make_lifecycle,
     make_membership_machine,
@@ -105,7 +105,7 @@ class SwarmMember:
         self.runtime = PeerRuntime(
             genesis=genesis,
             start=setup.start,
-            total=count_exchanges(config, genesis),
+            total=config.federate.total_round_num,
             is_networked=config.bittorrent.enable,
             num_checkpoints=kept_checkpoints(layout.compression, genesis.terms.rounds),
             store=self.store,
@@ -153,7 +153,17 @@ class SwarmMember:
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
         self._last_report: RoundReport | None = None
-        local.feed.exchanges_per_round = exchange.machine.mode.exchanges_per_round
+        if exchange.machine.mode.has_committees:
+            worker = AverageWorker(
+                genesis=genesis,
+                sign=local.identity.sign,
+                store=self.store,
+                checkpoints=self.checkpoints,
+                exchange=exchange,
+                life=self.life,
+                emit=local.feed.emit,
+            )
+            nursery.start_soon(worker.run)
 
     # --- joining -----------------------------------------------------------------------------
 
@@ -187,7 +197,6 @@ class SwarmMember:
             if self._join_result is not None:
                 return self._join_result
         self.was_finished = self.life.round > self.life.total
-        await self.rounds.finish_interrupted_round()
         return None
 
     def _interrupt_joining(self, result: SwarmInfo | JoinError) -> None:
@@ -238,7 +247,7 @@ class SwarmMember:
         """The round that the user trains or exchanges."""
         if self._overlapped is not None:
             return self._overlapped.round
-        return self.connection.exchange.machine.mode.round_of(self.life.round)
+        return self.life.round
 
     def start_weights(self) -> dict[str, Array]:
         """Load the weights that this round starts from, with the swarm's control variates."""

@@ -39,6 +39,7 @@ from p2pfl_torrent.peer.swarm_discovery import (
 from p2pfl_torrent.peer.swarm_setup import SwarmSetup, adapt_setup
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis
 
 OLD_RULES_WARNING = (
     "An earlier version of p2pfl-torrent has begun this swarm, and it keeps that version's rules. "
@@ -109,9 +110,14 @@ class SwarmSearch:
         if genesis is None:
             return None
         ours = self.setup.terms
-        rounds = msgspec.structs.replace(genesis.terms.rounds, total=ours.rounds.total)
-        terms = msgspec.structs.replace(genesis.terms, rounds=rounds)
-        return genesis if terms == ours or self._adapt_to(terms) else None
+        upgraded = upgrade_genesis(genesis, ours)
+        rounds = msgspec.structs.replace(upgraded.terms.rounds, total=ours.rounds.total)
+        terms = msgspec.structs.replace(upgraded.terms, rounds=rounds)
+        if terms != ours and not self._adapt_to(terms):
+            return None
+        if upgraded != genesis:
+            upgrade_directory(local.state_dir, genesis, upgraded)
+        return upgraded
 
     def _propose(self, local: LocalPeer) -> Genesis:
         """Return the genesis of a new swarm."""

@@ -54,7 +54,6 @@ class UpdatePublisher:
         checkpoints: Checkpoints,
         storing: DiskWriter,
         ledger: UpdateRegistry,
-        exchanges_per_round: int,
         bases: BaseModels,
         scorer: ImportanceScorer,
         residuals: Residuals | None,
@@ -68,7 +67,6 @@ class UpdatePublisher:
         self._checkpoints = checkpoints
         self._storing = storing
         self._ledger = ledger
-        self._exchanges_per_round = exchanges_per_round
         self._bases = bases
         self._scorer = scorer
         self._residuals = residuals
@@ -197,7 +195,7 @@ class UpdatePublisher:
     async def _last_delivered(self, round: int) -> LastDelivered:
         """Our update of the round before, or the round's start weights where there is none."""
         layout = self._layout
-        known = self._ledger.find(self._local, round - self._exchanges_per_round)
+        known = self._ledger.find(self._local, round - 1)
         if known is not None and known.held.complete:
             update, needed = known.manifest.update, layout.compression.needs_base
             base = (await self._bases.load([known.manifest]))[update] if needed else None

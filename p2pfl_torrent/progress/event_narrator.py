@@ -56,6 +56,7 @@ class EventNarrator:
                 | events.ReachabilityChanged()
                 | events.StateProgress()
                 | events.UpdateRefused()
+                | events.AverageRejected()
             ):
                 return [f"{label} {text}"]
             case events.EdgeChanged():

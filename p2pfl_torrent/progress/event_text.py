@@ -80,6 +80,11 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
                 f"excluded {counted(event.chunks, 'chunk')} of {name_of(event.owner)}'s update "
                 f"from round {event.round}: {event.reason}"
             )
+        case events.AverageRejected():
+            return (
+                f"did not use {name_of(event.member)}'s average of "
+                f"{counted(event.chunks, 'chunk')} in round {event.round}: {event.reason}"
+            )
         case events.PeerDropped():
             how_long = f" for {event.seconds:.0f} s" if event.seconds else ""
             return f"ignores {name_of(event.peer)}{how_long}: {event.reason}"

@@ -12,6 +12,7 @@ import msgspec
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import (
+    AverageRejected,
     BlockRefused,
     ChunkReceived,
     DeadlineSet,
@@ -164,6 +165,11 @@ def exchange_line(event: PeerEvent) -> str | None:
     if isinstance(event, UpdateRefused):
         return (
             f"unusable round={event.round} owner={event.owner} chunks={event.chunks} "
+            f"reason={event.reason!r}"
+        )
+    if isinstance(event, AverageRejected):
+        return (
+            f"outvoted round={event.round} member={event.member} chunks={event.chunks} "
             f"reason={event.reason!r}"
         )
     if isinstance(event, DeadlineSet):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.simulation.simulated_jobs import CHEATS
 from p2pfl_torrent.simulation.simulated_links import Link
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ KINDS = {
     "door": "the bootstrap node fails",
     "corrupt": "a peer corrupts what it sends for a while",
     "twofaced": "a peer signs two updates for each round for a while",
+    "cheat": "in mode reduce, a peer falsifies the averages that it signs for a while",
     "decimate": "all peers but two are killed and restart with their disks",
 }
 SWARM_WIDE = ("cut", "door", "decimate")  # their number does not depend on that of the peers
@@ -128,6 +130,7 @@ class FaultInjector:
             "jump": self._advance_clock,
             "corrupt": self._corrupt,
             "twofaced": self._equivocate,
+            "cheat": self._cheat,
         }
         self._swarm_faults = {
             "join": self._join,
@@ -207,6 +210,10 @@ class FaultInjector:
     def _equivocate(self, victim: SimulatedProcess, seconds: float) -> None:
         victim.equivocates = victim.has_lied = True
         self._end(seconds, lambda: setattr(victim, "equivocates", False))
+
+    def _cheat(self, victim: SimulatedProcess, seconds: float) -> None:
+        victim.cheat, victim.has_lied = victim.rng.choice(CHEATS), True
+        self._end(seconds, lambda: setattr(victim, "cheat", ""))
 
     # --- faults of the swarm -----------------------------------------------------------------
 

@@ -151,6 +151,9 @@ class FaultyNetwork(SimulatedNetwork):
         """Call a function in a process after some time."""
         self.at(self.now + seconds, lambda: self.run_in(process, action))
 
+    def _in_process(self, node: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
+        self.later(self.process(node.name), seconds, action)
+
     def freeze(self, process: SimulatedProcess) -> None:
         """Stop a process as SIGSTOP does: its connections stay open."""
         process.frozen = True

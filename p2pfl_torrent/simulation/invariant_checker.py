@@ -105,6 +105,7 @@ class InvariantChecker:
                 depend on them.
         """
         self._invariants.counts_what_was_signed(process, close)
+        self._invariants.takes_true_averages(process, close)
         self._invariants.counts_once(process, close)
         self._invariants.counts_what_is_young(process, close)
         self._invariants.has_the_same_bits(process, close, start, new_hash)

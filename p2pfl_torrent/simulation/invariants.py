@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.jobs import average_chunks
+from p2pfl_torrent.core.reduce.reduce_machine import ReduceMachine
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_clock import quorum
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -61,6 +63,7 @@ class Invariants:
         self.missed: dict[PeerId, int] = {}
         self.signed: dict[tuple[PeerId, int], UpdateId] = {}
         self.merged_updates: dict[bytes, frozenset[UpdateId]] = {}
+        self._true_averages: dict[tuple[int, tuple[UpdateId, ...]], bytes] = {}
 
     def _violation(self, process: SimulatedProcess, text: str) -> InvariantViolation:
         where = f"{process.name} in round {process.round} at {self.network.now:.3f} s"
@@ -150,7 +153,7 @@ class Invariants:
         for peer in self.network.connected.get(process.name, {}):
             if process.swarm.uploader.num_queued(peer) > MAX_QUEUED:
                 raise self._violation(process, f"too many requests of {peer} are queued")
-        known = sum(1 for _ in process.swarm.registry)
+        known = sum(not each.manifest.sources for each in process.swarm.registry)
         if known > MAX_ROUNDS * len(self.network.nodes):
             raise self._violation(process, f"a peer knows {known} updates, which are too many")
 
@@ -167,7 +170,7 @@ class Invariants:
 
     def ends_complete(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
         """A round without faults ends complete, if those before it had none either."""
-        before = max(self.terms.max_staleness, process.swarm.mode.exchanges_per_round - 1)
+        before = max(1, self.terms.max_staleness)
         is_calm = self.is_ample and self._were_calm(close.round, 1 + before)
         if is_calm and (close.closed_by != "complete" or close.completeness < 1.0):
             raise self._violation(
@@ -176,14 +179,55 @@ class Invariants:
 
     def counts_what_was_signed(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
         """No chunk is merged that differs from what its owner signed."""
-        for contribution in close.contributions:
-            update, entries = contribution.manifest.update, contribution.manifest.entries
-            for chunk in contribution.chunks:
-                if self.network.as_signed(update, chunk, entries[chunk], process) is None:
-                    owner = contribution.manifest.owner
-                    raise self._violation(
-                        process, f"merged chunk {chunk} of {owner} is not what {owner} signed"
-                    )
+        merged = [(each.manifest.update, k) for each in close.contributions for k in each.chunks]
+        if close.averages is not None:
+            merged = [(update, k) for k, (_, update, _) in close.averages.items() if update]
+        for update, chunk in merged:
+            manifest = process.manifests[update]
+            if self.network.as_signed(update, chunk, manifest.entries[chunk], process) is None:
+                owner = manifest.owner
+                raise self._violation(
+                    process, f"merged chunk {chunk} of {owner} is not what {owner} signed"
+                )
+
+    def takes_true_averages(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
+        """No average with two signatures is wrong, unless both signers cheat."""
+        if not isinstance(process.swarm, ReduceMachine) or close.averages is None:
+            return
+        for chunk, (_, copy, _) in close.averages.items():
+            averages = process.swarm.state.tally.averages(chunk)
+            average = next(each for each in averages if copy in each.signatures.values())
+            signers = map(self.network.process, average.signatures)
+            if copy and average.is_settled and not all(signer.has_lied for signer in signers):
+                truth = self._true_average(chunk, average.sources, process)
+                if truth is not None and process.read(copy, chunk) != truth:
+                    raise self._violation(process, f"the average of chunk {chunk} is wrong")
+
+    def _true_average(
+        self, chunk: int, updates: tuple[UpdateId, ...], process: SimulatedProcess
+    ) -> bytes | None:
+        """Return the file of the average of some updates; None if no peer has one any more."""
+        network, key = self.network, (chunk, updates)
+        if key not in self._true_averages:
+            holders = {
+                update: node
+                for node in network.nodes.values()
+                for update in updates
+                if chunk in node.complete.get(update, ())
+            }
+            if len(holders) < len(updates) or process.start is None:
+                return None
+            headers = ((update, holders[update].manifests[update].header) for update in updates)
+            sources = sorted((PeerId(h.owner), u, float(h.num_samples)) for u, h in headers)
+            result = average_chunks(
+                ev.AverageChunks(process.round, (ev.ChunkTask(chunk, tuple(sources)),)),
+                network.layout,
+                network.genesis.terms,
+                lambda update, chunk: holders[update].read(update, chunk),
+                process.start,
+            )
+            self._true_averages[key] = bytes(result.averages[chunk].file)
+        return self._true_averages[key]
 
     def counts_once(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
         """No peer merges an update twice, or two updates of one owner for one round."""
@@ -210,7 +254,7 @@ class Invariants:
         self, process: SimulatedProcess, close: ev.CloseRound, start: bytes, model: bytes
     ) -> None:
         """Peers that merged the same chunks have the same model, bit for bit."""
-        merged = tuple(
+        merged: object = tuple(
             (
                 contribution.manifest.update,
                 contribution.weight,
@@ -219,6 +263,8 @@ class Invariants:
             )
             for contribution in sorted(close.contributions, key=lambda each: each.manifest.update)
         )
+        if close.averages is not None:
+            merged = tuple(close.averages.items())
         first, first_model = self.merged_models.setdefault((merged, start), (process.name, model))
         if first_model != model:
             raise self._violation(process, f"the same chunks gave {first} another model")
@@ -245,10 +291,8 @@ class Invariants:
 
     def converges(self, process: SimulatedProcess, round: int) -> None:
         """After 2 + `max_staleness` rounds without faults, all peers have the same model."""
-        if not process.swarm.mode.has_common_model or not process.swarm.mode.has_training(
-            round + 1
-        ):
-            return  # each peer has averaged other chunks
+        if not process.swarm.mode.has_common_model:
+            return
         is_calm = self.is_ample and self._were_calm(round, 2 + self.terms.max_staleness)
         if is_calm and len(self.models[round]) > 1:
             raise self._violation(process, "the peers' models differ after rounds without faults")

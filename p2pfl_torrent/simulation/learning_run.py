@@ -11,7 +11,7 @@ would also change the results of every experiment.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -23,6 +23,7 @@ from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
 from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
 from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.carry_over import averaged_chunks, carry_over, counted_chunks
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import UpdateId
@@ -120,6 +121,8 @@ class LearningRun:
         self._terms = terms.rounds
         self._delivered: dict[PeerId, dict[int, list[Array]]] = {}
         self._unsent: dict[PeerId, Arrays] = {}
+        self._trained: dict[PeerId, Arrays] = {}  # in mode reduce, until the round is over
+        self._carried: dict[PeerId, Arrays] = {}  # what to train from instead of the common weights
         self._starts: dict[bytes, Arrays] = {}
         self._overlaps = terms.overlap
         self._background: dict[PeerId, _BackgroundTraining] = {}
@@ -163,7 +166,7 @@ class LearningRun:
 
     def _begin(self, peer: PeerId, round: int, *, caught_up: bool) -> None:
         node = self.world.nodes[peer]
-        self.rounds[peer] = round
+        self.rounds[peer], node.start = round, self._states[peer]
         if round > self._overlay_round:
             self._overlay_round = round
             self._draw_overlay()
@@ -172,7 +175,7 @@ class LearningRun:
         background = self._background.get(peer)
         if round <= self._terms.total and (background is None or background.is_done):
             seconds = 0.0
-            if background is None and node.swarm.mode.has_training(round):
+            if background is None:
                 seconds = self.learners[peer].training_seconds(round)
             self.world.at(self.world.now + seconds, lambda: self._publish(node, round))
 
@@ -213,10 +216,8 @@ class LearningRun:
             self.world.feed(peer, ev.UpdateReady(earlier.manifest))
             return
         background = self._background.get(peer)
-        trained, num_samples = start, 1
-        if node.swarm.mode.has_training(round):
-            trained_from = start if background is None else background.start
-            trained, num_samples = self._training.train(peer, round, trained_from)
+        trained_from = self._carried.pop(peer, start) if background is None else background.start
+        trained, num_samples = self._training.train(peer, round, trained_from)
         if background is not None:
             trained = apply_delayed_average(layout.spec, start, background.start, trained)
         delivered = self._delivered.get(peer)
@@ -243,6 +244,8 @@ class LearningRun:
             ranks=ranks,
         )
         self._training.publishes(peer, trained)
+        if node.swarm.mode.has_committees:
+            self._trained[peer] = trained
         self._delivered[peer] = {
             chunk: decode_chunk_file(layout, chunk, data, start) for chunk, data in enumerate(files)
         }
@@ -282,6 +285,7 @@ class LearningRun:
         """Kill a peer's process; its disk stays."""
         self.world.kill(peer)
         self._missed_rounds.pop(peer, None)
+        self._carried.pop(peer, None)
         self._background.pop(peer, None)
         self.world.at(self.world.now + DETECTION_DELAY, self._update_members)
 
@@ -359,6 +363,7 @@ class LearningRun:
         taken_over: bool,
     ) -> None:
         peer = node.name
+        self._carry_over(node, state)
         self._states[peer] = state
         outcome = Outcome(
             peer=peer,
@@ -373,6 +378,18 @@ class LearningRun:
         self._on_outcome(outcome, self._model(state))
         # Not at once: the effects of the machine are still being applied.
         self.world.at(self.world.now, lambda: self._begin_next(node, round + 1, taken_over))
+
+    def _carry_over(self, node: SimulatedNode, state: Arrays) -> None:
+        """Keep what a peer has learned if the averages lack it, as a real peer does."""
+        peer, round = node.name, self.rounds[node.name]
+        trained, own = self._trained.pop(peer, None), node.swarm.registry.find(peer, round)
+        if trained is None or own is None:
+            return
+        counted: Collection[int] = averaged_chunks(node.swarm.registry, own)
+        if round in node.closed:
+            counted = counted_chunks(node.closed[round], peer)
+        start = self._states[peer]
+        self._carried[peer] = carry_over(self.world.layout, state, start, trained, counted)
 
     def _begin_next(self, node: SimulatedNode, round: int, caught_up: bool) -> None:
         if not node.killed and self._is_current(node):

@@ -83,6 +83,10 @@ SCENARIOS: dict[str, Scenario] = {
         "some peers corrupt what they send, or sign two updates for one round",
         faults={"corrupt": (5, 1, 20), "twofaced": (4, 5, 15), "crash": (2, 0.5, 20)},
     ),
+    "cheat": Scenario(
+        "with --mode reduce, some peers sign wrong averages while others crash",
+        faults={"cheat": (8, 5, 20), "crash": (3, 0.5, 20)},
+    ),
     "remnant": Scenario(
         "the bootstrap node fails, then all but two peers crash and come back",
         faults={"door": (10, 0, 0), "decimate": (5, 5, 60), "gone": (2, 0, 0)},

@@ -13,13 +13,14 @@ import heapq
 import itertools
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Sign
+from p2pfl_torrent.core.reduce.reduce_machine import machine_class
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes
@@ -34,11 +35,13 @@ from p2pfl_torrent.core.transfer.messages import (
     parse_frame_header,
 )
 from p2pfl_torrent.core.transfer.uploader import Upload
+from p2pfl_torrent.simulation.simulated_jobs import do_job
 from p2pfl_torrent.simulation.simulated_links import Links
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 
 MIN_TICK = 0.005  # seconds between two timer calls, as in ``ExchangeDriver``
 MAX_CONTROL = 1 << 20
+JOB_SECONDS = 0.01  # to compute some averages or sums
 SIGNED_ROUNDS = 4  # rounds whose verified chunks are cached
 WAKES_WRITERS = (ev.FromFetcher, ev.FetcherClosed, ev.Tick)  # as in ``ExchangeDriver``
 
@@ -118,6 +121,8 @@ class SimulatedNetwork:
             ev.StoreManifest: self._store_manifest,
             ev.StoreBlocks: self._store_blocks,
             ev.StoreComplete: self._complete_chunk,
+            ev.AverageChunks: self._start_job,
+            ev.SumChunks: self._start_job,
             ev.Drop: self._drop,
             ev.CloseRound: self._close_round,
             ev.MissedRound: self._miss_round,
@@ -126,13 +131,17 @@ class SimulatedNetwork:
 
     # --- peers and connections ---------------------------------------------------------------
 
-    def add(self, peer: PeerId) -> SimulatedNode:
-        """Add a peer without connections. An earlier one with this name is replaced."""
-        swarm = ExchangeMachine(
+    def add(self, peer: PeerId, uplink: int = 0) -> SimulatedNode:
+        """Add a peer without connections. An earlier one with this name is replaced.
+
+        Args:
+            uplink: the bytes per second that it announces; 0 for none.
+        """
+        swarm = machine_class(self.genesis.terms)(
             local=peer,
             genesis=self.genesis,
             layout=self.layout,
-            policy=self._policy,
+            policy=replace(self._policy, uplink=uplink),
             verify=verify,
             rng=random.Random(f"{peer}{self.rng.random()}"),
         )
@@ -266,6 +275,18 @@ class SimulatedNetwork:
         file = node.file(effect.update, effect.chunk)
         assert isinstance(file, bytearray)  # a complete chunk gets no new blocks
         file[effect.offset : stop] = effect.data
+
+    def _start_job(self, node: SimulatedNode, job: ev.Job) -> None:
+        def finish() -> None:
+            if not node.killed and self.nodes[node.name] is node:
+                for event in do_job(job, node, self.genesis, sign_as(node.name)):
+                    self.feed(node.name, event)
+
+        self._in_process(node, JOB_SECONDS, finish)
+
+    def _in_process(self, node: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
+        """Call a function of a peer after some time; for subclasses, whose peers can freeze."""
+        self.at(self.now + seconds, action)
 
     def _drop(self, node: SimulatedNode, effect: ev.Drop) -> None:
         self.at(self.now, lambda: self.unlink(node.name, effect.peer))

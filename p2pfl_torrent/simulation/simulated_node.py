@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
@@ -30,6 +32,9 @@ class SimulatedNode:
         missed: rounds that the others had finished before this peer published its update.
         killed: whether its process is gone.
         corrupts: whether it changes a byte of every piece that it sends.
+        cheat: how it falsifies the averages that it computes, one of ``simulated_jobs.CHEATS``;
+            empty if it does not.
+        start: the weights that its round starts from; None if it has not begun one.
         payload_bytes: received in pieces, with duplicates.
         ahead: seconds by which its clock is ahead of the network's.
         tick_at: when the machine is called next; negative if no call is planned.
@@ -46,15 +51,18 @@ class SimulatedNode:
     missed: list[int] = field(default_factory=list)
     killed: bool = False
     corrupts: bool = False
+    cheat: str = ""
+    start: Arrays | None = None
     payload_bytes: int = 0
     ahead: float = 0.0
     tick_at: float = -1.0
 
-    def keep(self, manifest: Manifest, files: list[bytes]) -> None:
-        """Store an update of this peer with all its chunk files."""
+    def keep(self, manifest: Manifest, files: Sequence[bytes]) -> None:
+        """Store an update or averages of this peer, with the files of all chunks that it has."""
         self.manifests[manifest.update] = manifest
-        self.complete[manifest.update] = set(range(len(files)))
-        for chunk, data in enumerate(files):
+        chunks = manifest.sources or range(len(files))
+        self.complete[manifest.update] = set(chunks)
+        for chunk, data in zip(chunks, files, strict=True):
             self.blocks[manifest.update, chunk] = data
 
     def file(self, update: UpdateId, chunk: int) -> bytes | bytearray:

@@ -48,7 +48,7 @@ class SimulatedProcess(SimulatedNode):
         most_members: the largest number of members it has seen.
         has_found_round: whether another member said that it is in a round.
         has_left: whether it has left the swarm.
-        has_lied: whether a fault ever made it corrupt pieces or sign two updates for a round.
+        has_lied: whether a fault ever made it corrupt pieces, sign two updates or cheat.
         equivocates: whether it signs two updates for each round at the moment.
         waiting: events that arrived while it was frozen.
         members: the roster.

@@ -37,6 +37,7 @@ CHUNKS = 8
 MODEL = ModelSpec(tuple(TensorSpec(f"t{k}", "F64", (8, 8)) for k in range(CHUNKS)))
 BLOCK_SIZE = 512
 FRAGMENT_SHARE = 0.5  # in mode fragment, as federate.fragment_share
+COLLECT_SHARE = 0.65  # in mode reduce, as federate.collect_share
 JOIN_TIMEOUT = 15.0  # seconds that the first members wait for each other
 MAX_DURATION = 15.0  # times the usual duration of a run; one that takes longer is stuck
 SETTLING_SECONDS = 300.0  # after the last round, within which all rosters must be right
@@ -64,8 +65,7 @@ class Case:
 
     def __post_init__(self) -> None:
         aggregator, mode = SCENARIOS[self.scenario].aggregator, MODES[self.mode]
-        is_swarm = mode.has_common_model and mode.exchanges_per_round == 1
-        if make_aggregator(aggregator).optimizer is not None and not is_swarm:
+        if make_aggregator(aggregator).optimizer is not None and not mode.has_common_model:
             raise ConfigError(
                 f"Scenario {self.scenario} uses the aggregator {aggregator}, which does not work "
                 f"in mode {self.mode}: leave out --mode, or choose another scenario."
@@ -242,10 +242,10 @@ class SimulatedRun:
 def _genesis(case: Case, scenario: Scenario, layout: Layout, start: Arrays) -> Genesis:
     _, longest = scenario.training
     mode = MODES[case.mode]
-    is_reduced = mode.exchanges_per_round > 1
+    is_reduced = mode.has_committees
     topology = random.Random(f"topology {case.seed}").choice(scenario.topologies)
     rounds = RoundTerms(
-        total=case.rounds * mode.exchanges_per_round,
+        total=case.rounds,
         client_num=case.peers,
         min_members=2,
         join_timeout=JOIN_TIMEOUT,
@@ -268,6 +268,7 @@ def _genesis(case: Case, scenario: Scenario, layout: Layout, start: Arrays) -> G
         topology=TopologyTerms("full" if is_reduced else topology, 3, 2, (), ()),
         rounds=rounds,
         fragment_share=FRAGMENT_SHARE if case.mode == "fragment" else 1.0,
+        collect_share=COLLECT_SHARE if is_reduced else 0.0,
     )
     return Genesis(terms, "run", "bootstrap", model_hash(layout.spec, start).hex())
 

@@ -6,17 +6,15 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
-from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator
+from p2pfl_torrent.core.model.aggregation import AggregateResult
+from p2pfl_torrent.core.model.aggregators import Aggregator
 from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.chunk_sources import chunk_sources, fills_by_change
+from p2pfl_torrent.core.rounds.chunk_sources import plan_merge
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId, block_hashes, make_manifest
 from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork, sign_as
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
-
-PASS_ON = make_aggregator("fedavg")  # of averages: there is one version of each chunk
 
 
 def sign_update(
@@ -78,12 +76,7 @@ def average_round(
         slice_of(merged[tensors[part.tensor].name], part)[...] = rows
 
     own = None if mode.has_common_model else node.swarm.registry.find(node.name, close.round)
-    plan = AggregationPlan(
-        layout,
-        chunk_sources(layout, close, terms),
-        aggregator if mode.has_training(close.round) else PASS_ON,
-        fills_by_change(close, terms),
-        (node.name, own.manifest.update, 1.0) if own is not None and own.held.complete else None,
-        terms.clip_norm,
-    )
+    is_usable = own is not None and own.held.complete
+    fallback = (node.name, own.manifest.update, 1.0) if own is not None and is_usable else None
+    plan = plan_merge(layout, close, terms, fallback)
     return merged, plan.merge(node.read, start, write_slice, bases)

@@ -144,8 +144,7 @@ class VirtualPeer:
             except JoinError:
                 pass  # the user starts the program again
         while life.round <= life.total:
-            if life.has_training:
-                await self.sleep(self._training_seconds(life.round))
+            await self.sleep(self._training_seconds(life.round))
             await self._exchange()
         if self._leaves:
             await FinalHandover(life, is_shared=True).run(is_restart=was_finished)
@@ -177,13 +176,11 @@ class VirtualPeer:
 
     async def _exchange(self) -> None:
         life, called_at = self.life, self.now()
-        if life.has_training:
-            await life.prepare_exchange(has_data=True)
+        await life.prepare_exchange(has_data=True)
         if await life.publish(self._make_update):
             await life.close(self._merge)
         elif life.is_over_alone:
-            if life.has_training:
-                self._network.checker.finishes_alone(self._process, self.now() - called_at)
+            self._network.checker.finishes_alone(self._process, self.now() - called_at)
             state = self._trained(life.round)
             self._finish_round(life.round, "solo", state)
             life.begin(life.round + 1, model_hash(self._state_spec, state))
@@ -322,7 +319,7 @@ class VirtualPeer:
         process = self._process
         deleted = process.prune(round, self._network.genesis.terms.rounds)
         self._network.checker.round_begins(process, round)
-        process.round = round
+        process.round, process.start = round, self.disk.states[base_hash]
         process.membership.round_changed(round)
         self._outcome = None
         self.feed(ev.RoundOpened(round, deleted, caught_up))
@@ -362,10 +359,8 @@ class VirtualPeer:
         return self._sign_update(round)
 
     def _trained(self, round: int, direction: int = 1) -> dict[str, Array]:
-        """Return the weights to publish: trained ones, or in mode ``reduce`` the averages."""
+        """Return the weights after this peer's training."""
         start = self.disk.states[self.life.base_hash]
-        if not self.life.has_training:
-            return dict(start)
         trained = {
             name: np.divide(np.add(start[name], np.multiply(target, direction * round)), 2)
             for name, target in self._target.items()
@@ -384,7 +379,7 @@ class VirtualPeer:
             round,
             files,
             base_hash=self.life.base_hash,
-            num_samples=10 + process.number if self.life.has_training else 1,
+            num_samples=10 + process.number,
             ranks=ranks,
         )
 

@@ -30,7 +30,14 @@ def _create_tables(db: sqlite3.Connection) -> None:
         db.execute(f"CREATE TABLE {columns}")
 
 
-MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {2: _create_tables}
+def _keep_tables(db: sqlite3.Connection) -> None:
+    """Change nothing: only the other files, or the stored manifests, may have a new form."""
+
+
+MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {
+    2: _create_tables,
+    3: _keep_tables,  # manifests of averages, and new terms in the genesis
+}
 """The migration to each version from the one before. The first creates all tables."""
 
 

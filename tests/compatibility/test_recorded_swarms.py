@@ -10,7 +10,7 @@ import pytest
 from scripts.record_swarms import RECORDED_ROUNDS, SWARMS, TOTAL_ROUNDS, run_swarm
 from tests.compatibility.archives import FORMATS, unpack
 
-ARCHIVES = [folder / f"{name}.tar.xz" for folder in FORMATS for name in SWARMS]
+ARCHIVES = [path for folder in FORMATS for name in SWARMS for path in folder.glob(f"{name}.tar.xz")]
 
 
 def logged_rounds(folder: Path) -> dict[Path, list[int]]:
@@ -31,4 +31,5 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
     assert {report.closed_by for of_peer in reports for report in of_peer} == {"complete"}
     assert len({of_peer[-1].model_hash for of_peer in reports}) == 1
     for path, after in logged_rounds(tmp_path).items():
-        assert after == logged.get(path, []) + rounds  # a killed peer may not have logged any
+        assert after[-len(rounds) :] == rounds
+        assert set(after).issuperset(logged.get(path, []))  # a killed peer may have logged fewer

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import ceil, fsum
+from math import fsum
 
 import msgspec
 import pytest
@@ -114,49 +114,3 @@ def test_members_that_go_are_taken_from_no_more() -> None:
     left = mine.with_members([peer for peer in peers(6) if peer != gone])
     assert not left.waits_for(gone, 1)
     assert sum(left.waits_for(owner, 1) for owner in peers(6)) == 3
-
-
-COLLECT, SHARE = 3, 4  # the two exchanges of round 2 in mode reduce
-
-
-@given(count=st.integers(1, 60))
-def test_reduce_gives_each_chunk_one_lead_and_each_peer_a_fair_share(count: int) -> None:
-    parts = [part_in("reduce", count, k, topology=FULL) for k in range(count)]
-    collected = [part.chunks_to_fetch(peers(count)[0], COLLECT) for part in parts]
-    assert sorted(chunk for chunks in collected for chunk in chunks) == list(range(40))
-    assert max(chunks.count for chunks in collected) <= ceil(1.25 * 40 / count)
-    shared = [parts[0].chunks_to_fetch(owner, SHARE) for owner in peers(count)]
-    assert shared == collected
-
-
-def test_reduce_gives_other_chunks_new_leads_only_where_a_member_goes() -> None:
-    everybody = part_in("reduce", 20, topology=FULL)
-    fewer = everybody.with_members(peers(19), round=COLLECT)
-    before, after = (
-        {chunk: owner for owner in peers(20) for chunk in part.chunks_to_fetch(owner, SHARE)}
-        for part in (everybody, fewer)
-    )
-    moved = [chunk for chunk in before if before[chunk] != after[chunk]]
-    lost = [chunk for chunk in before if before[chunk] == PeerId("peer-19")]
-    assert set(lost) <= set(moved)
-    assert len(moved) <= len(lost) + 4
-
-
-def test_only_the_averages_are_fetched_by_all() -> None:
-    part = part_in("reduce", 4, topology=FULL)
-    assert not part.fetched_by_all(part.local, COLLECT).count
-    assert part.fetched_by_all(part.local, SHARE) == part.chunks_to_fetch(part.local, SHARE)
-
-
-def test_averages_are_fetched_though_their_lead_has_died() -> None:
-    dead = PeerId("peer-3")
-    everybody = part_in("reduce", 4, topology=FULL)
-    rest = everybody.with_members(peers(3), publishers=peers(4), round=SHARE)
-    assert rest.chunks_to_fetch(dead, SHARE) == everybody.chunks_to_fetch(dead, SHARE)
-
-
-def test_a_member_that_joins_later_leads_nothing_yet() -> None:
-    members = {**dict.fromkeys(peers(3), 1), PeerId("late"): COLLECT + 2}
-    part = part_in("reduce", 3, topology=FULL).with_members(members, round=COLLECT)
-    assert part.chunks_to_fetch(PeerId("late"), SHARE).count == 0
-    assert part.chunks_to_fetch(PeerId("late"), SHARE + 2).count > 0

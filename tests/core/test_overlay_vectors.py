@@ -31,14 +31,3 @@ def test_a_receiver_draws_these_chunks() -> None:
     terms = ModeTerms("fragment", case["fragment_share"], SEED, full, case["num_chunks"])
     mode = make_mode(terms, PeerId(case["receiver"]), ROSTER)
     assert list(mode.chunks_to_fetch(PeerId(case["owner"]), ROUND)) == case["chunks"]
-
-
-def test_each_chunk_has_this_lead() -> None:
-    case = VECTORS["reduce"]
-    full = TopologyTerms(type="full", connections=3, arity=2, custom_graph=(), members=())
-    mode = make_mode(ModeTerms("reduce", 1.0, SEED, full, case["num_chunks"]), ROSTER[0], ROSTER)
-    shared = {owner: mode.chunks_to_fetch(owner, 2 * case["training"]) for owner in ROSTER}
-    leads = [
-        next(owner for owner in ROSTER if k in shared[owner]) for k in range(len(case["leads"]))
-    ]
-    assert leads == case["leads"]

@@ -95,19 +95,6 @@ def test_a_returning_fetcher_gets_no_priority_for_its_pause() -> None:
     assert PEERS[2] in served[:5]  # not only after all requests of the others
 
 
-def test_a_mode_can_set_the_order_of_the_fetchers() -> None:
-    uploads = queue(upload_slots=1, optimistic_slots=1)
-    uploads.set_order([PEERS[2], PEERS[0]])
-    for number in range(2):
-        for peer in PEERS[:3]:
-            uploads.add(peer, request(number), 0.0)
-    served = []
-    while ready := uploads.ready_fetchers(0.0):
-        served += ready
-        serve(uploads, ready[0])
-    assert served == [PEERS[2]] * 2 + [PEERS[0]] * 2 + [PEERS[1]] * 2
-
-
 def slow_uplink(**about: float) -> UploadQueue:
     """A queue that took 4 seconds to send a tenth of its update, in a piece of chunk 0."""
     uploads = queue(**about)

@@ -44,6 +44,11 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
+from p2pfl_torrent.core.transfer.average_manifest import (
+    AVERAGE_VERSION,
+    AverageHeader,
+    decode_update_or_average,
+)
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import (
     VERSION,
@@ -94,6 +99,7 @@ def vectors(name: str) -> dict[str, Any]:
 MANIFEST, EXCHANGE, COMPRESSION = map(vectors, ("manifest", "chunk-exchange", "compression"))
 GENESIS, MEMBERSHIP, STATE = map(vectors, ("genesis", "membership", "state"))
 SWARM = bytes.fromhex(MANIFEST["swarm"])
+AVERAGES = bytes.fromhex(vectors("reduce")["manifest"])
 TOPIC = "swarm"
 MAX_SAMPLES = 1 << 40  # the largest number of samples that a manifest may claim
 PEER = Identity.ephemeral(bytes(32)).peer_id
@@ -153,6 +159,20 @@ def manifest(data: bytes) -> None:
             verify=accept_any_signature,
             max_num_samples=MAX_SAMPLES,
         )
+
+
+def averages_table(data: bytes) -> None:
+    """A table of averages, in a manifest whose hash and signature match it."""
+    table = hashlib.sha256(data).digest()
+    size = len(FILES[0]) + len(FILES[1])
+    header = AverageHeader(AVERAGE_VERSION, SWARM, 1, PEER, SWARM, 1, size, table)
+    averages(msgspec.msgpack.encode([header.encode(), b"", data]))
+
+
+def averages(data: bytes) -> None:
+    decode_update_or_average(
+        data, layout=LAYOUT, swarm=SWARM, verify=accept_any_signature, max_num_samples=MAX_SAMPLES
+    )
 
 
 def chunk_table(data: bytes) -> None:
@@ -442,6 +462,8 @@ def _decoders() -> dict[str, Decoder]:
         "availability": Decoder(availability, remote, available),
         "manifest": Decoder(manifest, remote, manifests),
         "chunk_table": Decoder(chunk_table, remote, (table,)),
+        "averages": Decoder(averages, remote, (AVERAGES,)),
+        "averages_table": Decoder(averages_table, remote, (msgspec.msgpack.decode(AVERAGES)[2],)),
         "statements": Decoder(statements, remote, batches),
         "members_question": Decoder(question, remote, questions),
         "members_answer": Decoder(answer, remote, answers),

@@ -101,6 +101,7 @@ def federation(
         topology=TopologyTerms(topology, 3, 2, (), ()),
         rounds=terms,
         fragment_share=share,
+        collect_share=0.65 if mode == "reduce" else 0.0,
         compression=compression.name,
         overlap=overlap,
     )
@@ -222,17 +223,6 @@ def test_neighbours_average_by_metropolis_weights() -> None:
     )  # peers wait only for their neighbours
     payload = [node.payload_bytes for node in run.world.nodes.values()]
     assert max(payload) < 3 * 2 * 1.2 * BYTES  # the updates of two neighbours in each round
-
-
-def test_in_mode_reduce_peers_train_before_every_second_exchange() -> None:
-    run = federation("abcd", rounds=6, mode="reduce", fill="renormalise")
-    run.run()
-    for learner in run.learners.values():
-        assert isinstance(learner, Adder)
-        assert learner.trained == [1, 3, 5]
-    for model in run.models.values():
-        for array in model.values():
-            assert np.allclose(array, 3 * (0 + 1 + 2 + 3) / 4)
 
 
 def test_each_fragment_is_averaged_over_the_peers_it_was_fetched_from() -> None:

@@ -28,7 +28,7 @@ def test_no_scenario_breaks_an_invariant(scenario: str) -> None:
         assert not result.violation, f"seed {seed}: {result.violation}"
 
 
-@pytest.mark.parametrize("scenario", sorted(SCENARIOS.keys() - {"halves"}))
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_no_scenario_breaks_an_invariant_in_mode_reduce(scenario: str) -> None:
     for seed in range(SEEDS):
         result = run(Case(scenario, peers=5, rounds=2, seed=seed, mode="reduce"))
@@ -42,7 +42,7 @@ def test_churn_breaks_no_invariant_where_each_peer_has_its_own_model(mode: str) 
         assert not result.violation, f"seed {seed}: {result.violation}"
 
 
-@pytest.mark.parametrize("mode", ["neighbour", "fragment", "reduce"])
+@pytest.mark.parametrize("mode", ["neighbour", "fragment"])
 def test_a_scenario_with_a_server_optimizer_is_refused_in_other_modes(mode: str) -> None:
     with pytest.raises(ConfigError, match=f"fedadam.* does not work in mode {mode}"):
         Case("halves", peers=5, rounds=2, seed=0, mode=mode)

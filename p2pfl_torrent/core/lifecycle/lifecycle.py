@@ -13,8 +13,7 @@
                  the weights of a later one were downloaded
                  the same, after the last round                        seeding
 
-A peer that waits for members in the middle of a run returns from joining to the phase it was in. In
-modes with several exchanges in a round, aggregating may be followed by exchanging.
+A peer that waits for members in the middle of a run returns from joining to the phase it was in.
 """
 
 from __future__ import annotations
@@ -60,13 +59,12 @@ class Lifecycle:
     """The state of a peer in a run, and the steps from one phase to the next.
 
     Args:
-        total: number of exchanges in the run; the user may have added some to those of the genesis.
+        total: number of rounds in the run; the user may have added some to those of the genesis.
         is_networked: whether updates are exchanged at all.
         recent_members: returns the number of live members in each of the last finished rounds.
 
     Attributes:
-        round: number of the current exchange, which in most modes is that of the round; 0 before
-            the first, ``total`` + 1 after the last.
+        round: number of the current round; 0 before the first, ``total`` + 1 after the last.
         base_hash: hash of the weights that the round starts from.
         phase: as ``PeerStatistics.phase``.
         is_waiting: whether this peer waits for members to return in the middle of the run.
@@ -109,15 +107,8 @@ class Lifecycle:
         """
         self.round, self.base_hash = round, base_hash
         self._is_published = False
-        self.phase = "seeding"
-        if round <= self.total:
-            self.phase = "training" if self.has_training else "exchanging"
+        self.phase = "training" if round <= self.total else "seeding"
         self.runtime.begin_round(round, base_hash, caught_up=caught_up)
-
-    @property
-    def has_training(self) -> bool:
-        """Whether the user trains before this exchange; some modes have several in a round."""
-        return self.machine.mode.has_training(self.round)
 
     async def take_over(self, taken: TakenState) -> None:
         """Begin a round with weights that came from other members."""
@@ -203,7 +194,7 @@ class Lifecycle:
 
     @property
     def _is_last_round(self) -> bool:
-        return self.round > self.total - self.machine.mode.exchanges_per_round
+        return self.round >= self.total
 
     @property
     def is_over_alone(self) -> bool:
@@ -212,7 +203,7 @@ class Lifecycle:
         That is so if nothing is ever exchanged, and in the last round. Earlier rounds are repeated
         until there are enough members.
         """
-        return not self.is_networked or self._is_last_round or not self.has_training
+        return not self.is_networked or self._is_last_round
 
     def _has_others_update(self) -> bool:
         """Whether any chunk of another member's update of this round is here."""

@@ -13,7 +13,7 @@ merged slices are written one by one.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -130,6 +130,23 @@ class AggregationPlan:
             unmerged += merged is None
             merger.write(chunk, merged, write_slice)
         return AggregateResult(tuple(reader.refused.values()), unmerged, below_guarantee)
+
+    def merge_each(
+        self, read: ChunkReader, start: Arrays
+    ) -> Iterator[tuple[int, list[Array] | None, list[RefusedChunk]]]:
+        """Merge only the chunks in ``sources``, without a server optimizer's step.
+
+        Yields:
+            A chunk's index; its merged slices, which are reused for the next chunk, or None if too
+            few owners delivered it; and the values that were left out.
+        """
+        reader = SourceReader(self.layout, read, start, lambda _: None)
+        merger = _ChunkMerger(self, reader)
+        selected, _ = merger.select_sources()
+        for index, sources in selected.items():
+            _check_sources(sources)
+            merged = merger.merge(self.layout.chunks[index], sources)
+            yield index, merged, [each for each in reader.refused.values() if each.chunk == index]
 
 
 def aggregate(

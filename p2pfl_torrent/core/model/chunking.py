@@ -320,6 +320,13 @@ def encode_plain_chunk_parts(
         yield array_bytes(slice_of(array, part))
 
 
+def encode_plain_slices(layout: Layout, index: int, slices: Sequence[Array]) -> bytes:
+    """Return the uncompressed file of one chunk, given its slices in exchange order."""
+    header, ordered = layout.plain_header(index)
+    by_part = dict(zip(layout.chunks[index].slices, slices, strict=True))
+    return b"".join([header, *(array_bytes(by_part[part]) for part in ordered)])
+
+
 def checkpoint_layout(spec: ModelSpec) -> Layout:
     """Return the layout of a checkpoint file: the whole model as a single chunk."""
     slices = tuple(

@@ -1,12 +1,32 @@
-"""Lists which versions of each chunk to average when a round is closed, and with what weights."""
+"""Plans how a closed round is merged: which versions of each chunk, and with what weights."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.model.aggregation import AggregationPlan
+from p2pfl_torrent.core.model.aggregators import FEDAVG, make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import UpdateId
+
+
+def plan_merge(
+    layout: Layout, close: ev.CloseRound, terms: Terms, own: ChunkSource | None
+) -> AggregationPlan:
+    """Plan the merge of a closed round.
+
+    Args:
+        own: as in ``AggregationPlan``.
+    """
+    aggregator = make_aggregator(terms.aggregator, terms.aggregation)
+    if close.averages is not None:  # only a server optimizer has something left to do
+        sources = {chunk: [average] for chunk, average in close.averages.items()}
+        return AggregationPlan(layout, sources, replace(FEDAVG, optimizer=aggregator.optimizer))
+    versions, recycled = chunk_sources(layout, close, terms), fills_by_change(close, terms)
+    return AggregationPlan(layout, versions, aggregator, recycled, own, terms.clip_norm)
 
 
 def chunk_sources(

@@ -7,11 +7,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.attendance import Absentees
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.core.transfer.messages import Message
+from p2pfl_torrent.core.transfer.messages import GetSums, Message, Sums
 from p2pfl_torrent.core.transfer.transfer_effects import (
     Drop,
     PublishAvailability,
@@ -30,10 +31,12 @@ __all__ = [
     "HolderOpened", "HolderClosed", "FetcherOpened", "FetcherClosed", "FromHolder", "FromFetcher",
     "ManifestGossip", "AvailabilityGossip", "RosterUpdated", "RoundOpened", "Restored",
     "UpdateReady", "NoUpdate", "DiskSpaceChanged", "FetchingState", "CloseMissedRound", "Tick",
-    "ExchangeEvent",
+    "ChunksAveraged", "ChunksSummed", "ExchangeEvent",
     # effects of the chunk transfer
     "ToHolder", "ToFetcher", "PublishManifest", "PublishAvailability", "StoreManifest",
     "StoreBlocks", "StoreComplete", "Drop", "ReportEvent",
+    # jobs of the mode reduce
+    "AverageChunks", "ChunkTask", "SumsCheck", "SumChunks", "Job",
     # effects that end a round
     "CloseRound", "Contribution", "Substitute", "MissedRound",
     "ExchangeEffect",
@@ -183,6 +186,24 @@ class Tick(msgspec.Struct, frozen=True):
     late: float = 0.0
 
 
+class ChunksAveraged(msgspec.Struct, frozen=True):
+    """The job ``AverageChunks`` is done.
+
+    Attributes:
+        manifest: of the averages, which are stored; None if the job has yielded none.
+    """
+
+    round: int
+    manifest: Manifest | None
+
+
+class ChunksSummed(msgspec.Struct, frozen=True):
+    """The job ``SumChunks`` is done."""
+
+    peer: PeerId
+    sums: Sums
+
+
 ExchangeEvent = (
     HolderOpened
     | HolderClosed
@@ -201,9 +222,50 @@ ExchangeEvent = (
     | FetchingState
     | CloseMissedRound
     | Tick
+    | ChunksAveraged
+    | ChunksSummed
 )
 
 # --- effects ---------------------------------------------------------------------------------
+
+
+class SumsCheck(NamedTuple):
+    """How to check another member's average of a chunk.
+
+    Attributes:
+        average: the manifest under which it is stored.
+        seed: of the random factors.
+        sums: what owners have answered, by update. The chunks of the other updates are here.
+    """
+
+    average: UpdateId
+    seed: bytes
+    sums: Mapping[UpdateId, bytes]
+
+
+class ChunkTask(NamedTuple):
+    """Average a chunk of these updates or, with ``check``, take a given average if it is theirs."""
+
+    chunk: int
+    sources: tuple[ChunkSource, ...]
+    check: SumsCheck | None = None
+
+
+class AverageChunks(msgspec.Struct, frozen=True):
+    """Do these tasks, sign and store the averages, and then send ``ChunksAveraged``."""
+
+    round: int
+    tasks: tuple[ChunkTask, ...]
+
+
+class SumChunks(msgspec.Struct, frozen=True):
+    """Compute the sums that a member has requested, and then send ``ChunksSummed``."""
+
+    peer: PeerId
+    request: GetSums
+
+
+Job = AverageChunks | SumChunks
 
 
 class Substitute(NamedTuple):
@@ -247,6 +309,9 @@ class CloseRound(msgspec.Struct, frozen=True):
         below_min_completion: whether ``completeness`` is less than the swarm has agreed on.
         viable: as in ``RoundProgress``.
         absentees: members that had no part in the round.
+        averages: in the mode ``reduce``, the stored average of each chunk that has one. These are
+            merged in place of the contributions, which only say what they contain.
+        unconfirmed: how many of them only one member has signed.
     """
 
     round: int
@@ -260,6 +325,8 @@ class CloseRound(msgspec.Struct, frozen=True):
     below_min_completion: bool
     viable: bool
     absentees: Absentees = Absentees()
+    averages: Mapping[int, ChunkSource] | None = None
+    unconfirmed: int = 0
 
 
 class MissedRound(msgspec.Struct, frozen=True):
@@ -268,4 +335,4 @@ class MissedRound(msgspec.Struct, frozen=True):
     round: int
 
 
-ExchangeEffect = TransferEffect | CloseRound | MissedRound
+ExchangeEffect = TransferEffect | Job | CloseRound | MissedRound

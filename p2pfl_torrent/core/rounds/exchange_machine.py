@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, TopologyTerms
@@ -83,6 +83,7 @@ MESHED_TOPOLOGIES = ("full", "mesh")  # topologies in which a peer's neighbours 
 RATE_HEADROOM = 2.0  # a link that was measured while shared may be this many times faster alone
 
 Phase = Literal["training", "exchanging", "closed", "missed"]
+DecodeManifest = Callable[..., Manifest]
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,12 +95,14 @@ class ExchangePolicy:
             ``GossipScheduler``.
         settling_time: if no missing chunk becomes available for this many seconds, those that only
             dead peers had are given up. Long enough for an announcement to pass some peers.
+        uplink: bytes per second that this peer can send; 0 if that is unknown.
     """
 
     picker: PickerPolicy = field(default_factory=PickerPolicy)
     uploads: UploadPolicy = field(default_factory=UploadPolicy)
     gossip_interval: float = 5.0
     settling_time: float = 0.5
+    uplink: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +169,9 @@ class ExchangeMachine:
         dead: the members that were declared dead, or whose access was revoked.
     """
 
+    decode_manifest: ClassVar[DecodeManifest] = staticmethod(decode_manifest)
+    fetches_in_order: ClassVar[bool] = False  # as ``PickerPolicy.in_order``
+
     def __init__(
         self,
         *,
@@ -194,7 +200,8 @@ class ExchangeMachine:
             len(layout.chunks),
         )
         self.mode = make_mode(mode, local, (local,))
-        self.picker = Picker(layout=layout, policy=policy.picker, rng=rng)
+        picking = replace(policy.picker, in_order=self.fetches_in_order)
+        self.picker = Picker(layout=layout, policy=picking, rng=rng)
         self.reputation = Reputation()
         uploads = UploadQueue(
             policy.uploads, rng, self.picker.bytes_received, self.registry.owner_of
@@ -257,9 +264,14 @@ class ExchangeMachine:
             effects.extend(self.ban_for_violation(error, getattr(event, "peer", None), now))
         for banned in [effect.peer for effect in effects if isinstance(effect, Drop)]:
             effects.extend(self._stop_exchanging_with(banned, now))
+        effects.extend(self._advance(now))
         effects.extend(self.announcer.announce(now))
         effects.extend(self._check_close(now))
         return effects
+
+    def _advance(self, now: float) -> list[ExchangeEffect]:
+        """Do what a subclass has to do after each event."""
+        return []
 
     # --- edges -------------------------------------------------------------------------------
 
@@ -324,7 +336,7 @@ class ExchangeMachine:
 
     # --- messages ----------------------------------------------------------------------------
 
-    def _from_fetcher(self, event: ev.FromFetcher, now: float) -> list[TransferEffect]:
+    def _from_fetcher(self, event: ev.FromFetcher, now: float) -> Sequence[ExchangeEffect]:
         peer, message = event.peer, event.message
         if peer not in self.uploader.fetchers:
             return []
@@ -355,9 +367,7 @@ class ExchangeMachine:
             for effect in list(effects):
                 if isinstance(effect, StoreComplete):
                     self.registry.add_chunk(effect.update, effect.chunk)
-                    self._may_close |= self.registry[effect.update].is_complete
-                    self._gossip.add_update(effect.update, now)
-                    self.announcer.add_chunk(effect.update, effect.chunk)
+                    self._chunk_arrived(self.registry[effect.update], effect.chunk, now)
         kinds = {type(effect) for effect in effects}
         if Drop in kinds:
             return effects
@@ -365,6 +375,11 @@ class ExchangeMachine:
         if ToHolder in kinds:
             return effects + self._request_all(now)
         return effects + self.downloader.request_blocks(peer, now)
+
+    def _chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
+        self._may_close |= known.is_complete
+        self._gossip.add_update(known.manifest.update, now)
+        self.announcer.add_chunk(known.manifest.update, chunk)
 
     def _announcement(
         self, peer: PeerId, message: Have | Availability, now: float
@@ -481,7 +496,7 @@ class ExchangeMachine:
             self.announcer.duplicate_manifest(self.registry[claimed].manifest.owner, via)
             return []
         try:
-            manifest = decode_manifest(
+            manifest = type(self).decode_manifest(
                 data,
                 layout=self.layout,
                 swarm=self._swarm_id,
@@ -538,17 +553,16 @@ class ExchangeMachine:
         if manifest.round <= self.round:
             self._settling_since = now
         effects.extend(self._skip_if_merged(manifest.update))
+        return effects + self._forward_manifest(known, via) + self._request_all(now)
+
+    def _forward_manifest(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         others = self.live.keys() - {self.local}
         # If everybody is connected with everybody, the owner sends its manifest to all itself.
         is_sent_by_owner = (
             self.mode.terms.topology.type == "full" and others <= self.uploader.fetchers
         )
-        effects.extend(
-            self.announcer.forward_manifest(
-                known, via, recipients=() if is_sent_by_owner else others
-            )
-        )
-        return effects + self._request_all(now)
+        recipients = () if is_sent_by_owner else others
+        return self.announcer.forward_manifest(known, via, recipients)
 
     def _is_over(self, round: int, now: float) -> bool:
         """Whether it is too late for an update to count as in time in its round."""
@@ -580,16 +594,13 @@ class ExchangeMachine:
     def _update_wanted_chunks(self) -> list[TransferEffect]:
         """Choose again which chunks to fetch, because the round or the members have changed.
 
-        In most modes this ends with the training: once a peer has published its update, members
-        that come or go change nothing for the round. It also ends after the last round, when
-        members leave one by one.
+        This ends with the training: once a peer has published its update, members that come or go
+        change nothing for the round. It also ends after the last round, when members leave one by
+        one.
         """
-        phases = ("training", "exchanging") if self.mode.replaces_members else ("training",)
-        if self.mode.fetches_all or self.phase not in phases or self.round > self.total:
+        if self.mode.fetches_all or self.phase != "training" or self.round > self.total:
             return []
-        publishers = self.registry.publishers(self.round)
-        self.mode = self.mode.with_members(self.live, publishers, self.round)
-        self.uploader.set_order(self.mode.upload_order())
+        self.mode = self.mode.with_members(self.live)
         self.announcer.reannounce_all()  # others may want chunks now that they did not want before
         effects: list[TransferEffect] = []
         for known in self.registry:
@@ -811,20 +822,23 @@ class ExchangeMachine:
         self._may_close = False
         if self._is_left_behind():
             return [*effects, self._miss_round(now)]
-        if self._is_waiting() and not clock.is_over(now) and now < self._give_up_at(now):
-            return effects
-        progress = self.progress()
-        decision = close_decision(
-            progress,
-            self._window(now),
-            self.terms.min_completion_ratio,
-            lambda: self._give_up_at(now) <= now,
-        )
+        decision = self._close_decision(clock, now)
         if decision is None:
             return effects
         if decision == "extend":
             return [*effects, self._report_deadline(clock.extend(now), now)]
-        return [*effects, *self._close_round(decision, progress)]
+        return [*effects, *self._close_round(decision)]
+
+    def _close_decision(self, clock: RoundClock, now: float) -> str | None:
+        """As ``close_decision``."""
+        if self._is_waiting() and not clock.is_over(now) and now < self._give_up_at(now):
+            return None
+        return close_decision(
+            self.progress(),
+            self._window(now),
+            self.terms.min_completion_ratio,
+            lambda: self._give_up_at(now) <= now,
+        )
 
     def _is_waiting(self) -> bool:
         """Whether the round waits for any member. Checks first the one found by the last call."""
@@ -885,10 +899,8 @@ class ExchangeMachine:
     def _report_deadline(self, change: DeadlineChange, now: float) -> ReportEvent:
         return ReportEvent(DeadlineSet(self.round, change.deadline - now, change.why))
 
-    def _close_round(self, closed_by: str, progress: RoundProgress) -> list[ExchangeEffect]:
-        assert self.clock is not None
-        self.phase = "closed"
-        contributions = select_contributions(
+    def _contributions(self) -> tuple[ev.Contribution, ...]:
+        return select_contributions(
             local=self.local,
             round=self.round,
             terms=self.terms,
@@ -899,6 +911,11 @@ class ExchangeMachine:
             # peer gets the same final model.
             without_late=self._is_late and self.round == self.total,
         )
+
+    def _close_round(self, closed_by: str) -> list[ExchangeEffect]:
+        assert self.clock is not None
+        self.phase = "closed"
+        progress, contributions = self.progress(), self._contributions()
         effects: list[ExchangeEffect] = []
         for contribution in contributions:
             update = contribution.manifest.update
@@ -919,12 +936,11 @@ class ExchangeMachine:
             )
         )
         completeness = progress.completeness
-        is_alone = all(each.manifest.owner == self.local for each in contributions)
-        if is_alone and self.mode.fetches_anything(self.round):
+        if all(each.manifest.owner == self.local for each in contributions):
             completeness = 0.0  # not 1, although nothing was announced: this peer was cut off
             closed_by = "alone" if len(self.live) == 1 else closed_by
         absentees = Absentees()
-        if self.mode.fetches_all:
+        if self.mode.has_common_model:
             absentees = self._attendance.close_round({*present, *missing})
         close = ev.CloseRound(
             round=self.round,
@@ -945,7 +961,7 @@ class ExchangeMachine:
         if self.phase != "missed":
             raise LocalProtocolError(f"CloseMissedRound in round {self.round}, phase {self.phase}")
         self._is_late = True
-        return self._close_round("deadline", self.progress())
+        return self._close_round("deadline")
 
     # --- uploading ---------------------------------------------------------------------------
 

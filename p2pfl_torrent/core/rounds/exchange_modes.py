@@ -3,9 +3,6 @@
 To add a mode, subclass ``ExchangeMode``, add it to ``MODES``, and add its name to ``federate.mode``
 in ``config/config_schema.py``.
 
-A mode may have several exchanges in one round of training. The core numbers exchanges, and calls
-each of them a round; ``ExchangeMode.round_of`` gives the round that users see.
-
 What a peer fetches depends only on the genesis, the members and the round. So the owner of an
 update knows which chunks another peer will request.
 """
@@ -13,9 +10,7 @@ update knows which chunks another peer will request.
 from __future__ import annotations
 
 import hashlib
-import math
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.genesis import TopologyTerms
@@ -23,7 +18,6 @@ from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbour
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 
-MAX_LOAD = 1.25  # chunks that one peer averages, as a multiple of its equal share
 MAX_FRAGMENTS = 1024  # cached, since they are requested again and again during a round
 
 
@@ -48,55 +42,34 @@ class ExchangeMode:
     """One peer's part in the exchange, given the current members.
 
     Args:
-        members: in join order; a mapping also gives the round from which each takes part.
+        members: in join order.
 
     Attributes:
         fetches_all: whether every peer fetches every update.
         has_common_model: whether all members have the same model after a round.
         fetches_whole_updates: whether a peer fetches all chunks of an update or none.
         uses_num_samples: whether an update counts by its number of samples.
-        replaces_members: whether others do the part of a member that dies during an exchange.
-        exchanges_per_round: exchanges after each training.
-        chunks_per_member: into at least how many chunks of equal size the model is cut for each
-            member, so that members can share them out; 0 if they do not.
+        has_committees: whether members share out the averaging (``core.reduce``). A peer's machine
+            then decides during the round what to fetch.
     """
 
     fetches_all = False
     has_common_model = False
     fetches_whole_updates = True
     uses_num_samples = True
-    replaces_members = False
-    exchanges_per_round = 1
-    chunks_per_member = 0
+    has_committees = False
 
     def __init__(self, terms: ModeTerms, local: PeerId, members: Collection[PeerId]) -> None:
         self.terms = terms
         self.local = local
         self._members = tuple(members)
-        self._joined_rounds = members if isinstance(members, Mapping) else {}
         self._overlays: dict[int, Neighbours] = {}
         self._all = Bitfield.full(terms.num_chunks)  # returned to callers, so never changed
         self._none = Bitfield(terms.num_chunks)
 
-    def with_members(
-        self, members: Collection[PeerId], publishers: Collection[PeerId] = (), round: int = 0
-    ) -> ExchangeMode:
-        """The same peer's part among other members.
-
-        Args:
-            publishers: owners whose update of this round is known; some may be dead.
-        """
+    def with_members(self, members: Collection[PeerId]) -> ExchangeMode:
+        """The same peer's part among other members."""
         return type(self)(self.terms, self.local, members)
-
-    @classmethod
-    def has_training(cls, round: int) -> bool:
-        """Whether users train before this exchange."""
-        return (round - 1) % cls.exchanges_per_round == 0
-
-    @classmethod
-    def round_of(cls, round: int) -> int:
-        """The round of training to which an exchange belongs."""
-        return -(-round // cls.exchanges_per_round)
 
     # --- what each mode decides --------------------------------------------------------------
 
@@ -113,10 +86,6 @@ class ExchangeMode:
         """The chunks of an owner's update that every other peer fetches."""
         return self._none
 
-    def upload_order(self) -> Sequence[PeerId]:
-        """The order in which to serve other peers; empty to share the uplink fairly."""
-        return ()
-
     def weight(self, owner: PeerId, round: int, num_samples: int) -> float:
         """The weight of an owner's update in this peer's average of the same round."""
         return float(num_samples)
@@ -125,10 +94,6 @@ class ExchangeMode:
     def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
         """How many updates, or how much of them together, a peer fetches in a round."""
         return neighbours
-
-    def fetches_anything(self, round: int) -> bool:
-        """Whether this peer fetches any chunk in an exchange."""
-        return True
 
     # --- the same in all modes ---------------------------------------------------------------
 
@@ -246,95 +211,23 @@ class FragmentMode(ExchangeMode):
 
 
 class ReduceMode(ExchangeMode):
-    """Each chunk is averaged by one peer, its lead. The others fetch the average.
+    """Each chunk is averaged by one peer, and the others fetch the average; see ``core.reduce``.
 
-    A round has two exchanges. In the first, each lead fetches its chunks of all updates and
-    averages them. In the second, everybody fetches each average from its lead, or from a peer that
-    has it already. So a peer sends and receives about two models, however many take part.
-    All-reduce does the same (reduce-scatter, then all-gather).
-
-    All owners send their chunks to the leads in the same order. So the first leads can already
-    spread their averages while the others still collect.
-
-    Leads are chosen by consistent hashing with bounded loads (Mirrokni, Thorup, Zadimoghaddam, SODA
-    2018): if a member comes or goes, most chunks keep their lead.
+    So a peer sends and receives about two models, however many take part. All-reduce does the same
+    (reduce-scatter, then all-gather).
     """
 
     has_common_model = True
-    replaces_members = True
-    exchanges_per_round = 2
-    chunks_per_member = 8
-
-    def __init__(self, terms: ModeTerms, local: PeerId, members: Collection[PeerId]) -> None:
-        super().__init__(terms, local, members)
-        self._led: dict[int, dict[PeerId, Bitfield]] = {}
-
-    def with_members(
-        self, members: Collection[PeerId], publishers: Collection[PeerId] = (), round: int = 0
-    ) -> ExchangeMode:
-        """As ``ExchangeMode.with_members``.
-
-        A member that died after it published its averages stays their lead: others have them.
-        """
-        if not self.has_training(round):
-            joined = dict(members) if isinstance(members, Mapping) else dict.fromkeys(members, 0)
-            members = {**dict.fromkeys(publishers, 0), **joined}
-        return super().with_members(members)
-
-    def waits_for(self, owner: PeerId, round: int) -> bool:
-        """As ``ExchangeMode.waits_for``."""
-        return True
+    has_committees = True
 
     def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
-        """As ``ExchangeMode.chunks_fetched_by``."""
-        lead = peer if self.has_training(round) else owner
-        return self._chunks_by_lead(round).get(lead, self._none)
-
-    def fetched_by_all(self, owner: PeerId, round: int) -> Bitfield:
-        """As ``ExchangeMode.fetched_by_all``: the averages, but no update."""
-        return self._none if self.has_training(round) else self.chunks_to_fetch(owner, round)
-
-    def upload_order(self) -> Sequence[PeerId]:
-        """As ``ExchangeMode.upload_order``."""
-        return self._members
+        """As ``ExchangeMode.chunks_fetched_by``: none for certain."""
+        return self._none
 
     @staticmethod
     def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
         """As ``ExchangeMode.updates_per_round``."""
         return 2.0 * (members - 1) / members
-
-    def fetches_anything(self, round: int) -> bool:
-        """As ``ExchangeMode.fetches_anything``."""
-        return not self.has_training(round) or self.chunks_to_fetch(self.local, round).count > 0
-
-    def _chunks_by_lead(self, round: int) -> dict[PeerId, Bitfield]:
-        number = self.round_of(round)
-        if number not in self._led:
-            self._led = {**dict(list(self._led.items())[-1:]), number: self._assign(number)}
-        return self._led[number]
-
-    def _assign(self, number: int) -> dict[PeerId, Bitfield]:
-        """Choose the lead of each chunk among the members that train in a round."""
-        first = (number - 1) * self.exchanges_per_round + 1
-        leads = [peer for peer in self._members if self._joined_rounds.get(peer, 0) <= first]
-        chunks = self.terms.num_chunks
-        result = {peer: Bitfield(chunks) for peer in leads}
-        most = math.ceil(MAX_LOAD * chunks / max(1, len(leads)))
-        load: Counter[PeerId] = Counter()
-        for chunk in range(chunks):
-            start = hashlib.sha256(f"lead {self.terms.seed} {number} {chunk} ".encode())
-
-            def rank(peer: PeerId, start: hashlib._Hash = start) -> bytes:
-                ranked = start.copy()
-                ranked.update(peer.encode())
-                return ranked.digest()
-
-            free = [peer for peer in leads if load[peer] < most]
-            if free:
-                lead = min(free, key=rank)
-                load[lead] += 1
-                result[lead].add(chunk)
-        return result
 
 
 MODES: dict[str, type[ExchangeMode]] = {

@@ -78,7 +78,10 @@ class ChunkOrder:
         priority = [0.0] * len(entries)
         for place, chunk in enumerate(order):
             priority[chunk] = place / max(1, len(entries) - 1)
-        self._scores[manifest.update] = _Scores(priority, self._draw_tie_breaks(len(entries)))
+        tie_breaks = self._draw_tie_breaks(len(entries))
+        if self._policy.in_order and not manifest.sources:
+            tie_breaks.sort(reverse=True)
+        self._scores[manifest.update] = _Scores(priority, tie_breaks)
 
     def _draw_tie_breaks(self, chunks: int) -> list[float]:
         """Numbers between 0 and 1 in random order, one in each of as many equal intervals."""

@@ -103,6 +103,10 @@ class Downloader:
         holder = self._holders.get(peer)
         return holder.announced.get(update) if holder is not None else None
 
+    def is_announced(self, update: UpdateId, chunk: int) -> bool:
+        """Whether any holder announced a chunk of an update."""
+        return any(chunk in holder.announced.get(update, ()) for holder in self._holders.values())
+
     def merged_by_peer(
         self, update: UpdateId, before: int, members: Container[PeerId]
     ) -> int | None:

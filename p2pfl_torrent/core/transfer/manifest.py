@@ -9,8 +9,8 @@ encoding.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Annotated, NewType, TypeVar
 
@@ -91,7 +91,9 @@ class ChunkEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         return len(self.blocks) // HASH_BYTES
 
 
-class _Wire(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class EncodedManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The three parts of a manifest on the wire."""
+
     header: Annotated[bytes, msgspec.Meta(max_length=MAX_HEADER_BYTES)]
     signature: Annotated[bytes, msgspec.Meta(max_length=MAX_SIGNATURE_BYTES)]
     table: bytes
@@ -127,11 +129,14 @@ class Manifest:
 
     Attributes:
         wire: the encoded manifest, kept so that it is encoded once for all peers.
+        sources: empty for an update. In a manifest of averages (``average_manifest``), for each
+            chunk that it has, the updates that the average was computed from.
     """
 
     signed: SignedHeader
     entries: tuple[ChunkEntry, ...]
     wire: bytes
+    sources: Mapping[int, tuple[UpdateId, ...]] = field(default_factory=dict, compare=False)
 
     @cached_property
     def update(self) -> UpdateId:
@@ -234,17 +239,17 @@ def make_manifest(
     )
     raw = header.encode()
     signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))
-    wire = msgspec.msgpack.encode(_Wire(raw, signed.signature, table))
+    wire = msgspec.msgpack.encode(EncodedManifest(raw, signed.signature, table))
     return Manifest(signed, entries, wire)
 
 
 _T = TypeVar("_T")
-_wire_decoder = msgspec.msgpack.Decoder(_Wire)
+_wire_decoder = msgspec.msgpack.Decoder(EncodedManifest)
 _header_decoder = msgspec.msgpack.Decoder(ManifestHeader)
 _table_decoder = msgspec.msgpack.Decoder(tuple[ChunkEntry, ...])
 
 
-def _decode(
+def decode_canonical(
     decoder: msgspec.msgpack.Decoder[_T],
     data: bytes,
     what: str,
@@ -260,6 +265,11 @@ def _decode(
     return value
 
 
+def split_manifest(data: bytes) -> EncodedManifest:
+    """Split an encoded manifest into its parts; raises RemoteProtocolError if it is malformed."""
+    return decode_canonical(_wire_decoder, data, "manifest")
+
+
 def decode_signed_header(
     raw: bytes, signature: bytes, *, swarm: bytes, verify: Verify, max_num_samples: int
 ) -> SignedHeader:
@@ -271,7 +281,7 @@ def decode_signed_header(
     """
     if len(raw) > MAX_HEADER_BYTES:
         raise RemoteProtocolError("manifest header too long")
-    header = _decode(_header_decoder, raw, "manifest header", ManifestHeader.encode)
+    header = decode_canonical(_header_decoder, raw, "manifest header", ManifestHeader.encode)
     if header.swarm != swarm:
         raise RemoteProtocolError("manifest of another swarm")
     if header.num_samples > max_num_samples:
@@ -292,7 +302,7 @@ def decode_manifest(
     """
     if len(data) > max_wire_bytes(layout):
         raise RemoteProtocolError(f"manifest of {len(data)} bytes")
-    wire = _decode(_wire_decoder, data, "manifest")
+    wire = split_manifest(data)
     signed = decode_signed_header(
         wire.header, wire.signature, swarm=swarm, verify=verify, max_num_samples=max_num_samples
     )
@@ -303,7 +313,7 @@ def decode_manifest(
             f"chunks compressed by {signed.header.compression}, the swarm agreed on "
             f"{layout.compression.name}"
         )
-    entries = _decode(_table_decoder, wire.table, "chunk table")
+    entries = decode_canonical(_table_decoder, wire.table, "chunk table")
     _check_entries(entries, layout, signed.header.payload_bytes)
     return Manifest(signed, entries, data)
 
@@ -321,7 +331,7 @@ def claimed_update(data: bytes) -> UpdateId | None:
 
 def encode_header_gossip(signed: SignedHeader) -> bytes:
     """Encode the header alone, to gossip a manifest that is too long to be gossiped whole."""
-    return msgspec.msgpack.encode(_Wire(signed.raw, signed.signature, b""))
+    return msgspec.msgpack.encode(EncodedManifest(signed.raw, signed.signature, b""))
 
 
 def decode_manifest_gossip(
@@ -334,7 +344,7 @@ def decode_manifest_gossip(
     Raises:
         RemoteProtocolError: the data is malformed, or as ``decode_signed_header``.
     """
-    wire = _decode(_wire_decoder, data, "manifest gossip")
+    wire = decode_canonical(_wire_decoder, data, "manifest gossip")
     if wire.table:
         return None
     return decode_signed_header(

@@ -24,6 +24,8 @@ MAX_CONTROL_FRAME = 1 << 20  # a manifest of 32,000 blocks; raised for models th
 MAX_REQUEST_BYTES = 2 << 20  # payload of one Piece; limits the memory that a request can occupy
 MAX_RECORD_BYTES = 4096  # a signed member record with 16 addresses
 MAX_HAVE = 4096  # chunks in one Have
+SEED_BYTES = 16  # of the random factors in a request for sums
+MAX_UPLINK = 1 << 40  # bytes per second
 MAX_UPDATES = 4096  # updates in one Availability: members x rounds kept
 
 
@@ -169,6 +171,36 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=12):
     detail: Annotated[str, msgspec.Meta(max_length=65536)]
 
 
+Seed = Annotated[bytes, msgspec.Meta(min_length=SEED_BYTES, max_length=SEED_BYTES)]
+ChunkIndex = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+
+
+class Uplink(msgspec.Struct, frozen=True, array_like=True, tag=13):
+    """Holder to fetcher, in the mode ``reduce``: how many bytes per second the sender can send."""
+
+    rate: Annotated[int, msgspec.Meta(ge=1, le=MAX_UPLINK)]
+
+
+class GetSums(msgspec.Struct, frozen=True, array_like=True, tag=14):
+    """Fetcher to holder, in the mode ``reduce``: requests random sums of the holder's update."""
+
+    update: Hash
+    seed: Seed
+    chunks: Annotated[tuple[ChunkIndex, ...], msgspec.Meta(min_length=1, max_length=1 << 16)]
+
+
+class Sums(msgspec.Struct, frozen=True, array_like=True, tag=15):
+    """Holder to fetcher: answers GetSums.
+
+    Attributes:
+        values: by chunk. The holder leaves out what it cannot or will not sum.
+    """
+
+    update: Hash
+    seed: Seed
+    values: dict[ChunkIndex, bytes]
+
+
 class Piece(msgspec.Struct, frozen=True):
     """Holder to fetcher: the blocks of one request.
 
@@ -193,6 +225,9 @@ ControlMessage = (
     | Cancel
     | Reject
     | Refuse
+    | Uplink
+    | GetSums
+    | Sums
 )
 Message = ControlMessage | Piece
 

@@ -155,6 +155,18 @@ class MissingChunks:
                 update.bytes_verified += bytes_here
         self.total_bytes += update.bytes_wanted - update.bytes_verified
 
+    def add_chunk(self, key: ChunkKey) -> bool:
+        """Want one more chunk of an update. Returns False if it is wanted or here already."""
+        known, chunk = self.updates[key[0]], key[1]
+        if chunk in known.complete or not known.done_or_unwanted.discard(chunk):
+            return False
+        size = known.manifest.entries[chunk].size
+        known.bytes_wanted += size
+        self.total_bytes += size
+        if known.holders[chunk]:
+            self._add_available(known, size)
+        return True
+
     def remove_update(self, update: UpdateId) -> UpdateDownload | None:
         """Remove an update and return it; None if it is not being downloaded."""
         known = self.updates.pop(update, None)

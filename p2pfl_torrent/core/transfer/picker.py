@@ -141,6 +141,20 @@ class Picker:
         self._missing.add_update(manifest, verified or {}, complete, wanted)
         self._order.add_update(manifest, ages)
 
+    def has_update(self, update: UpdateId) -> bool:
+        """Whether an update is being downloaded."""
+        return update in self._missing.updates
+
+    def add_chunks(self, update: UpdateId, chunks: Iterable[int]) -> None:
+        """Download more chunks of an update that is being downloaded."""
+        for chunk in chunks:
+            key = update, chunk
+            if self._missing.add_chunk(key):
+                for holder in self._holders.values():
+                    if holder.holds(key):
+                        holder.num_useful += 1
+                        self._order.add(holder.heaps, key)
+
     def remove_update(self, update: UpdateId) -> list[BlockRequest]:
         """Stop downloading an update, and return the requests to cancel."""
         known = self._missing.remove_update(update)

@@ -32,6 +32,8 @@ class PickerPolicy:
             deadline), "importance" (importance x age only) or "random".
         weight_by_age: whether importance is multiplied by age. False only in experiments, for
             comparison.
+        in_order: whether, of an update's chunks with equal scores, the first is requested first,
+            instead of a random one.
         active_requests: limit on the open requests to one holder.
         pending_chunks: limit on the chunks that are being downloaded at the same time.
         endgame_holders: limit on the holders that are sent requests for the same block. As many
@@ -65,6 +67,7 @@ class PickerPolicy:
 
     selection: str = "rarest_first"
     weight_by_age: bool = True
+    in_order: bool = False
     active_requests: int = 10
     pending_chunks: int = 20
     endgame_holders: int = 2

@@ -140,11 +140,12 @@ class UpdateRegistry:
         if not wanted.complete:
             size = sum(entries[chunk].size for chunk in wanted)
         known.wanted, known.bytes_wanted = wanted, size
-        known.critical_chunks = self._top_ranked(known.manifest, wanted)
+        known.critical_chunks = self.top_ranked(known.manifest, wanted)
         known.num_missing = sum(chunk not in known.held for chunk in wanted)
         known.num_critical_missing = sum(chunk not in known.held for chunk in known.critical_chunks)
 
-    def _top_ranked(self, manifest: Manifest, wanted: Bitfield) -> frozenset[int]:
+    def top_ranked(self, manifest: Manifest, wanted: Iterable[int]) -> frozenset[int]:
+        """The critical ones of these chunks of an update."""
         ranked = sorted(wanted, key=lambda chunk: manifest.entries[chunk].rank, reverse=True)
         return frozenset(ranked[: math.ceil(self._critical_share * len(ranked))])
 
@@ -186,6 +187,7 @@ class UpdateRegistry:
                 for known in self._updates.values()
                 if known.merged_in is None
                 and known.wanted.count
+                and not known.manifest.sources
                 and round - max_staleness <= known.manifest.round <= round
                 and not self.has_equivocated(known.manifest.owner, known.manifest.round)
             ),

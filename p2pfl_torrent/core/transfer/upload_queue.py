@@ -11,8 +11,6 @@ A fetcher holds a slot while one piece is sent to it.
 - The optimistic slot goes to the fetcher that has waited longest. So everybody is served sometimes,
   however little it uploads.
 
-Instead, an exchange mode can set an order in which fetchers are served, one after another.
-
 On a slow uplink, some requests are deferred to other peers (``super_seeding``).
 """
 
@@ -135,7 +133,6 @@ class UploadQueue:
         self._received_from = received_from
         self._rng = rng
         self._fetchers: dict[PeerId, _Fetcher] = {}
-        self._places: dict[PeerId, int] = {}  # in the order that the exchange mode has set
         self._num_waits = 0
         self._sent_since_decay = 0
         self._virtual_time = 0.0  # the lowest `charged` among the fetchers that waited last
@@ -170,11 +167,6 @@ class UploadQueue:
         fetcher = self._fetchers.get(peer)
         self._assigned = None
         return fetcher is not None and fetcher.requests.pop(number, None) is not None
-
-    def set_order(self, peers: Iterable[PeerId]) -> None:
-        """Serve fetchers in this order; without peers, share the uplink fairly."""
-        self._places = {peer: place for place, peer in enumerate(peers)}
-        self._assigned = None
 
     def set_writing(self, peer: PeerId, busy: bool) -> None:
         """Set whether a fetcher's writer is busy. One that does not read then gets no slot."""
@@ -318,10 +310,6 @@ class UploadQueue:
             kind = "regular" if free["regular"] else "optimistic"
             if free[kind]:
                 slots[waiting[0][0]] = kind
-            return slots
-        if self._places:
-            waiting.sort(key=lambda entry: self._places.get(entry[0], len(self._places)))
-            slots.update((peer, "regular") for peer, _ in waiting[: free["regular"]])
             return slots
         candidates = [
             Candidate(peer, self._sends_more(peer, f), f.charged, f.tie_break, f.waiting_order)

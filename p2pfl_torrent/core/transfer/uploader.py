@@ -59,10 +59,6 @@ class Uploader:
         size = manifest.header.payload_bytes
         self._uploads.start_super_seeding(manifest.update, chunks, size, now)
 
-    def set_order(self, peers: Iterable[PeerId]) -> None:
-        """Serve fetchers in this order; without peers, share the uplink fairly."""
-        self._uploads.set_order(peers)
-
     def add_fetcher(self, peer: PeerId) -> None:
         """Add a fetcher that connected."""
         self.remove_fetcher(peer)  # requests on the stream that this one replaces are void

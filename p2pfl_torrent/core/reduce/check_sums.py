@@ -1,0 +1,115 @@
+"""Checks a weighted mean without the values that it was computed from.
+
+The checker draws random factors after the average was signed. Each owner multiplies its own values
+by them, and sends the sums. Their weighted mean must be the same sum of the average, up to
+rounding. This is Freivalds' check of a matrix product (1977).
+
+Values are read as rows of ``COLUMNS``, and each factor is the product of one for its row and one
+for its column. So few random numbers are needed, and all sums are one matrix product.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+from blake3 import blake3
+
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array, array_bytes
+from p2pfl_torrent.core.model.tiles import TILE, as_floats
+
+NUM_SUMS = 4  # of each slice, with independent factors
+SLICE_BYTES = 8 * NUM_SUMS  # as float64; a hash has the same size
+COLUMNS = 256
+ROUNDING = {"BF16": 2.0**-8, "F16": 2.0**-11, "F32": 2.0**-24, "F64": 2.0**-40}
+"""The largest relative error of a value in an average. For float64, that of the sums is larger.
+
+A sum may be wrong by this times the slice's Euclidean norm, which is about seven standard
+deviations of its error. A false alarm only makes the checker compute the average itself.
+"""
+SMALLEST = {"F16": 2.0**-14}  # below it, the error of a value is no longer relative
+
+Matrix = npt.NDArray[np.float64]
+
+
+class RandomSums:
+    """Computes sums of chunks with the factors that a seed gives."""
+
+    def __init__(self, layout: Layout, seed: bytes) -> None:
+        self.layout = layout
+        most_values = max(chunk.payload_bytes for chunk in layout.chunks) // 2
+        count = COLUMNS + most_values // COLUMNS + 1
+        random = np.frombuffer(blake3(seed).digest(length=2 * NUM_SUMS * count), "<i2")
+        factors = (random.reshape(count, NUM_SUMS) + 0.5) / 2**15  # from -1 to 1, and never 0
+        self._of_columns, self._of_rows = factors[:COLUMNS], factors[COLUMNS:]
+
+    def of_chunk(self, chunk: int, slices: Sequence[Array]) -> bytes:
+        """Return the sums of each slice, or its hash if its values are not all finite floats."""
+        parts = []
+        for dtype, values in zip(self._dtypes(chunk), slices, strict=True):
+            sums = self._sums(dtype, values)
+            parts.append(_hash(values) if sums is None else sums.astype("<f8").tobytes())
+        return b"".join(parts)
+
+    def is_mean(
+        self, chunk: int, average: Sequence[Array], owners: Sequence[tuple[float, bytes]]
+    ) -> bool:
+        """Whether a chunk's slices are the weighted mean of the owners' values.
+
+        A slice without sums, such as a counter or a mask, must be that of one of the owners.
+
+        Args:
+            owners: the weight of each, and what ``of_chunk`` returned there.
+        """
+        if not owners or any(len(sums) != SLICE_BYTES * len(average) for _, sums in owners):
+            return False
+        shares = np.array([weight for weight, _ in owners])
+        shares /= shares.sum()
+        for index, (dtype, values) in enumerate(zip(self._dtypes(chunk), average, strict=True)):
+            theirs = [sums[SLICE_BYTES * index : SLICE_BYTES * (index + 1)] for _, sums in owners]
+            ours = self._sums(dtype, values)
+            if ours is None:
+                if _hash(values) not in theirs:
+                    return False
+                continue
+            with np.errstate(over="ignore", invalid="ignore"):
+                mean = shares @ np.frombuffer(b"".join(theirs), "<f8").reshape(-1, NUM_SUMS)
+                tolerance = _tolerance(dtype, values)
+                if not (math.isfinite(tolerance) and (np.abs(mean - ours) <= tolerance).all()):
+                    return False
+        return True
+
+    def _dtypes(self, chunk: int) -> list[str]:
+        tensors = self.layout.spec.tensors
+        return [tensors[part.tensor].dtype for part in self.layout.chunks[chunk].slices]
+
+    def _sums(self, dtype: str, values: Array) -> Matrix | None:
+        """The sums of one slice; None if they are not finite, or the values are no floats."""
+        if dtype not in FLOAT_DTYPES:
+            return None
+        flat, sums = values.reshape(-1), np.zeros(NUM_SUMS)
+        for begin in range(0, flat.size, TILE):
+            tile = as_floats(dtype, flat[begin : begin + TILE])
+            rows = np.zeros((-(-tile.size // COLUMNS), COLUMNS))
+            first = begin // COLUMNS
+            with np.errstate(over="ignore", invalid="ignore"):
+                rows.reshape(-1)[: tile.size] = tile
+                by_row = (rows @ self._of_columns) * self._of_rows[first : first + len(rows)]
+                sums += by_row.sum(axis=0)
+        return sums if np.isfinite(sums).all() else None
+
+
+def _tolerance(dtype: str, values: Array) -> float:
+    flat = values.reshape(-1)
+    squares = flat.size * SMALLEST.get(dtype, 0.0) ** 2
+    for begin in range(0, flat.size, TILE):
+        tile = as_floats(dtype, flat[begin : begin + TILE]).astype(np.float64)
+        squares += float(tile @ tile)
+    return ROUNDING[dtype] * math.sqrt(squares)
+
+
+def _hash(values: Array) -> bytes:
+    return blake3(array_bytes(values)).digest()

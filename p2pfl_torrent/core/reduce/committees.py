@@ -1,0 +1,132 @@
+"""Chooses the members that are responsible for each chunk, without any message.
+
+Members are ranked for each chunk by weighted rendezvous hashing (Schindelhauer and Schomaker, SPAA
+2005). If a member dies, those behind it move up and nothing else changes. So peers whose rosters
+differ for a moment still agree on nearly all committees.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
+from statistics import fmean, median
+from typing import NamedTuple
+
+from p2pfl_torrent.core.peers import PeerId
+
+COMMITTEE_SIZE = 4  # a lead, a second, and one more for each of them that may fail
+LEAD_CHOICES = 3  # the least loaded of so many leads: nearly as even as choosing among all
+MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink gains nothing by it
+SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
+
+CHUNKS_PER_MEMBER = 8  # so that the work can be shared out evenly
+ENOUGH_CHUNKS = 128  # each manifest lists all chunks, and goes to all members
+
+REGULAR, SLOW, BEHIND, NOT_STARTED = range(4)
+"""Tiers of candidates. Those of a later tier only fill up a committee that is not full."""
+
+
+class Candidate(NamedTuple):
+    """A live member.
+
+    Attributes:
+        weight: its share of the work among the members of its tier, in any unit.
+    """
+
+    peer: PeerId
+    tier: int
+    weight: float
+
+
+def chunks_to_share_out(members: int) -> int:
+    """Into at least how many chunks of equal size the model is cut for so many members."""
+    return min(CHUNKS_PER_MEMBER * members, ENOUGH_CHUNKS)
+
+
+def rate_candidates(
+    live: Mapping[PeerId, int],
+    round: int,
+    uplinks: Mapping[PeerId, float],
+    punctual: Collection[PeerId],
+) -> tuple[Candidate, ...]:
+    """Decide how much work each member should get.
+
+    Args:
+        live: each with the round from which it takes part.
+        uplinks: rates that members have announced. Others count as the median.
+        punctual: members whose updates arrived in time in the round before. The others may still
+            be training for that round, or have too slow a link.
+    """
+    announced = [uplinks[peer] for peer in live if peer in uplinks]
+    usual = median(announced) if announced else 1.0
+    weights = {peer: min(uplinks.get(peer, usual) / usual, MAX_UPLINK_RATIO) for peer in live}
+    slow_below = SLOW_UPLINK_RATIO * fmean(weights.values()) if weights else 0.0
+
+    def tier(peer: PeerId) -> int:
+        if live[peer] > round:
+            return NOT_STARTED
+        if punctual and peer not in punctual:
+            return BEHIND
+        return SLOW if weights[peer] < slow_below else REGULAR
+
+    return tuple(Candidate(peer, tier(peer), weights[peer]) for peer in sorted(live))
+
+
+class Committees:
+    """The committees of all chunks in one round.
+
+    Attributes:
+        candidates: by id.
+    """
+
+    def __init__(
+        self, seed: int, round: int, num_chunks: int, candidates: tuple[Candidate, ...]
+    ) -> None:
+        self.candidates = {candidate.peer: candidate for candidate in candidates}
+        self._salt = f"committee {seed} {round}"
+        self._ranked = [
+            sorted(candidates, key=functools.partial(self._rank, chunk))[:COMMITTEE_SIZE]
+            for chunk in range(num_chunks)
+        ]
+        load: Counter[PeerId] = Counter()
+        self._members = [_with_lead_first(ranked, load) for ranked in self._ranked]
+
+    def of(self, chunk: int) -> tuple[PeerId, ...]:
+        """The members of a chunk's committee in the order in which they act, the lead first."""
+        return self._members[chunk]
+
+    def may_sign(self, peer: PeerId, chunk: int) -> bool:
+        """Whether a member's signature counts for a chunk.
+
+        It does if the member is in the committee, or would be as a live and regular one: it may
+        have died since it signed, and other peers may know more of its last round.
+        """
+        ranked = self._ranked[chunk]
+        if peer in self._members[chunk] or len(ranked) < COMMITTEE_SIZE:
+            return True
+        weight = self.candidates[peer].weight if peer in self.candidates else 1.0
+        return self._rank(chunk, Candidate(peer, REGULAR, weight)) < self._rank(chunk, ranked[-1])
+
+    def _rank(self, chunk: int, candidate: Candidate) -> tuple[int, float]:
+        """The sort key of a candidate; the lowest is the first."""
+        digest = hashlib.sha256(f"{self._salt} {chunk} {candidate.peer}".encode()).digest()
+        uniform = (int.from_bytes(digest[:6], "big") + 1) / 2**48
+        return candidate.tier, -math.log(uniform) / candidate.weight
+
+
+def _with_lead_first(ranked: list[Candidate], load: Counter[PeerId]) -> tuple[PeerId, ...]:
+    """Choose a committee's lead, and add the chunk to its ``load``."""
+    if not ranked:
+        return ()
+    lead = min(
+        ranked[:LEAD_CHOICES], key=lambda each: (each.tier, (load[each.peer] + 1) / each.weight)
+    )
+    load[lead.peer] += 1
+    return (lead.peer, *(each.peer for each in ranked if each is not lead))
+
+
+choose_committees = functools.lru_cache(maxsize=16)(Committees)
+"""Create ``Committees``, or return those that were created with the same arguments before."""

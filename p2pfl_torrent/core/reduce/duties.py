@@ -1,0 +1,306 @@
+"""Decides what this peer does for the chunks in whose committees it is.
+
+When it is this peer's turn to sign an average of a chunk, it does the first of these that applies:
+
+1. *Check* another member's average, and sign the same bytes. That needs the average, and a few sums
+   from each owner (``check_sums``).
+2. *Recompute* it from the same updates, if the check failed or the rule is not a weighted mean.
+3. *Lead*: collect the chunk of all updates and average them, if no usable average exists.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.round_state import RoundState
+from p2pfl_torrent.core.reduce.tally import Average
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Sums
+
+GIVE_UP_AFTER = 2  # patiences in which an average could not be checked
+
+# Each manifest and each request for sums goes to all members. So chunks that are ready wait for
+# those that are not, for the longer of these times:
+MIN_BATCH_SECONDS = 0.5
+BATCH_SHARE = 1 / 16  # of the time since the round's first update
+MAX_JOB_BYTES = 64 << 20  # of averages in one job, which holds them in memory
+
+
+@dataclass(slots=True)
+class _Check:
+    """The check of one average by sums.
+
+    Attributes:
+        seed: of the random factors; empty until the owners were asked.
+        unanswered: the updates whose owners were asked and may still answer.
+    """
+
+    average: Average
+    seed: bytes = b""
+    asked_at: float = math.inf
+    unanswered: set[UpdateId] = field(default_factory=set)
+    sums: dict[UpdateId, bytes] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Duty:
+    """A chunk of which this peer is to sign an average.
+
+    Attributes:
+        collecting_since: when it began to lead; infinite while it checks or recomputes.
+        needs: the updates and manifests of averages of which it needs this chunk.
+        task: what to compute, once all of those are here.
+        failed: averages that did not pass the check.
+    """
+
+    collecting_since: float = math.inf
+    needs: list[UpdateId] = field(default_factory=list)
+    task: ev.ChunkTask | None = None
+    check: _Check | None = None
+    failed: set[Average] = field(default_factory=set)
+
+    @property
+    def must_ask(self) -> bool:
+        return self.check is not None and not self.check.seed
+
+
+class Duties:
+    """This peer's work for the others in one round.
+
+    Args:
+        weight: returns the weight of a chunk of an update.
+        chunk_bytes: returns the size of a chunk.
+        is_linear: whether averages are weighted means, so that sums can check them.
+        secret: random bytes from which the seeds of checks are derived.
+    """
+
+    def __init__(
+        self,
+        local: PeerId,
+        state: RoundState,
+        *,
+        weight: Callable[[Manifest, int], float],
+        chunk_bytes: Callable[[int], int],
+        is_linear: bool,
+        secret: bytes,
+    ) -> None:
+        self._local = local
+        self._state = state
+        self._weight = weight
+        self._chunk_bytes = chunk_bytes
+        self._is_linear = is_linear
+        self._secret = secret
+        self._duties: dict[int, _Duty] = {}
+        self._done: set[int] = set()  # chunks that this peer has signed, or cannot average
+        self._upcoming: set[int] = set()  # chunks that it will check once their leads have signed
+        self._running: tuple[ev.ChunkTask, ...] = ()
+        self._began_at = math.inf
+        self._job_due = self._asking_due = math.inf
+
+    def needs(self, chunk: int) -> list[UpdateId]:
+        """The updates and manifests of averages of which this peer needs a chunk for its work."""
+        duty = self._duties.get(chunk)
+        return [] if duty is None else duty.needs
+
+    def mark_signed(self, chunks: Iterable[int]) -> None:
+        """Record that this peer has signed averages, also before a restart. It signs no others."""
+        self._done.update(chunks)
+
+    # --- one chunk ---------------------------------------------------------------------------
+
+    def review(self, chunk: int, now: float) -> None:
+        """Decide again what to do for a chunk."""
+        self._upcoming.discard(chunk)
+        if not self._has_turn(chunk, now):
+            self._duties.pop(chunk, None)
+            return
+        duty = self._duties.setdefault(chunk, _Duty())
+        usable = [a for a in self._state.averages(chunk) if self._is_usable(a, chunk, now)]
+        unchecked = [a for a in usable if self._is_linear and a not in duty.failed]
+        duty.collecting_since = math.inf if usable else min(duty.collecting_since, now)
+        if unchecked:
+            self._check(chunk, duty, unchecked[0], now)
+        elif usable:
+            self._recompute(chunk, duty, usable[0])
+        else:
+            self._lead(chunk, duty, now)
+        if duty.needs:
+            self._began_at = min(self._began_at, now)
+
+    def _has_turn(self, chunk: int, now: float) -> bool:
+        """Whether this peer is the next to sign, or those before it have been silent for long."""
+        state = self._state
+        if chunk in self._done or self._local not in state.committees.of(chunk):
+            return False
+        averages, signers = state.averages(chunk), state.next_signers(chunk)
+        if self._local not in signers or any(average.is_settled for average in averages):
+            return False
+        place = signers.index(self._local)
+        if place == 1 and not averages:
+            self._upcoming.add(chunk)
+        return place == 0 or state.is_overdue(state.tally.signed_at.get(chunk, 0.0), place, now)
+
+    def _is_usable(self, average: Average, chunk: int, now: float) -> bool:
+        """Whether an average is worth checking: it may be right, and what it needs can be had."""
+        state = self._state
+        if state.is_overdue(average.seen_at, GIVE_UP_AFTER, now):
+            return False
+        if not all(update in state.registry for update in average.sources):
+            return True  # their manifests are probably on the way
+        manifests = [state.registry[update].manifest for update in average.sources]
+        if not all(map(self._is_valid_update, manifests)):
+            return False
+        owners = {manifest.owner for manifest in manifests}
+        # Clocks differ a little. Before that margin, a lead had no reason to stop waiting.
+        is_early = average.seen_at < state.collect_end - state.patience
+        if is_early and not owners.issuperset(state.awaited()):
+            return False
+        return any(signer in state.live for signer in average.signatures) or all(
+            state.can_get(update, chunk) for update in average.sources
+        )
+
+    def _is_valid_update(self, manifest: Manifest) -> bool:
+        known = self._state.registry.find(manifest.owner, self._state.round)
+        return known is not None and known.manifest.update == manifest.update
+
+    def _check(self, chunk: int, duty: _Duty, average: Average, now: float) -> None:
+        state = self._state
+        copy = state.copy_of(average, chunk)
+        duty.needs, duty.task = [copy], None
+        if not all(update in state.registry for update in average.sources):
+            duty.check = None
+            return
+        if duty.check is None or duty.check.average is not average:
+            duty.check = _Check(average)
+        check = duty.check
+        if not check.seed:
+            return
+        if check.unanswered and state.has_passed(check.asked_at + state.patience, now):
+            check.unanswered.clear()
+        check.unanswered = {update for update in check.unanswered if self._can_ask(update)}
+        # In place of an owner that does not answer, this peer sums its chunk itself.
+        duty.needs += [u for u in average.sources if u not in check.sums.keys() | check.unanswered]
+        if not check.unanswered and self._holds_all(duty.needs, chunk):
+            sums_check = ev.SumsCheck(copy, check.seed, dict(check.sums))
+            duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk), sums_check)
+
+    def _can_ask(self, update: UpdateId) -> bool:
+        owner = self._state.registry[update].manifest.owner
+        return owner in self._state.live and self._state.downloader.has_holder(owner)
+
+    def _recompute(self, chunk: int, duty: _Duty, average: Average) -> None:
+        duty.needs = [update for update in average.sources if update in self._state.registry]
+        duty.task = duty.check = None
+        if self._holds_all(average.sources, chunk):
+            duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk))
+
+    def _lead(self, chunk: int, duty: _Duty, now: float) -> None:
+        state, registry = self._state, self._state.registry
+        found = (registry.find(owner, state.round) for owner in registry.publishers(state.round))
+        updates = {known.manifest.owner: known.manifest.update for known in found if known}
+        duty.needs = list(updates.values())
+        duty.task = duty.check = None
+        awaited = {*state.awaited(), *(updates.keys() & state.live.keys())}
+        is_complete = all(peer in updates and state.holds(updates[peer], chunk) for peer in awaited)
+        ends_at = max(state.collect_end, duty.collecting_since + state.patience)
+        if is_complete or state.has_passed(ends_at, now):
+            here = [update for update in duty.needs if state.holds(update, chunk)]
+            duty.task = ev.ChunkTask(chunk, self._sources(here, chunk))
+
+    def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:
+        return all(self._state.holds(update, chunk) for update in updates)
+
+    def _sources(self, updates: Iterable[UpdateId], chunk: int) -> tuple[ChunkSource, ...]:
+        """The updates with their weights, in the order in which all members sum them."""
+        manifests = (self._state.registry[update].manifest for update in updates)
+        return tuple(sorted((m.owner, m.update, self._weight(m, chunk)) for m in manifests))
+
+    # --- batches of chunks -------------------------------------------------------------------
+
+    def take_requests(self, now: float) -> tuple[list[ev.ToHolder], list[int]]:
+        """Ask owners for sums, if it is time. Returns the requests, and the chunks to review."""
+        checks = {k: duty.check for k, duty in self._duties.items() if duty.check and duty.must_ask}
+        self._asking_due = self._batch_due(self._asking_due, now) if checks else math.inf
+        if not checks or (self._upcoming and now < self._asking_due):
+            return [], []
+        self._asking_due = math.inf
+        self._secret = hashlib.sha256(b"next" + self._secret).digest()
+        seed = hashlib.sha256(b"seed" + self._secret).digest()[:SEED_BYTES]
+        asked: dict[UpdateId, list[int]] = {}
+        for chunk, check in sorted(checks.items()):
+            check.seed, check.asked_at = seed, now
+            for update in check.average.sources:
+                if not self._state.holds(update, chunk) and self._can_ask(update):
+                    check.unanswered.add(update)
+                    asked.setdefault(update, []).append(chunk)
+        registry = self._state.registry
+        requests = [
+            ev.ToHolder(registry[update].manifest.owner, GetSums(update, seed, tuple(chunks)))
+            for update, chunks in asked.items()
+        ]
+        return requests, list(checks)
+
+    def add_sums(self, peer: PeerId, sums: Sums) -> list[int]:
+        """Record an owner's answer, and return the chunks to review."""
+        update = UpdateId(sums.update)
+        if self._state.registry.owner_of(update) != peer:
+            return []
+        answered = []
+        for chunk, duty in self._duties.items():
+            check = duty.check
+            if check is not None and check.seed == sums.seed and update in check.unanswered:
+                check.unanswered.discard(update)
+                if chunk in sums.values:
+                    check.sums[update] = sums.values[chunk]
+                answered.append(chunk)
+        return answered
+
+    def take_job(self, now: float) -> ev.AverageChunks | None:
+        """Start a job for the chunks that are ready, if it is time and none is running."""
+        ready = [duty.task for duty in self._duties.values() if duty.task is not None]
+        if self._running or not ready:
+            self._job_due = math.inf
+            return None
+        self._job_due = self._batch_due(self._job_due, now)
+        if now < self._job_due and self._expects_more(ready):
+            return None
+        tasks, size = [], 0
+        for task in ready:
+            if size < MAX_JOB_BYTES:
+                tasks.append(task)
+                size += self._chunk_bytes(task.chunk)
+        self._running, self._job_due = tuple(tasks), math.inf
+        return ev.AverageChunks(self._state.round, self._running)
+
+    def _expects_more(self, ready: list[ev.ChunkTask]) -> bool:
+        """Whether other chunks will be ready that are at the same step: averaging or checking."""
+        unready = [duty for duty in self._duties.values() if duty.task is None]
+        if any(task.check is None for task in ready):
+            return any(duty.check is None for duty in unready)
+        return bool(self._upcoming) or any(duty.check is not None for duty in unready)
+
+    def _batch_due(self, due: float, now: float) -> float:
+        """When a batch ends that began now, or that is ``due`` already."""
+        elapsed = max(0.0, now - self._began_at)
+        return min(due, now + max(MIN_BATCH_SECONDS, BATCH_SHARE * elapsed))
+
+    def finish_job(self) -> list[int]:
+        """Record that the job is over, after ``mark_signed``. Returns the chunks to review."""
+        tasks, self._running = self._running, ()
+        for task in tasks:
+            duty = self._duties.get(task.chunk)
+            if task.check is None:
+                self._done.add(task.chunk)
+            elif duty is not None and duty.check is not None and duty.check.seed == task.check.seed:
+                duty.failed.add(duty.check.average)
+        return [task.chunk for task in tasks]
+
+    def next_wakeup(self) -> float:
+        """When to call ``take_requests`` and ``take_job`` again; infinite for never."""
+        return min(self._job_due, self._asking_due)

@@ -1,0 +1,347 @@
+"""The exchange machine of the mode ``reduce``."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.committees import (
+    SLOW,
+    Committees,
+    choose_committees,
+    rate_candidates,
+)
+from p2pfl_torrent.core.reduce.duties import Duties
+from p2pfl_torrent.core.reduce.jobs import is_linear
+from p2pfl_torrent.core.reduce.round_result import RoundResult, punctual_members
+from p2pfl_torrent.core.reduce.round_state import RoundState
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.rounds.chunk_sources import importance_factor
+from p2pfl_torrent.core.rounds.exchange_events import ExchangeEffect
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.rounds.round_clock import RoundClock
+from p2pfl_torrent.core.rounds.round_closing import RoundProgress, should_extend
+from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.messages import Availability, GetSums, Have, Sums, Uplink
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+
+MAX_MANIFESTS = 256  # of averages by one member in a round; batches get longer, so far fewer do
+MAX_SIGNATURES = 2  # by one member in a round, times the chunks; a correct member signs each once
+MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it checks each about once
+
+
+def machine_class(terms: Terms) -> type[ExchangeMachine]:
+    """The kind of exchange machine that a swarm's mode needs."""
+    return ReduceMachine if MODES[terms.mode].has_committees else ExchangeMachine
+
+
+class ReduceMachine(ExchangeMachine):
+    """An exchange machine that fetches averages, and of updates only what it averages itself.
+
+    Events mark the chunks that they may affect. After each event, ``_advance`` reviews these: it
+    asks ``Duties`` what to do for them, and ``RoundState`` which average to take. From both follows
+    what to download. This goes on while the peer still trains, so that others need not wait for it.
+
+    The caller must also carry out the jobs ``AverageChunks`` and ``SumChunks``.
+    """
+
+    decode_manifest = staticmethod(decode_update_or_average)
+    fetches_in_order = True  # so that some averages can spread while others are still collected
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self._agreed: Terms = arguments["genesis"].terms
+        self._rng = arguments["rng"]
+        self._uplinks = {self.local: self._policy.uplink} if self._policy.uplink else {}
+        self._num_summed: Counter[PeerId] = Counter()
+        self._signed: defaultdict[tuple[int, PeerId], list[int]] = defaultdict(list)
+        self._begin_round()
+        self._handlers[ev.ChunksAveraged] = self._chunks_averaged
+        self._handlers[ev.ChunksSummed] = self._chunks_summed
+
+    def _begin_round(self) -> None:
+        spread_seconds = (1 - self._agreed.collect_share) * self.terms.exchange_timeout
+        committees = self._choose_committees(self.round)
+        self.state = RoundState(
+            self.round, self.registry, self.downloader, self.live, committees, spread_seconds
+        )
+        self._duties = Duties(
+            self.local,
+            self.state,
+            weight=self._weight,
+            chunk_bytes=lambda chunk: self.layout.chunks[chunk].payload_bytes,
+            is_linear=is_linear(self._agreed),
+            secret=self._rng.randbytes(32),
+        )
+        self._result = RoundResult(self.state, self.layout)
+        self._wanted: dict[int, set[UpdateId]] = {}  # by chunk
+        self._to_review: set[int] = set()
+        self._are_committees_stale = False
+
+    def _weight(self, update: Manifest, chunk: int) -> float:
+        weight = float(update.header.num_samples)
+        if self._agreed.aggregation.importance_weighting:
+            weight *= importance_factor(update.entries[chunk].rank, len(update.entries))
+        return weight
+
+    def _choose_committees(self, round: int) -> Committees:
+        punctual = punctual_members(self.registry, round - 1)
+        candidates = rate_candidates(self.live, round, self._uplinks, punctual)
+        return choose_committees(self._agreed.seed, round, len(self.layout.chunks), candidates)
+
+    def _review_all(self) -> None:
+        self._to_review.update(range(len(self.layout.chunks)))
+
+    # --- after each event --------------------------------------------------------------------
+
+    def _advance(self, now: float) -> list[ExchangeEffect]:
+        state = self.state
+        if self.clock is None or self.phase == "closed" or self.round > self.total:
+            return []
+        if self.phase == "training" and self.has_too_few_members:
+            return []  # this peer will wait for the others, and must not sign what they lack
+        if self._are_committees_stale:
+            self._are_committees_stale = False
+            state.live, state.committees = self.live, self._choose_committees(self.round)
+            state.tally.recount(state.committees, now)
+            self._review_all()
+        if state.collect_end == math.inf and self.clock.deadline is not None:
+            spread_share = 1 - self._agreed.collect_share
+            state.collect_end = self.clock.deadline - spread_share * self.terms.exchange_timeout
+            self._review_all()
+        if now >= state.review_at:
+            state.review_at = math.inf
+            self._review_all()
+        if not self._to_review and now < self._duties.next_wakeup():
+            return []
+        effects: list[ExchangeEffect] = [*self._review(now)]
+        requests, asked = self._duties.take_requests(now)
+        self._to_review.update(asked)
+        effects += [*requests, *self._review(now)]
+        job = self._duties.take_job(now)
+        return effects if job is None else [*effects, job]
+
+    def _review(self, now: float) -> list[TransferEffect]:
+        """Decide again on the marked chunks, and change the downloads accordingly."""
+        added: defaultdict[UpdateId, list[int]] = defaultdict(list)
+        removed: defaultdict[UpdateId, list[int]] = defaultdict(list)
+        for chunk in sorted(self._to_review):
+            self._duties.review(chunk, now)
+            wanted = {*self._duties.needs(chunk), *self._result.review(chunk, now)}
+            before, self._wanted[chunk] = self._wanted.get(chunk, set()), wanted
+            for update in wanted - before:
+                added[update].append(chunk)
+            for update in before - wanted:
+                if not self.state.holds(update, chunk):
+                    removed[update].append(chunk)
+        self._to_review.clear()
+        self._may_close |= self._result.is_complete
+        effects: list[TransferEffect] = []
+        for update in sorted(added.keys() | removed.keys()):
+            effects += self._change_download(self.registry[update], added[update], removed[update])
+        return effects + self._request_all(now) if added or removed else effects
+
+    def _change_download(
+        self, known: KnownUpdate, added: Iterable[int], removed: Iterable[int]
+    ) -> list[TransferEffect]:
+        update, before = known.manifest.update, set(known.wanted)
+        wanted = before.union(added).difference(removed)
+        self.registry.set_wanted(known, Bitfield.from_indices(len(known.held), wanted))
+        if before <= wanted and self.picker.has_update(update):
+            self.picker.add_chunks(update, sorted(wanted - before))
+            return []
+        effects = self.downloader.stop_update(update)
+        if not known.is_complete:
+            ages = [1] * len(known.held)
+            self.downloader.resume_update(known, ages, self._restored_blocks.pop(update, {}))
+        return effects
+
+    def next_wakeup(self, now: float) -> float:
+        """As ``ExchangeMachine.next_wakeup``."""
+        times = (self.state.review_at, self._duties.next_wakeup())
+        return min([super().next_wakeup(now), *(time for time in times if time > now)])
+
+    # --- members and rounds ------------------------------------------------------------------
+
+    def _members_now(self, event: ev.RosterUpdated, now: float) -> list[TransferEffect]:
+        if self.live.keys() - event.live.keys():
+            self.announcer.reannounce_all()  # others may need from here what a dead member had
+        self._are_committees_stale = True
+        return super()._members_now(event, now)
+
+    def _update_wanted_chunks(self) -> list[TransferEffect]:
+        return []  # ``_review`` decides that
+
+    def _round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
+        effects: list[TransferEffect] = []
+        for known in self.registry:
+            if known.wanted.count:
+                effects += self._change_download(known, (), list(known.wanted))
+        effects += super()._round_opened(event, now)
+        self._num_summed.clear()
+        for key in [key for key in self._signed if key[0] < self._oldest_round()]:
+            del self._signed[key]
+        self._begin_round()
+        for known in self.registry:
+            if known.manifest.sources and known.manifest.round == self.round:
+                self._count_signatures(known.manifest, now)
+        self._review_all()
+        return effects
+
+    def _skip_if_in_time(self, known: KnownUpdate, last_round: int) -> list[TransferEffect]:
+        return []  # no update is merged after its round
+
+    # --- manifests ---------------------------------------------------------------------------
+
+    def _add_manifest(self, manifest: Manifest, via: PeerId, now: float) -> list[TransferEffect]:
+        if not manifest.sources:
+            self._review_all()
+            return super()._add_manifest(manifest, via, now)
+        signed = self._signed[manifest.round, manifest.owner]
+        is_too_much = sum(signed) + len(manifest.sources) > MAX_SIGNATURES * len(manifest.entries)
+        if is_too_much or len(signed) >= MAX_MANIFESTS:
+            self.downloader.drop_manifest(manifest.update)
+            return []
+        known = self._add_averages(manifest, (), now)
+        self.downloader.add_manifest(known, [])
+        return [ev.StoreManifest(manifest), *self._forward_manifest(known, via)]
+
+    def _add_averages(self, manifest: Manifest, held: Iterable[int], now: float) -> KnownUpdate:
+        self._signed[manifest.round, manifest.owner].append(len(manifest.sources))
+        size = len(manifest.entries)
+        known = self.registry.add(manifest, Bitfield.from_indices(size, held), Bitfield(size))
+        if manifest.round == self.round:
+            self._count_signatures(manifest, now)
+        self._are_committees_stale |= manifest.round == self.round - 1
+        return known
+
+    def _count_signatures(self, manifest: Manifest, now: float) -> None:
+        self.state.tally.add(manifest, self.state.committees, now)
+        self._to_review.update(manifest.sources)
+        if manifest.owner == self.local:
+            self._duties.mark_signed(manifest.sources)
+
+    def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:
+        manifest = event.manifest
+        if not manifest.sources:
+            self._review_all()
+            return super()._restored(event, now)
+        self._add_averages(manifest, (k for k in event.held if k in manifest.sources), now)
+        return []
+
+    def _begin_exchange(self, now: float, *, missed: bool) -> list[ExchangeEffect]:
+        self._review_all()
+        has_result = self._result.is_complete and not self._is_left_behind()
+        return super()._begin_exchange(now, missed=missed and not has_result)
+
+    def _chunks_averaged(self, event: ev.ChunksAveraged, now: float) -> list[TransferEffect]:
+        effects: list[TransferEffect] = []
+        if event.manifest is not None and event.manifest.update not in self.registry:
+            known = self._add_averages(event.manifest, event.manifest.sources, now)
+            effects += self.announcer.announce_update(known, with_manifest=True)
+            self._announce_sources(event.manifest)
+        if event.round == self.round:
+            self._to_review.update(self._duties.finish_job())
+        return effects
+
+    def _announce_sources(self, averages: Manifest) -> None:
+        """Announce the collected chunks, for a checker that cannot get them from their owners."""
+        for chunk, sources in averages.sources.items():
+            for update in sources:
+                is_own = self.registry.owner_of(update) == self.local
+                if self.state.holds(update, chunk) and not is_own:
+                    self.announcer.add_chunk(update, chunk)
+
+    # --- chunks and messages -----------------------------------------------------------------
+
+    def _chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
+        self._to_review.add(chunk)
+        candidate = self.state.committees.candidates.get(self.local)
+        has_slow_uplink = candidate is not None and candidate.tier == SLOW
+        if known.manifest.sources and not (has_slow_uplink and known.manifest.owner in self.live):
+            super()._chunk_arrived(known, chunk, now)
+
+    def _fetcher_view(self, peer: PeerId, known: KnownUpdate) -> tuple[Bitfield | None, Bitfield]:
+        announced = self.downloader.announced_by(peer, known.manifest.update)
+        return announced, known.held if known.manifest.round == self.round else known.wanted
+
+    def _fetcher_opened(self, event: ev.FetcherOpened, now: float) -> list[TransferEffect]:
+        effects = super()._fetcher_opened(event, now)
+        if self._policy.uplink:
+            effects.insert(0, ev.ToFetcher(event.peer, Uplink(self._policy.uplink)))
+        return effects
+
+    def _holder_closed(self, event: ev.HolderClosed, now: float) -> list[TransferEffect]:
+        if event.peer in self._members:
+            self._review_all()
+        else:
+            self._uplinks.pop(event.peer, None)
+        return super()._holder_closed(event, now)
+
+    def _from_holder(self, event: ev.FromHolder, now: float) -> list[TransferEffect]:
+        peer, message = event.peer, event.message
+        if not self.downloader.has_holder(peer):
+            return []
+        if isinstance(message, Uplink):
+            self._are_committees_stale |= peer not in self._uplinks and peer in self.live
+            self._uplinks.setdefault(peer, message.rate)
+        elif isinstance(message, Sums):
+            self._to_review.update(self._duties.add_sums(peer, message))
+        else:
+            if isinstance(message, Have | Availability) and peer in self.live:
+                self._to_review.update(self._result.waiting_for_holder)
+            return super()._from_holder(event, now)
+        return []
+
+    def _from_fetcher(self, event: ev.FromFetcher, now: float) -> Sequence[ExchangeEffect]:
+        peer, request = event.peer, event.message
+        if not isinstance(request, GetSums) or peer not in self.uploader.fetchers:
+            return super()._from_fetcher(event, now)
+        if any(chunk >= len(self.layout.chunks) for chunk in request.chunks):
+            raise RemoteProtocolError("requested sums of a chunk the layout does not have", peer)
+        known = self.registry.get(UpdateId(request.update))
+        is_own = known is not None and known.manifest.owner == self.local
+        if known is not None and is_own and peer in self.live and is_linear(self._agreed):
+            self._num_summed[peer] += len(request.chunks)
+            if self._num_summed[peer] <= MAX_SUMS * len(self.layout.chunks):
+                held = tuple(chunk for chunk in request.chunks if chunk in known.held)
+                return [ev.SumChunks(peer, replace(request, chunks=held))]
+        return [ev.ToFetcher(peer, Sums(request.update, request.seed, {}))]
+
+    def _chunks_summed(self, event: ev.ChunksSummed, now: float) -> list[TransferEffect]:
+        return [ev.ToFetcher(event.peer, event.sums)]
+
+    # --- closing a round ---------------------------------------------------------------------
+
+    def _close_decision(self, clock: RoundClock, now: float) -> str | None:
+        if self._result.is_complete:
+            return "deadline" if self.progress().waiting_for else "complete"
+        if not clock.is_over(now):
+            return None
+        extends = should_extend(self.progress(), self._window(now), self.terms.min_completion_ratio)
+        return "extend" if extends else "deadline"
+
+    def progress(self) -> RoundProgress:
+        """The progress of the current round; its bytes are those of the averages."""
+        return self._result.progress()
+
+    def _contributions(self) -> tuple[ev.Contribution, ...]:
+        return self._result.contributions(self.dead)
+
+    def _close_round(self, closed_by: str) -> list[ExchangeEffect]:
+        *effects, close = super()._close_round(closed_by)
+        assert isinstance(close, ev.CloseRound)
+        result = self._result
+        close = replace(close, averages=result.sources(), unconfirmed=result.num_unconfirmed())
+        return [*map(ev.ReportEvent, result.rejections()), *effects, close]

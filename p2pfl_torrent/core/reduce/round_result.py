@@ -1,0 +1,150 @@
+"""Keeps track of the averages that go into this peer's model, and of what they contain."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection
+
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.round_state import RoundState
+from p2pfl_torrent.core.reduce.tally import Average
+from p2pfl_torrent.core.rounds.exchange_events import Contribution
+from p2pfl_torrent.core.rounds.round_closing import RoundProgress
+from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+from p2pfl_torrent.core.user_events import AverageRejected
+
+
+def punctual_members(registry: UpdateRegistry, round: int) -> set[PeerId]:
+    """The members whose updates are in at least half of a round's known averages."""
+    counted: defaultdict[UpdateId, set[int]] = defaultdict(set)
+    averaged: set[int] = set()
+    for known in registry:
+        if known.manifest.round == round:
+            averaged.update(known.manifest.sources)
+            for chunk, sources in known.manifest.sources.items():
+                for update in sources:
+                    counted[update].add(chunk)
+    owners = (registry.owner_of(u) for u in counted if 2 * len(counted[u]) >= len(averaged))
+    return {owner for owner in owners if owner is not None}
+
+
+class RoundResult:
+    """The chosen average of each chunk, as far as there is one.
+
+    Attributes:
+        waiting_for_holder: chunks with a signed average that no peer has announced yet.
+    """
+
+    def __init__(self, state: RoundState, layout: Layout) -> None:
+        self.waiting_for_holder: set[int] = set()
+        self._state = state
+        self._layout = layout
+        self._missing: set[int] = set()  # chunks whose chosen average is not here yet
+        self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
+        self._final: set[int] = set()  # those of them for which no other signature is awaited
+
+    def review(self, chunk: int, now: float) -> list[UpdateId]:
+        """Choose a chunk's average again. Returns the manifest by which to fetch it, if any."""
+        state = self._state
+        self._here.pop(chunk, None)
+        self._missing.discard(chunk)
+        self._final.discard(chunk)
+        self.waiting_for_holder.discard(chunk)
+        for each in state.tally.averages(chunk):
+            copy = state.copy_of(each, chunk)
+            if not (state.holds(copy, chunk) or state.downloader.is_announced(copy, chunk)):
+                self.waiting_for_holder.add(chunk)
+        average = state.choose(chunk, now)
+        if average is None:
+            return []
+        copy = state.copy_of(average, chunk)
+        if state.holds(copy, chunk) or not average.sources:  # an average of nothing is not read
+            self._here[chunk] = average, copy
+            if state.is_final(average, chunk):
+                self._final.add(chunk)
+        else:
+            self._missing.add(chunk)
+        return [copy] if average.sources else []
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the averages of all chunks are here, and final."""
+        return len(self._final) == len(self._layout.chunks)
+
+    def progress(self) -> RoundProgress:
+        """Measure the round by its averages. It waits for members that some of them lack."""
+        chunks, registry = self._layout.chunks, self._state.registry
+        counted = {registry.owner_of(u): len(found) for u, found in self._counted().items()}
+        needed = max(1, len(self._here))
+        lacking = (peer for peer in self._state.awaited() if counted.get(peer, 0) < needed)
+        return RoundProgress(
+            waiting_for=tuple(sorted(lacking)),
+            unannounced=len(self._here) + len(self._missing) < len(chunks),
+            has_missing=not self.is_complete,
+            bytes_verified=sum(chunks[chunk].payload_bytes for chunk in self._here),
+            bytes_announced=self._layout.spec.nbytes,
+            bytes_available=sum(chunks[chunk].payload_bytes for chunk in self._missing),
+            viable=self.is_complete,
+        )
+
+    def _counted(self) -> dict[UpdateId, list[int]]:
+        """For each update, the chunks of it that are in the averages that are here."""
+        counted = defaultdict(list)
+        for chunk, (average, _) in sorted(self._here.items()):
+            for update in average.sources:
+                counted[update].append(chunk)
+        return counted
+
+    def contributions(self, dead: Collection[PeerId]) -> tuple[Contribution, ...]:
+        """What each update contributes to the averages that are here, ordered by owner."""
+        registry, everything = self._state.registry, tuple(range(len(self._layout.chunks)))
+        counted = self._counted()
+        result = []
+        for owner in sorted(registry.publishers(self._state.round)):
+            known = registry.find(owner, self._state.round)
+            if known is None or known.manifest.update not in counted:
+                continue
+            chunks = tuple(counted[known.manifest.update])
+            critical = registry.top_ranked(known.manifest, everything)
+            partial = "dead" if owner in dead else "partial"
+            result.append(
+                Contribution(
+                    manifest=known.manifest,
+                    weight=float(known.manifest.header.num_samples),
+                    chunks=chunks,
+                    substitutes={},
+                    status="complete" if chunks == everything else partial,
+                    critical_completeness=len(critical.intersection(chunks)) / len(critical),
+                    wanted=everything,
+                )
+            )
+        return tuple(result)
+
+    def sources(self) -> dict[int, ChunkSource]:
+        """For each chunk with an average of any updates, where it is stored."""
+        registry = self._state.registry
+        return {
+            chunk: (registry[copy].manifest.owner, copy, 1.0)
+            for chunk, (average, copy) in sorted(self._here.items())
+            if average.sources
+        }
+
+    def num_unconfirmed(self) -> int:
+        """The number of averages that are used although only one member has signed them."""
+        return sum(bool(each.sources) and not each.is_settled for each, _ in self._here.values())
+
+    def rejections(self) -> list[AverageRejected]:
+        """One event for each member that was outvoted, and each reason."""
+        outvoted = Counter(
+            found
+            for chunk, (average, _) in self._here.items()
+            if average.is_settled
+            for found in self._state.tally.outvoted(chunk, average)
+        )
+        return [
+            AverageRejected(member, self._state.round, chunks, reason)
+            for (member, reason), chunks in sorted(outvoted.items())
+        ]

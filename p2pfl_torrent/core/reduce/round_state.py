@@ -1,0 +1,143 @@
+"""What a peer knows of one round, and which average of each chunk it takes.
+
+The exchange window of a round is divided like this::
+
+    time                   from then on
+    ---------------------  --------------------------------------------------------------
+    the window opens       leads collect updates
+    collecting ends        leads average what they have
+    1 patience later       the next member acts in place of a silent one
+    2 patiences later      a checker gives up an average that it cannot check, and leads
+    3 patiences later      averages with one signature are fetched, to have at the deadline
+    5 patiences later      the deadline
+
+If all members are on time, nobody waits for any of these times.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.committees import Committees
+from p2pfl_torrent.core.reduce.tally import Average, Tally
+from p2pfl_torrent.core.transfer.downloader import Downloader
+from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+
+PATIENCES_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
+UNCONFIRMED_AFTER = 3  # patiences after collecting
+
+
+class RoundState:
+    """The facts of a round that decisions about its chunks depend on.
+
+    Args:
+        spread_seconds: the part of the exchange window after collecting.
+
+    Attributes:
+        live: the live members, each with the round from which it takes part.
+        collect_end: when leads stop waiting for updates; infinite until the window has opened.
+        patience: seconds for which a member that is alive but silent is waited for.
+        review_at: the next time at which ``has_passed`` will give another answer.
+    """
+
+    def __init__(
+        self,
+        round: int,
+        registry: UpdateRegistry,
+        downloader: Downloader,
+        live: Mapping[PeerId, int],
+        committees: Committees,
+        spread_seconds: float,
+    ) -> None:
+        self.round = round
+        self.registry = registry
+        self.downloader = downloader
+        self.live = live
+        self.committees = committees
+        self.tally = Tally()
+        self.collect_end = math.inf
+        self.patience = spread_seconds / PATIENCES_AFTER_COLLECTING
+        self.review_at = math.inf
+
+    def has_passed(self, time: float, now: float) -> bool:
+        """Whether a time has come. If not, ``review_at`` makes sure that this is asked again."""
+        if now < time:
+            self.review_at = min(self.review_at, time)
+        return now >= time
+
+    def is_overdue(self, since: float, patiences: int, now: float) -> bool:
+        """Whether so many patiences have passed since a time, and since the end of collecting."""
+        return self.has_passed(max(since, self.collect_end) + patiences * self.patience, now)
+
+    # --- updates -----------------------------------------------------------------------------
+
+    def awaited(self) -> list[PeerId]:
+        """The members whose updates should be in every average."""
+        return [
+            peer
+            for peer, joined_round in self.live.items()
+            if joined_round <= self.round and not self.registry.has_equivocated(peer, self.round)
+        ]
+
+    def holds(self, update: UpdateId, chunk: int) -> bool:
+        """Whether a chunk of an update, or of a manifest of averages, is here."""
+        known = self.registry.get(update)
+        return known is not None and chunk in known.held
+
+    def can_get(self, update: UpdateId, chunk: int) -> bool:
+        """Whether a chunk of a known update is here, or its owner or another peer can send it."""
+        return (
+            self.holds(update, chunk)
+            or self.registry[update].manifest.owner in self.live
+            or self.downloader.is_announced(update, chunk)
+        )
+
+    # --- averages ----------------------------------------------------------------------------
+
+    def averages(self, chunk: int) -> list[Average]:
+        """The averages of a chunk, except those that were lost with their signers."""
+        return [
+            average
+            for average in self.tally.averages(chunk)
+            if any(self.can_get(update, chunk) for update in average.signatures.values())
+        ]
+
+    def copy_of(self, average: Average, chunk: int) -> UpdateId:
+        """The manifest by which to read or fetch an average. Each signer has a copy."""
+        return max(
+            average.signatures.values(),
+            key=lambda update: (
+                self.holds(update, chunk),
+                self.downloader.is_announced(update, chunk),
+                self.can_get(update, chunk),
+            ),
+        )
+
+    def next_signers(self, chunk: int) -> list[PeerId]:
+        """The members of a committee that have not signed, in the order in which they should.
+
+        Members that were passed over because they were silent come last.
+        """
+        members, signers = self.committees.of(chunk), self.tally.signers(chunk)
+        after = max((place + 1 for place, peer in enumerate(members) if peer in signers), default=0)
+        return [peer for peer in (*members[after:], *members[:after]) if peer not in signers]
+
+    def choose(self, chunk: int, now: float) -> Average | None:
+        """The average of a chunk that goes into the model; None while it has none.
+
+        Peers that know the same signatures choose the same one.
+        """
+        averages = self.averages(chunk)
+        if not averages:
+            return None
+        best = min(averages, key=lambda a: (not a.is_settled, -len(a.sources), a.blocks))
+        if self.is_final(best, chunk) or self.is_overdue(self.collect_end, UNCONFIRMED_AFTER, now):
+            return best
+        return None
+
+    def is_final(self, average: Average, chunk: int) -> bool:
+        """Whether there is no reason to wait for another signature."""
+        return average.is_settled or not self.next_signers(chunk)

@@ -1,0 +1,96 @@
+"""Counts the signatures on the averages of a round."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.committees import Committees
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+
+SIGNATURES_NEEDED = 2  # so that no member decides alone, and no single death loses an average
+
+
+@dataclass(eq=False, slots=True)
+class Average:
+    """One value that members have signed as the average of a chunk.
+
+    Attributes:
+        blocks: the hashes of its file.
+        sources: the updates that it was computed from.
+        seen_at: when its first signature arrived.
+        signatures: the members whose signatures count, each with its manifest, the earliest first.
+    """
+
+    blocks: bytes
+    sources: tuple[UpdateId, ...]
+    seen_at: float
+    signatures: dict[PeerId, UpdateId] = field(default_factory=dict)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether enough members have signed it."""
+        return len(self.signatures) >= SIGNATURES_NEEDED
+
+
+class Tally:
+    """The averages of each chunk, and who has signed them.
+
+    Attributes:
+        signed_at: for each chunk with an average, when its last signature arrived.
+    """
+
+    def __init__(self) -> None:
+        self.signed_at: dict[int, float] = {}
+        self._averages: defaultdict[int, list[Average]] = defaultdict(list)
+        self._uncounted: list[tuple[int, Manifest]] = []  # signers outside the chunk's committee
+
+    def add(self, manifest: Manifest, committees: Committees, now: float) -> None:
+        """Count the signatures in a manifest of averages."""
+        for chunk in manifest.sources:
+            self._add_signature(chunk, manifest, committees, now)
+
+    def recount(self, committees: Committees, now: float) -> None:
+        """Count the signatures of members that have moved up into a committee."""
+        uncounted, self._uncounted = self._uncounted, []
+        for chunk, manifest in uncounted:
+            self._add_signature(chunk, manifest, committees, now)
+
+    def _add_signature(
+        self, chunk: int, manifest: Manifest, committees: Committees, now: float
+    ) -> None:
+        if not committees.may_sign(manifest.owner, chunk):
+            self._uncounted.append((chunk, manifest))
+            return
+        blocks, sources = manifest.entries[chunk].blocks, manifest.sources[chunk]
+        averages = self._averages[chunk]
+        average = next((a for a in averages if (a.blocks, a.sources) == (blocks, sources)), None)
+        if average is None:
+            average = Average(blocks, sources, now)
+            averages.append(average)
+        if manifest.owner not in self.signers(chunk):  # else one member could delay all others
+            self.signed_at[chunk] = now
+        average.signatures.setdefault(manifest.owner, manifest.update)
+
+    def averages(self, chunk: int) -> list[Average]:
+        """The averages of a chunk, the earliest first."""
+        return self._averages[chunk]
+
+    def signers(self, chunk: int) -> set[PeerId]:
+        """The members that have signed an average of a chunk."""
+        return {peer for average in self._averages[chunk] for peer in average.signatures}
+
+    def outvoted(self, chunk: int, settled: Average) -> Iterator[tuple[PeerId, str]]:
+        """Yield the members that have signed a worse average than the settled one, and why."""
+        seen = set(settled.signatures)
+        for average in self._averages[chunk]:
+            for peer in average.signatures if average is not settled else ():
+                if peer in seen:
+                    yield peer, "it signed two different averages"
+                elif average.sources == settled.sources:
+                    yield peer, "two other members got another result from the same updates"
+                elif set(average.sources) < set(settled.sources):
+                    yield peer, "it left out an update that two other members counted"
+                seen.add(peer)

@@ -1,0 +1,149 @@
+"""The manifest of averages: some chunks that a member has computed from updates, signed by it.
+
+It is announced, requested and stored like the manifest of an update, and its chunks are transferred
+in the same way. docs/specs/reduce.md defines the encoding.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.peers import PeerId, Sign, Verify
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import (
+    HASH_BYTES,
+    SIGNING_CONTEXT,
+    ChunkEntry,
+    EncodedManifest,
+    Hash,
+    Manifest,
+    ManifestHeader,
+    SignedHeader,
+    UpdateId,
+    block_hashes,
+    decode_canonical,
+    decode_manifest,
+    max_wire_bytes,
+    split_manifest,
+)
+
+AVERAGE_VERSION = 3
+MAX_SOURCES = 1024  # updates in one manifest: one of each member
+
+
+class AverageHeader(ManifestHeader, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The header of a manifest of averages. Its ``num_samples`` is 1."""
+
+    version: Annotated[int, msgspec.Meta(ge=AVERAGE_VERSION, le=AVERAGE_VERSION)]
+
+
+class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The average of one chunk; ``counted`` has one bit for each of the table's updates."""
+
+    chunk: Annotated[int, msgspec.Meta(ge=0)]
+    blocks: bytes
+    counted: bytes
+
+
+class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    updates: Annotated[tuple[Hash, ...], msgspec.Meta(max_length=MAX_SOURCES)]
+    rows: Annotated[tuple[_Row, ...], msgspec.Meta(min_length=1)]
+
+
+class AveragedChunk(NamedTuple):
+    """The uncompressed file of a chunk's average, and the updates that it was computed from."""
+
+    file: bytes | memoryview
+    sources: tuple[UpdateId, ...]
+
+
+_header_decoder = msgspec.msgpack.Decoder(AverageHeader)
+_table_decoder = msgspec.msgpack.Decoder(_Table)
+
+
+def max_average_bytes(layout: Layout) -> int:
+    """Upper bound on the size of an encoded manifest of averages."""
+    sources = MAX_SOURCES * (HASH_BYTES + 2) + len(layout.chunks) * MAX_SOURCES // 8
+    return max_wire_bytes(layout) + sources
+
+
+def make_average_manifest(
+    averages: Mapping[int, AveragedChunk],
+    *,
+    layout: Layout,
+    swarm: bytes,
+    round: int,
+    signer: PeerId,
+    base_hash: bytes,
+    sign: Sign,
+) -> Manifest:
+    """Create and sign the manifest of one or more averages, given by chunk."""
+    updates = sorted({update for average in averages.values() for update in average.sources})
+    index = {update: place for place, update in enumerate(updates)}
+    rows = tuple(
+        _Row(
+            chunk,
+            block_hashes(file, layout.block_size),
+            Bitfield.from_indices(len(updates), map(index.__getitem__, sources)).to_bytes(),
+        )
+        for chunk, (file, sources) in sorted(averages.items())
+    )
+    table = _Table(tuple(updates), rows)
+    encoded = msgspec.msgpack.encode(table)
+    size = sum(len(average.file) for average in averages.values())
+    table_hash = hashlib.sha256(encoded).digest()
+    header = AverageHeader(AVERAGE_VERSION, swarm, round, signer, base_hash, 1, size, table_hash)
+    raw = header.encode()
+    signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))
+    wire = msgspec.msgpack.encode(EncodedManifest(raw, signed.signature, encoded))
+    return _to_manifest(signed, table, layout, wire)
+
+
+def decode_update_or_average(
+    data: bytes, *, layout: Layout, swarm: bytes, verify: Verify, max_num_samples: int
+) -> Manifest:
+    """Decode the manifest of an update or of averages, as ``decode_manifest`` does."""
+    if len(data) > max_average_bytes(layout):
+        raise RemoteProtocolError(f"manifest of {len(data)} bytes")
+    wire = split_manifest(data)
+    if wire.header[1:2] != bytes([AVERAGE_VERSION]):  # the first field, after the array's length
+        return decode_manifest(
+            data, layout=layout, swarm=swarm, verify=verify, max_num_samples=max_num_samples
+        )
+    header = decode_canonical(_header_decoder, wire.header, "header", AverageHeader.encode)
+    if header.swarm != swarm:
+        raise RemoteProtocolError("averages of another swarm")
+    if not verify(PeerId(header.owner), SIGNING_CONTEXT + wire.header, wire.signature):
+        raise RemoteProtocolError(f"averages not signed by {header.owner}")
+    if hashlib.sha256(wire.table).digest() != header.table_hash:
+        raise RemoteProtocolError("table of averages is not the one that was signed")
+    table = decode_canonical(_table_decoder, wire.table, "table of averages")
+    return _to_manifest(SignedHeader(header, wire.header, wire.signature), table, layout, data)
+
+
+def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: bytes) -> Manifest:
+    """Check a table against the layout. Chunks that it lacks get entries of size 0."""
+    chunks = [row.chunk for row in table.rows]
+    if chunks != sorted(set(chunks)) or chunks[-1] >= len(layout.chunks):
+        raise RemoteProtocolError("averages of chunks that are unknown, or not in order")
+    if list(table.updates) != sorted(set(table.updates)):
+        raise RemoteProtocolError("averages of updates that are not in order")
+    entries = [ChunkEntry((), 0, 0, b"")] * len(layout.chunks)
+    sources = {}
+    for row in table.rows:
+        chunk = layout.chunks[row.chunk]
+        size = len(layout.plain_header(row.chunk)[0]) + chunk.payload_bytes
+        if len(row.blocks) != HASH_BYTES * layout.count_blocks(size):
+            raise RemoteProtocolError(f"average {row.chunk} has a wrong number of block hashes")
+        entries[row.chunk] = ChunkEntry(chunk.slices, size, 0, row.blocks)
+        counted = Bitfield.from_bytes(row.counted, len(table.updates))
+        sources[row.chunk] = tuple(UpdateId(table.updates[place]) for place in counted)
+    if sum(entry.size for entry in entries) != signed.header.payload_bytes:
+        raise RemoteProtocolError("payload_bytes is not the sum of the averages")
+    return Manifest(signed, tuple(entries), wire, sources)

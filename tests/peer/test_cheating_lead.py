@@ -1,0 +1,53 @@
+"""Real peers in the mode ``reduce``, of which one signs wrong averages."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from p2pfl_torrent import AverageRejected
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.peer.average_worker import AverageWorker
+from p2pfl_torrent.simulation.simulated_jobs import shifted
+from tests.peer.swarms import all_done, swarm
+from tests.peer.test_modes import flat
+
+
+async def shift(worker, job, files, start):
+    result = await COMPUTE(worker, job, files, start)
+    result.averages = shifted(result.averages, worker._layout, start)
+    return result
+
+
+async def omit(worker, job, files, start):
+    tasks = (t if t.check else ev.ChunkTask(t.chunk, t.sources[1:]) for t in job.tasks)
+    return await COMPUTE(worker, replace(job, tasks=tuple(tasks)), files, start)
+
+
+COMPUTE = AverageWorker._compute
+
+
+@pytest.mark.parametrize(("cheat", "reason"), [(shift, "another result"), (omit, "left out")])
+async def test_wrong_averages_are_outvoted(cheat, reason, monkeypatch):
+    trained, cheaters = {}, []
+
+    async def record_weights(member, round):
+        trained[member.number] = flat(member)
+
+    async def compute(worker, job, *arguments):
+        cheaters.append(worker._exchange.machine.local)  # the first lead with a job cheats
+        is_cheater = worker._exchange.machine.local == cheaters[0]
+        return await (cheat if is_cheater else COMPUTE)(worker, job, *arguments)
+
+    monkeypatch.setattr(AverageWorker, "_compute", compute)
+    federate = {"mode": "reduce", "total_round_num": 1}
+    async with swarm(4, before_exchange=record_weights, federate=federate) as members:
+        await all_done(members)
+    weights = [member.num_samples for member in members]
+    expected = np.average([trained[each.number] for each in members], axis=0, weights=weights)
+    for member in members:
+        np.testing.assert_allclose(flat(member), expected, rtol=2e-7, atol=1e-9)
+        rejections = member.events_of(AverageRejected)
+        assert {each.member for each in rejections} == {cheaters[0]}
+        assert any(reason in each.reason for each in rejections)

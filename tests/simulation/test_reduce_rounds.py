@@ -1,0 +1,174 @@
+"""Rounds in the mode ``reduce`` on virtual time, with members that die, are slow, or cheat."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from p2pfl_torrent.core.reduce.reduce_machine import MAX_SIGNATURES, MAX_SUMS
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
+from p2pfl_torrent.core.transfer.messages import GetSums, ManifestData
+from p2pfl_torrent.core.user_events import AverageRejected
+from p2pfl_torrent.simulation import Link, SharedLinks
+from p2pfl_torrent.simulation.learning_run import DETECTION_DELAY
+from p2pfl_torrent.simulation.simulated_links import EqualLinks
+from p2pfl_torrent.simulation.simulated_network import sign_as
+from tests.simulation.test_learning_run import BYTES, Adder, federation
+
+NAMES, MEAN = "abcdef", 2.5  # each peer adds its number, from 0
+WINDOW = 60.0
+
+
+def reducing(names=NAMES, rounds=1, **options):
+    return federation(names, rounds=rounds, mode="reduce", fill="renormalise", **options)
+
+
+def busiest_lead():
+    calm = reducing()
+    calm.run()
+    committees = calm.world.nodes["a"].swarm._choose_committees(1)
+    return Counter(committees.of(chunk)[0] for chunk in range(6)).most_common(1)[0][0]
+
+
+def values_of(run, but=()):
+    """The distinct values in the model, which must be the same at all these peers."""
+    models = [model for peer, model in run.models.items() if peer not in but]
+    flat = [np.concatenate([array.ravel() for array in model.values()]) for model in models]
+    assert all(np.array_equal(each, flat[0]) for each in flat)
+    return set(np.unique(flat[0]).tolist())
+
+
+def ended_at(run):
+    return max(outcome.at for outcome in run.outcomes)
+
+
+def rejections(run, peer):
+    return [each for each in run.world.nodes[peer].events if isinstance(each, AverageRejected)]
+
+
+@pytest.mark.parametrize("names", ["ab", "abc", NAMES])
+def test_all_get_the_checked_average_for_two_models_of_traffic(names):
+    run = reducing(names, rounds=3)
+    run.run()
+    assert values_of(run) == {3 * (len(names) - 1) / 2}
+    for node in run.world.nodes.values():
+        assert {(each.closed_by, each.unconfirmed) for each in node.closed.values()} == {
+            ("complete", 0)
+        }
+        assert not rejections(run, node.name)
+    received = sum(node.payload_bytes for node in run.world.nodes.values())
+    assert received < 1.1 * 3 * 2 * (len(names) - 1) * BYTES
+
+
+@pytest.mark.parametrize("aggregator", ["fedmedian", "fedadam"])
+def test_the_model_is_the_same_as_in_the_mode_swarm(aggregator):
+    runs = (
+        reducing(rounds=2, aggregator=aggregator),
+        federation(NAMES, rounds=2, aggregator=aggregator),
+    )
+    for run in runs:
+        run.run()
+    assert values_of(runs[0]) == values_of(runs[1])
+
+
+@pytest.mark.parametrize("at", [0.5, *np.arange(1.0, 1.3, 0.02).round(2)])
+def test_a_lead_that_is_killed_at_any_time_is_replaced(at):
+    lead, run = busiest_lead(), reducing()
+    run.world.at(at, lambda: run.kill(lead))
+    run.run()
+    without_lead = np.float32((15 - NAMES.index(lead)) / 5)
+    assert values_of(run, but=[lead]) <= {MEAN, without_lead}  # no chunk has kept its start
+    assert ended_at(run) < at + DETECTION_DELAY + 2
+
+
+def test_a_lead_that_is_alive_but_signs_nothing_is_replaced_before_the_deadline():
+    lead, run = busiest_lead(), reducing()
+    run.world.nodes[lead].swarm._advance = lambda now: []
+    run.run()
+    assert values_of(run, but=[lead]) == {MEAN}
+    others = [node for peer, node in run.world.nodes.items() if peer != lead]
+    assert all(node.closed_at[1] < WINDOW and not node.closed[1].unconfirmed for node in others)
+
+
+@pytest.mark.parametrize("aggregator", ["fedavg", "fedmedian"])
+@pytest.mark.parametrize(
+    ("cheat", "reason"),
+    [("shift", "another result"), ("omit", "left out an update"), ("double", "two different")],
+)
+def test_a_lead_that_cheats_is_outvoted_and_named(cheat, reason, aggregator):
+    lead, run = busiest_lead(), reducing(aggregator=aggregator)
+    run.world.nodes[lead].cheat = cheat
+    run.run()
+    assert values_of(run) == {MEAN}
+    assert ended_at(run) < 5
+    for peer in NAMES:
+        assert {each.member for each in rejections(run, peer)} == {lead}
+        assert any(reason in each.reason for each in rejections(run, peer))
+
+
+def test_an_owner_that_sends_wrong_sums_changes_nothing():
+    run = reducing()
+    machine = run.world.nodes["c"].swarm
+
+    def answer_wrongly(event, now):
+        event.sums.values.update(dict.fromkeys(event.sums.values, b""))
+        return [ev.ToFetcher(event.peer, event.sums)]
+
+    machine._handlers[ev.ChunksSummed] = answer_wrongly
+    run.run()
+    assert values_of(run) == {MEAN}
+    assert not rejections(run, "a")
+
+
+def test_a_slow_trainer_does_its_work_for_the_others_and_its_update_counts_later():
+    def make_learner(number, seconds):
+        learner = Adder(number, seconds)
+        if number == 5:
+            learner.training_seconds = lambda round: 0.8 * WINDOW if round == 1 else 1.0
+        return learner
+
+    run = reducing(rounds=2, make_learner=make_learner)
+    run.run()
+    assert run.world.nodes["a"].closed_at[1] < 0.7 * WINDOW
+    assert run.world.nodes["a"].closed[1].missing == ("f",)
+    assert run.learners["f"].starts == [0.0, 2.0 + 5.0]
+    assert values_of(run) == {np.float32(2.0 + MEAN + 5 / 6)}
+
+
+def test_the_chunks_of_a_slow_uplink_that_arrive_in_time_count():
+    run = reducing()
+    fast, slow = EqualLinks(0.01, 1e6), SharedLinks(dict.fromkeys(NAMES, Link(BYTES / WINDOW, 1e6)))
+    run.world.links.carry = lambda sender, *to: (slow if sender == "f" else fast).carry(sender, *to)
+    run.run()
+    assert values_of(run) == {2.0, MEAN}
+    counted = {
+        each.manifest.owner: each.status for each in run.world.nodes["a"].closed[1].contributions
+    }
+    assert counted == {**dict.fromkeys("abcde", "complete"), "f": "partial"}
+
+
+def test_a_member_cannot_make_a_peer_store_or_compute_without_limit():
+    run = reducing()
+    run.run()
+    world, node = run.world, run.world.nodes["a"]
+    own = node.swarm.registry.find("a", 1).manifest.update
+    request = ev.FromFetcher("b", GetSums(own, bytes(16), (0,)))
+    jobs = [each for _ in range(100) for each in world.feed("a", request)]
+    assert sum(isinstance(each, ev.SumChunks) for each in jobs) == MAX_SUMS * 6
+    stored = len(node.manifests)
+    for number in range(100):
+        averages = {0: AveragedChunk(node.read(own, 0), (bytes([number]) * 32,))}
+        manifest = make_average_manifest(
+            averages,
+            layout=world.layout,
+            swarm=world.genesis.swarm_id,
+            round=2,
+            signer="b",
+            base_hash=bytes(32),
+            sign=sign_as("b"),
+        )
+        world.feed("a", ev.FromHolder("b", ManifestData(manifest.encode())))
+    assert len(node.manifests) == stored + MAX_SIGNATURES * 6
