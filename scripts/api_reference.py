@@ -65,6 +65,7 @@ ON_THE_PAGE_OF_LOGS = {
         "BlockRefused",
         "UpdateRefused",
         "AverageRejected",
+        "PeerDiscovered",
         "PeerDropped",
         "DeadlineSet",
         "RoundClosed",

@@ -47,6 +47,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.WaitingForMembers(3, 6, 87.0),
     user_events.MemberChanged(B, "dead", (A,)),
     user_events.EdgeChanged(B, "open", seconds=0.142),
+    user_events.PeerDiscovered(B, f"/ip4/192.168.1.12/tcp/40117/p2p/{B}"),
     user_events.ReachabilityChanged("hidden", "", (f"/dns4/meet.example.org/tcp/443/p2p/{B}",)),
     user_events.StateProgress(31457280, 46800000, (A, B), 5.0),
     user_events.RoundStarted(1, HASH, 6),

@@ -95,6 +95,11 @@ class Site:
     forwarded_port: int
     forget_seconds: int = FORGET_SECONDS
 
+    @property
+    def router_address(self) -> str:
+        """Return the router's private IPv4 address."""
+        return str(self._lan[1])
+
     def host_address(self, host: int) -> str:
         """Return a host's private IPv4 address."""
         return str(self._lan[FIRST_HOST + host])
@@ -117,7 +122,7 @@ class Site:
         """
         lines = [f"link add {LAN} type bridge mcast_snooping 0", f"link set {LAN} up"]
         if self.kind.ipv4:
-            lines.append(f"address add {self._lan[1]}/{LAN_PREFIX} dev {LAN}")
+            lines.append(f"address add {self.router_address}/{LAN_PREFIX} dev {LAN}")
         if self.kind.ipv6:
             lines += public_ipv6_commands(self.public_address)
             lines.append(f"address add {self._lan6[1]}/64 dev {LAN} nodad")
@@ -138,7 +143,7 @@ class Site:
         if self.kind.ipv4:
             lines += [
                 f"address add {self.host_address(host)}/{LAN_PREFIX} dev {DEVICE}",
-                f"route add default via {self._lan[1]}",
+                f"route add default via {self.router_address}",
             ]
         if self.kind.ipv6:
             lines += [

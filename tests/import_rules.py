@@ -73,7 +73,7 @@ RULES = {
     "overlay": may_import(
         "core exchange",
         f"{TRIO} libp2p multiaddr dns psutil base58 nacl cryptography noise google msgspec "
-        "h11 wsproto",
+        "h11 wsproto zeroconf miniupnpc",
     ),  # libp2p uses those from base58 to google for keys, handshakes and messages
     # the only package with torch
     "learning": may_import("core", "torch torchvision numpy safetensors msgspec sklearn"),

@@ -27,7 +27,7 @@ WIRE = (
     "overlay.receive_budget", "protocols.admission_protocol", "protocols.member_protocol",
     "protocols.state_protocol", "overlay.autonat", "overlay.hole_punching",
     "overlay.libp2p_messages", "overlay.observed_address",
-    "overlay.http_proxy", "overlay.websocket",
+    "overlay.http_proxy", "overlay.lan_discovery", "overlay.websocket", "peer.lan_search",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
 

@@ -280,7 +280,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "chunk.importance_config.adaptive.patience": 5,
         "network.uplink": 5.0,
         "network.listen": ["/ip4/127.0.0.1/tcp/1"], "network.announce": ["/ip4/1.2.3.4/tcp/1"],
-        "network.relay": True,
+        "network.lan": True, "network.upnp": True, "network.relay": True,
         "network.relay_nodes": [
             "/ip4/192.0.2.1/tcp/1/p2p/12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
         ],

@@ -238,6 +238,7 @@ def _join(commands: Any) -> None:
     add("--bootstrap", action="append", metavar="MULTIADDR",
         help="peer to join through, repeatable (the configuration's)")  # fmt: skip
     add("--listen", action="append", metavar="MULTIADDR", help="address to listen on, repeatable")
+    add("--lan", action="store_true", help="find the other peers on the local network")
     add("--part", type=_data_part, metavar="K/N", help="train on part K of the data, split into N")
     _add_data_options(command, "the configuration's")
     add("--rounds", type=_whole_number(1), metavar="N",

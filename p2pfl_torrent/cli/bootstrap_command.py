@@ -14,15 +14,19 @@ BYTES_PER_MEGABIT = 125_000
 
 def run(arguments: Namespace) -> int:
     """Run the node until interrupted."""
-    from p2pfl_torrent.peer.bootstrap_node import run_bootstrap  # libp2p takes a second to load
+    from p2pfl_torrent.peer.bootstrap_node import run_bootstrap, tls_addresses  # loads libp2p
 
     check_writable(arguments.json)
 
     def ready(addrs: tuple[str, ...]) -> None:
-        write_json(arguments.json, {"addrs": addrs})  # before printing, which scripts wait for
+        tls_addrs = tls_addresses(addrs)
+        # Before printing, which scripts wait for.
+        write_json(arguments.json, {"addrs": addrs, "tls_addrs": tls_addrs})
         if arguments.json != STDOUT:
             for address in addrs:
                 print(address, flush=True)
+        for address in tls_addrs:
+            print(f"for networks that let out only TLS: {address}", file=sys.stderr)
         if arguments.relay_rate and (arguments.listen or arguments.announce):
             print(
                 f"relays for members that cannot be dialled, {arguments.relay_rate:g} Mbit/s in "

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 MAX_SOLO = 3  # rounds in a row without another member, after which the command gives up
 
 CONFIGURED_OPTIONS = {
-    "bootstrap": "network__bootstrap", "listen": "network__listen",
+    "bootstrap": "network__bootstrap", "listen": "network__listen", "lan": "network__lan",
     "rounds": "federate__total_round_num", "recipe": "task__recipe", "data": "task__data_root",
     "download": "task__download", "state": "storage__state_dir",
     "invitation": "security__invitation", "run_dir": "storage__run_dir",
@@ -66,6 +66,9 @@ def run(arguments: Namespace) -> int:
     console = create_console(progress_stream(arguments.json), plain=arguments.plain)
     for note in method.notes:
         console.print(note, markup=False, soft_wrap=True)
+    if config.network.lan:
+        text = f'looks for "{config.swarm.name}" on this network'
+        console.print(text, markup=False, soft_wrap=True)
     label = f"part {part}/{parts}"
     rounds = config.federate.total_round_num
     swarm = SwarmState(config.swarm.name, topology_name(config), rounds, [label])

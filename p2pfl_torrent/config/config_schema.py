@@ -605,6 +605,16 @@ class NetworkSection:
         Bounds(most=16),
         normalize=_without_blanks,
     )
+    lan: bool = local_key(
+        False,
+        "find peers on the local network; the default of `listen` becomes all interfaces",
+        "a peer does not announce itself unless it is asked to",
+    )
+    upnp: bool = local_key(
+        False,
+        "ask the router to forward a port, by UPnP; the default of `listen` becomes all interfaces",
+        "a peer does not open a firewall unless it is asked to",
+    )
     relay: bool = local_key(
         False,
         "relay for members that cannot be dialled and have this peer in `bootstrap`",

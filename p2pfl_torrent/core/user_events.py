@@ -423,6 +423,19 @@ class EdgeChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class PeerDiscovered:
+    """Another peer announces this swarm's name on the local network; only with ``network.lan``.
+
+    Attributes:
+        peer: its PeerId. It is not a member yet, and anybody can announce any PeerId.
+        address: the first address that it announces.
+    """
+
+    peer: PeerId
+    address: str
+
+
+@dataclass(frozen=True, slots=True)
 class ReachabilityChanged:
     """This peer has found out how others reach it. Not reported within one local network.
 
@@ -681,6 +694,7 @@ PeerEvent = (
     | WaitingForMembers
     | MemberChanged
     | EdgeChanged
+    | PeerDiscovered
     | ReachabilityChanged
     | StateProgress
     | RoundStarted

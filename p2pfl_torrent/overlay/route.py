@@ -13,7 +13,7 @@ class Route:
     """The way of one connection.
 
     Attributes:
-        remote: where the connection comes from or leads to; None for a circuit.
+        remote: where the connection comes from or leads to; None for a circuit or a proxy.
         local: this side's end; None unless Noise runs directly on TCP, without a proxy.
         relay: the peer that carries the connection as a circuit; empty if it is direct.
         source: for an inbound circuit, the peer that requested it according to the relay.

@@ -113,7 +113,7 @@ class WebSocketDialer:
             raise DialError(f"{proxy} cannot be reached: {reason}" if proxy else reason) from error
         try:
             websocket = await _open_websocket(tcp, target, proxy)
-            await self._connect_over(websocket, peer_id, Route(remote=(target.host, target.port)))
+            await self._connect_over(websocket, peer_id, Route(None if proxy else (host, port)))
         except BaseException:
             await trio.aclose_forcefully(tcp)
             raise

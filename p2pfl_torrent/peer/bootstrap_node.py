@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Sequence
@@ -14,13 +15,14 @@ from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError, quoted
 from p2pfl_torrent.core.membership.admission import EMPTY_REVOCATIONS_DIGEST, ShareRevocations
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
-from p2pfl_torrent.overlay.addresses import with_peer_id
+from p2pfl_torrent.overlay.addresses import is_loopback, with_peer_id
 from p2pfl_torrent.overlay.autonat import serve_autonat
 from p2pfl_torrent.overlay.dialing import is_dialable
 from p2pfl_torrent.overlay.host import Host, HostError, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.relay_server import RelayLimits, serve_relay
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
+from p2pfl_torrent.overlay.websocket_transport import with_tls
 from p2pfl_torrent.peer.admission_controller import (
     admission_handler,
     exchange_revocations,
@@ -85,6 +87,12 @@ async def serve_bootstrap(
                 )
             on_ready(announced or host.addrs())
             await trio.sleep_forever()
+
+
+def tls_addresses(addrs: Sequence[str]) -> list[str]:
+    """Return the addresses at which other machines reach a node by a WebSocket in TLS."""
+    plain = [one for one in addrs if re.search(r"/tcp/\d+/p2p/", one) and not is_loopback(one)]
+    return [with_tls(address) for address in plain]
 
 
 class BootstrapAdmission:

@@ -17,11 +17,16 @@ from p2pfl_torrent.overlay.autonat import serve_autonat
 from p2pfl_torrent.overlay.gossip import Gossip, open_gossip
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.lan_discovery import open_lan_discovery
 from p2pfl_torrent.overlay.nat_traversal import NatTraversal, open_nat_traversal
 from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.lan_search import LanSearch
+from p2pfl_torrent.peer.router_port import open_router_port
 from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.store import StoreError, check_format, locked
+
+ALL_INTERFACES = "/ip4/0.0.0.0/tcp/0"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +37,7 @@ class LocalPeer:
         state_dir: the configured one, locked; or a temporary one.
         addrs: the multiaddrs at which others can reach this peer.
         traversal: keeps it reachable behind NAT, and has the addresses for its record.
+        lan: finds peers on the local network; None without ``network.lan``.
         resources: closed after the host, and before the state directory is unlocked.
     """
 
@@ -45,6 +51,7 @@ class LocalPeer:
     gossip: Gossip
     addrs: tuple[str, ...]
     traversal: NatTraversal
+    lan: LanSearch | None
     resources: ExitStack
 
     @property
@@ -69,26 +76,61 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
         local = PeerId(identity.peer_id)
         admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays)
         announced = with_peer_id(config.network.announce, local)
+        rng = random.Random(f"{config.swarm.seed}/{os.urandom(8).hex()}")
         async with (
-            open_host(identity, config.network.listen, access_policy=admission) as host,
+            open_host(identity, _listen_addresses(config), access_policy=admission) as host,
             open_gossip(host) as gossip,
             open_nat_traversal(host, bootstrap_nodes, relays, announced) as traversal,
+            _open_lan(config, host, feed, rng) as lan,
+            _open_router_port(config, host, traversal) as mapped,
         ):
             admission.attach(host, gossip)
             serve_autonat(host)
             yield LocalPeer(
                 config=config,
                 feed=feed,
-                rng=random.Random(f"{config.swarm.seed}/{os.urandom(8).hex()}"),
+                rng=rng,
                 identity=identity,
                 state_dir=state_dir,
                 admission=admission,
                 host=host,
                 gossip=gossip,
-                addrs=announced or host.addrs(),
+                addrs=announced or (*mapped, *host.addrs()),
                 traversal=traversal,
+                lan=lan,
                 resources=resources,
             )
+
+
+def _listen_addresses(config: PeerConfig) -> list[str]:
+    """Return ``network.listen``. Its default is of no use to a peer that asks to be found."""
+    network = config.network
+    if (network.lan or network.upnp) and network.listen == type(network)().listen:
+        return [ALL_INTERFACES]
+    return network.listen
+
+
+@asynccontextmanager
+async def _open_lan(
+    config: PeerConfig, host: Host, feed: EventFeed, rng: random.Random
+) -> AsyncIterator[LanSearch | None]:
+    if not (config.network.lan and config.bittorrent.enable):
+        yield None
+        return
+    async with open_lan_discovery(config.swarm.name, host.peer_id, host.addrs()) as discovery:
+        yield LanSearch(discovery.peers, feed.emit, rng)
+
+
+@asynccontextmanager
+async def _open_router_port(
+    config: PeerConfig, host: Host, traversal: NatTraversal
+) -> AsyncIterator[tuple[str, ...]]:
+    """Yield the address that the router forwards to this peer, if there is one."""
+    if not (config.network.upnp and config.bittorrent.enable):
+        yield ()
+        return
+    async with open_router_port(host.addrs(), traversal.add_address) as address:
+        yield tuple(with_peer_id([address] if address else [], host.peer_id))
 
 
 @contextmanager

@@ -107,6 +107,8 @@ class SwarmConnection:
         self._nursery.start_soon(self._topics.run_subscriptions, self.exchange, self.membership)
         await self._nursery.start(self.exchange.run)  # type: ignore[arg-type]  # trio's protocol
         await self._nursery.start(self.membership.run)  # type: ignore[arg-type]  # likewise
+        if self._local.lan is not None:
+            self._nursery.start_soon(self._local.lan.run, self.membership)
 
     async def close(self) -> None:
         """Disconnect from all peers, so that another swarm can be joined with the same host.

@@ -77,7 +77,7 @@ class SwarmMember:
         self.final_weights: dict[str, Array] | None = None
         self._local = local
         self._swarm = swarm
-        self._has_bootstrap = bool(config.network.bootstrap or search.known_members)
+        self._has_bootstrap = bool(config.network.bootstrap or local.lan or search.known_members)
         self._resources = local.resources.enter_context(ExitStack())
         self.store, self.checkpoints = open_store(local, genesis, setup, self._resources)
         last = self.store.last_round()

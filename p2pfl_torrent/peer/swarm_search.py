@@ -26,6 +26,7 @@ from p2pfl_torrent.core.membership.member_messages import (
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import StorageChanged
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.peer.lan_search import LanSearch
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.swarm_discovery import (
     BootstrapUnreachableError,
@@ -84,9 +85,11 @@ class SwarmSearch:
             *self._config.network.bootstrap,
             *sample_addresses(self.known_members, local.rng),
         ]
-        if addresses and self._config.bittorrent.enable:
-            attempts = self._config.topology.max_connection_attempts
-            find = partial(find_swarm_and_respond, local.host, addresses, attempts=attempts)
+        if (addresses or local.lan) and self._config.bittorrent.enable:
+            attempts = self._config.topology.max_connection_attempts if addresses else 1
+            find = partial(
+                find_swarm_and_respond, local.host, addresses, attempts=attempts, lan=local.lan
+            )
             try:
                 found = await find(proposed, is_restart=previous is not None)
             except GenesisMismatchError as error:
@@ -178,21 +181,29 @@ class JoinResponder:
 
 
 async def find_swarm_and_respond(
-    host: Host, addresses: Sequence[str], proposed: Genesis, *, attempts: int, is_restart: bool
+    host: Host,
+    addresses: Sequence[str],
+    proposed: Genesis,
+    *,
+    attempts: int,
+    is_restart: bool,
+    lan: LanSearch | None = None,
 ) -> SwarmInfo:
     """Find the swarm through these addresses, and answer other peers that look for it meanwhile.
 
-    Args and raises: as ``find_swarm``.
+    Args and raises: as ``find_swarm``. The peers that ``lan`` finds are asked as well. If there are
+    no other addresses and none of them answers, this peer starts the swarm.
     """
     responder = JoinResponder(proposed, is_restart=is_restart)
     host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
     terms = proposed.terms
+    asked = [*addresses, *(await lan.first_addresses() if lan else ())]
     try:
-        found = await find_swarm(host, addresses, terms, proposed, attempts, is_restart=is_restart)
+        found = await find_swarm(host, asked, terms, proposed, attempts, is_restart=is_restart)
     except BootstrapUnreachableError as error:
-        if responder.announced is None:  # no other peer has reached this one, either
+        if addresses and responder.announced is None:  # no other peer has reached this one, either
             raise JoinError(str(error)) from None
-        return new_swarm(responder.announced)
+        return new_swarm(responder.announced or proposed)
     if responder.announced is None:
         return found
     return min(found, new_swarm(responder.announced), key=lambda swarm: swarm.rank)

@@ -52,6 +52,7 @@ class EventNarrator:
                 return [f"{label}: {text}"]
             case (
                 events.BlockRefused()
+                | events.PeerDiscovered()
                 | events.PeerDropped()
                 | events.ReachabilityChanged()
                 | events.StateProgress()

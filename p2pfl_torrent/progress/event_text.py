@@ -54,6 +54,9 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return f"is connected to {name_of(event.neighbour)}{through}{took}"
         case events.EdgeChanged(change="unreachable"):
             return f"cannot reach {name_of(event.neighbour)}, which is there: {event.reason}"
+        case events.PeerDiscovered():
+            where = _host_in(event.address, name_of)
+            return f"found {name_of(event.peer)} on this network, at {where}"
         case events.ReachabilityChanged():
             return _describe_reachability(event, name_of)
         case events.EdgeChanged():

@@ -12,6 +12,7 @@ import json
 import re
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
+from ipaddress import ip_interface
 from pathlib import Path
 from typing import Any, cast
 
@@ -61,6 +62,7 @@ from p2pfl_torrent.overlay.dialing import DialError, parse_peer_address
 from p2pfl_torrent.overlay.encryptor import SessionBroken, SharedBuffers
 from p2pfl_torrent.overlay.gossip_packets import GossipPacketError, decode_packet
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id
+from p2pfl_torrent.overlay.lan_discovery import decode_announcement, encode_announcement
 from p2pfl_torrent.overlay.negotiation import NEGOTIATION_ERRORS, BoundedCommunicator
 from p2pfl_torrent.overlay.noise import NoiseSession
 from p2pfl_torrent.overlay.send_queue import DATA, FIN, HEADER, PING, SYN, WINDOW_UPDATE
@@ -298,6 +300,13 @@ def address(data: bytes) -> None:
     WebSocketAddress.parse(parse_peer_address(PEER, text))
 
 
+def announcement(data: bytes) -> None:
+    """The TXT record of a peer on the local network. What is read from it must be dialable."""
+    if announced := decode_announcement(data, [ip_interface("192.0.2.2/24")]):
+        for each in announced[1]:
+            parse_peer_address(announced[0], each)
+
+
 def gossip(data: bytes) -> None:
     rpc, entries = decode_packet(data, {TOPIC})
     assert entries >= 0
@@ -478,6 +487,9 @@ def _decoders() -> dict[str, Decoder]:
         "terms": Decoder(terms, remote, (GENESIS["terms"].encode(),)),
         "genesis": Decoder(genesis, remote, (GENESIS["genesis"].encode(),)),
         "address": Decoder(address, (DialError,), addresses),
+        "announcement": Decoder(
+            announcement, (), (encode_announcement([f"/ip4/192.0.2.1/tcp/4001/p2p/{PEER}"]),)
+        ),
         "gossip": Decoder(gossip, (GossipPacketError,), packets()),
         "negotiation": Decoder(
             negotiation, (*NEGOTIATION_ERRORS, EOFError), (b"\x13/multistream/1.0.0\n",)

@@ -14,6 +14,7 @@ from p2pfl_torrent.overlay.addresses import endpoint_of
 from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.http_proxy import MAX_RESPONSE, Proxy, proxy_for
+from p2pfl_torrent.overlay.route import Route
 from p2pfl_torrent.overlay.socket_bridge import bridge
 from p2pfl_torrent.overlay.tls_contexts import server_context
 from tests.overlay.hosts import ECHO, PATIENCE, a_host, ask_echo, echo, know_name
@@ -69,6 +70,7 @@ async def test_the_proxy_gets_the_name_and_the_login(monkeypatch: pytest.MonkeyP
         monkeypatch.setenv("HTTPS_PROXY", f"http://ward:p%40ss@{proxy.authority}/")
         await ours.connect(proxy.host.peer_id, [ADDRESS], PATIENCE)
         assert await ask_echo(ours, proxy.host.peer_id, b"through") == b"through"
+        assert ours.route_to(proxy.host.peer_id) == Route()  # the node's IP address is not known
     assert proxy.requests == [
         b"CONNECT meet.example.org:443 HTTP/1.1\r\nHost: meet.example.org:443\r\n"
         b"Proxy-Authorization: Basic d2FyZDpwQHNz\r\n\r\n"
