@@ -1,0 +1,16 @@
+"""Fixtures that start programs on the hosts of a module's laboratory, its fixture ``lab``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from testnet.laboratory import Laboratory
+from tests.sites.programs import Programs
+
+
+@pytest.fixture
+def programs(lab: Laboratory) -> Iterator[Programs]:
+    with Programs(lab) as started:
+        yield started

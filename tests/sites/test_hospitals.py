@@ -1,0 +1,74 @@
+"""The README's program trains between two sites that let out only port 443, or only TLS."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from p2pfl_torrent import PeerConfig
+from p2pfl_torrent.cli.child_processes import ProcessFailedError
+from testnet.laboratory import Laboratory, laboratory
+from tests.page_reader import blocks
+from tests.sites.programs import NEEDS_LABORATORY, PATIENCE, ROOT, Programs, line_with
+
+pytestmark = NEEDS_LABORATORY
+
+SITES = {"a": "only443", "b": "only443", "c": "only443tls", "d": "only443tls"}
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[Laboratory]:
+    with laboratory(SITES) as lab:
+        yield lab
+
+
+@pytest.fixture
+def printed(programs: Programs, tmp_path: Path) -> dict[str, list[str]]:
+    """The addresses of a new bootstrap node."""
+    node = programs.start(
+        "pub", "-m", "p2pfl_torrent", "bootstrap", "--listen", "/ip4/0.0.0.0/tcp/443",
+        "--announce", "/dns4/relay.lab/tcp/443", "--json", tmp_path / "node.json",
+    )  # fmt: skip
+    line_with(node, "/p2p/")
+    return json.loads((tmp_path / "node.json").read_text())
+
+
+@pytest.fixture
+def program(tmp_path: Path) -> Path:
+    readme = blocks((ROOT / "README.md").read_text("utf-8"))
+    [text] = [block.text for block in readme if block.marked("file") == "mine.py"]
+    (tmp_path / "mine.py").write_text(text)
+    return tmp_path / "mine.py"
+
+
+@pytest.mark.parametrize(("hosts", "key"), [("a1 b1", "addrs"), ("c1 d1", "tls_addrs")])
+def test_two_hospitals_train_through_the_bootstrap_node(
+    programs: Programs, printed: dict[str, list[str]], program: Path, hosts: str, key: str
+) -> None:
+    peers = [
+        programs.start(host, program, part, *printed[key])
+        for part, host in enumerate(hosts.split())
+    ]
+    rounds = range(1, PeerConfig().federate.total_round_num + 1)
+    ours, theirs = ([line_with(peer, f"round {n}:").split()[-1] for n in rounds] for peer in peers)
+    assert ours == theirs
+    assert len(set(ours)) == len(rounds) >= 3
+    assert all(peer.wait(PATIENCE) and peer.check() for peer in peers)
+
+
+def test_a_peer_behind_a_tls_firewall_is_told_the_other_address(
+    programs: Programs, printed: dict[str, list[str]], tmp_path: Path
+) -> None:
+    (tmp_path / "swarm.yaml").write_text("topology: {max_connection_attempts: 1}")
+    peer = programs.start(
+        "c2", "-m", "p2pfl_torrent", "join", tmp_path / "swarm.yaml", "--part", "1/2",
+        "--bootstrap", *printed["addrs"],
+    )  # fmt: skip
+    assert peer.wait(PATIENCE)
+    with pytest.raises(
+        ProcessFailedError, match=f"if its staff agree, use {printed['tls_addrs'][0]}"
+    ):
+        peer.check()

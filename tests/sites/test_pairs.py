@@ -1,0 +1,100 @@
+"""Hosts behind two kinds of sites reach each other: directly if their routers allow it.
+
+Whole peers are in the other files here. ``tests/peer/test_hidden_members.py`` stops a relay during
+a round, and ``tests/overlay/test_relay_server.py`` checks its limits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from p2pfl_torrent.cli.child_processes import ChildProcess
+from p2pfl_torrent.overlay.hole_punching import MAX_ATTEMPTS
+from p2pfl_torrent.overlay.tcp_transport import KEEPALIVE_IDLE
+from testnet import sites
+from testnet.laboratory import FORWARDED_PORT, laboratory
+from tests.sites.programs import NEEDS_LABORATORY, Programs, call
+
+pytestmark = NEEDS_LABORATORY
+
+SITES = {
+    "home": "cone", "office": "cone", "carrier": "symmetric", "phone": "phone",
+    "hospital": "only443", "six": "v6", "dual": "dual", "forward": "forward",
+}  # fmt: skip
+FORGET_SECONDS = 3
+SHORT_KEEPALIVE = 1  # seconds
+
+
+@dataclass(frozen=True)
+class Bare:
+    process: ChildProcess
+    id: str
+
+
+@pytest.fixture(scope="module")
+def hosts() -> Iterator[dict[str, Bare]]:
+    """A host in each site, connected to the bootstrap node ``pub``; and ``pub2``, to nobody."""
+    with laboratory(SITES, forget_seconds=FORGET_SECONDS) as lab, Programs(lab) as programs:
+        processes = {
+            name: programs.start(
+                f"{name}1" if name in SITES else name, "-m", "tests.sites.bare_host"
+            )
+            for name in ("pub", "pub2", *SITES)
+        }
+        hosts = {}
+        for name, process in processes.items():
+            kind = sites.KINDS[SITES.get(name, "dual")]
+            port = FORWARDED_PORT if name in SITES else sites.HTTPS_PORT
+            ips = ["/ip4/0.0.0.0"] * kind.ipv4 + ["/ip6/::"] * kind.ipv6
+            hosts[name] = Bare(
+                process, call(process, "listen", *(f"{ip}/tcp/{port}" for ip in ips))
+            )
+        call(processes["pub"], "relay")
+        call(processes["phone"], "shorten", SHORT_KEEPALIVE, MAX_ATTEMPTS)
+        for name in (
+            "carrier",
+            "hospital",
+            "home",
+        ):  # punching fails there, which takes 3.5 s each time
+            call(processes[name], "shorten", KEEPALIVE_IDLE, 1)
+        for name in SITES:
+            call(processes[name], "use_node", f"/dns/relay.lab/tcp/443/p2p/{hosts['pub'].id}")
+        yield hosts
+
+
+@pytest.mark.parametrize(
+    ("caller", "called", "ends_direct"),
+    [
+        ("home", "office", True),
+        ("home", "carrier", False),
+        ("phone", "hospital", False),
+        ("six", "home", False),
+        ("dual", "six", True),
+    ],
+    ids=SITES.get,
+)
+def test_hidden_hosts_meet_at_the_relay(
+    hosts: dict[str, Bare], caller: str, called: str, ends_direct: bool
+) -> None:
+    ours, theirs = hosts[caller], hosts[called]
+    assert call(ours.process, "connect", theirs.id, call(theirs.process, "addrs", False))
+    assert call(theirs.process, "is_direct", ours.id) == ends_direct
+
+
+def test_a_forwarded_port_is_found_and_dialled_directly(hosts: dict[str, Bare]) -> None:
+    ours, theirs = hosts["office"], hosts["forward"]
+    addrs = call(theirs.process, "addrs", True)
+    assert not any("/p2p-circuit" in address for address in addrs)
+    assert not call(ours.process, "connect", theirs.id, addrs)
+    assert call(ours.process, "is_direct", theirs.id)
+
+
+def test_a_connection_outlives_the_memory_of_a_carriers_router(hosts: dict[str, Bare]) -> None:
+    assert KEEPALIVE_IDLE / sites.FORGET_SECONDS < 0.5  # this test runs twenty times as fast
+    addrs = ["/dns4/relay2.lab/tcp/443"]
+    assert call(
+        hosts["phone"].process, "survives_silence", hosts["pub2"].id, addrs, FORGET_SECONDS + 1
+    )
