@@ -101,6 +101,8 @@ class SimulatedProcess(SimulatedNode):
     def restore_from(self, old: SimulatedProcess) -> None:
         """Take over the disk of the peer's previous process."""
         self.peer.disk = old.peer.disk
+        if self.peer.disk.finished:
+            self.network.feed(self.name, ev.Restarted(max(self.peer.disk.finished) + 1))
         for event in restore_updates(self, old):
             self.network.feed(self.name, event)
 

@@ -11,7 +11,9 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangePolicy
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.messages import GetManifest, Have
 from p2pfl_torrent.core.transfer.request_pipeline import PickerPolicy
+from p2pfl_torrent.core.transfer.transfer_effects import ToHolder
 from p2pfl_torrent.core.user_events import BlockRefused, DeadlineSet, PeerDropped
 from p2pfl_torrent.simulation import EqualLinks, Link, SharedLinks
 from tests.core.swarm_world import World, terms
@@ -575,6 +577,18 @@ def test_restored_blocks_are_not_requested_again() -> None:
     stored = {(effect.update, effect.chunk) for effect in reborn.sent(ev.StoreComplete)}
     assert len(stored) == 9 - held
     assert agree(world, "ab")
+
+
+def test_a_restarted_peer_ignores_old_updates_before_its_round_begins() -> None:
+    world = World("ab")
+    world.begin(1, "b")
+    world.feed("a", ev.Restarted(next_round=5))
+    world.publish("b", 1)
+    world.feed("a", ev.FromHolder(PeerId("b"), Have(world["b"].updates[1], (0,))))
+    world.run(30.0)
+    assert not list(world["a"].swarm.registry)
+    requests = [effect.message for effect in world["a"].sent(ToHolder)]
+    assert requests == [GetManifest(world["b"].updates[1])]  # a Have does not name the round
 
 
 def test_a_slow_link_carries_this_rounds_updates_before_the_next_ones() -> None:

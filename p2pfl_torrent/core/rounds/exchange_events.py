@@ -131,6 +131,12 @@ class RoundOpened(msgspec.Struct, frozen=True):
     caught_up: bool = False
 
 
+class Restarted(msgspec.Struct, frozen=True):
+    """This peer had finished the rounds before ``next_round`` when it was started."""
+
+    next_round: int
+
+
 class Restored(msgspec.Struct, frozen=True):
     """An update was found in the store when this peer started.
 
@@ -215,6 +221,7 @@ ExchangeEvent = (
     | AvailabilityGossip
     | RosterUpdated
     | RoundOpened
+    | Restarted
     | Restored
     | UpdateReady
     | NoUpdate

@@ -227,6 +227,7 @@ class ExchangeMachine:
         self._gossip = GossipScheduler(policy.gossip_interval)
         self._was_left_behind = False  # the others finished this round before its deadline here
         self._is_late = False  # this peer closes a round that it missed, after the others
+        self._restart_round = 0  # the first round that was not finished before a restart
         self._caught_up_round = 0  # the last round whose start weights came from other members
         self._may_close = True  # something has changed since `_check_close` last looked
         self._awaited: PeerId | None = None  # one of the members that the round waits for
@@ -242,6 +243,7 @@ class ExchangeMachine:
             ev.AvailabilityGossip: self._availability_gossip,
             ev.RosterUpdated: self._members_now,
             ev.RoundOpened: self._round_opened,
+            ev.Restarted: self._restarted,
             ev.Restored: self._restored,
             ev.UpdateReady: self._update_ready,
             ev.NoUpdate: self._no_update,
@@ -319,7 +321,7 @@ class ExchangeMachine:
 
     def _oldest_round(self) -> int:
         """The oldest round whose updates a peer that is behind may still merge."""
-        return max(1, self.round - max(1, self.terms.max_staleness))
+        return max(1, (self.round or self._restart_round) - max(1, self.terms.max_staleness))
 
     def ban_for_violation(
         self, error: RemoteProtocolError, fallback: PeerId | None, now: float
@@ -507,7 +509,7 @@ class ExchangeMachine:
             return self.ban_for_violation(error, via, now)
         if not self._is_current(manifest.signed):
             self._record_other_round(manifest.signed)
-            self.downloader.defer_manifest(manifest.update, manifest.round, self.round)
+            self.downloader.defer_manifest(manifest.update, manifest.round, self._oldest_round())
             return []
         if manifest.owner not in self._members and manifest.owner not in self.dead:
             if len(self._parked) < MAX_PARKED_MANIFESTS:
@@ -669,6 +671,10 @@ class ExchangeMachine:
         for owner in self.registry.publishers(self.round):
             self.clock.add_publisher(owner)
         return effects + self._request_all(now)
+
+    def _restarted(self, event: ev.Restarted, now: float) -> list[TransferEffect]:
+        self._restart_round = event.next_round
+        return []
 
     def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:
         manifest = event.manifest

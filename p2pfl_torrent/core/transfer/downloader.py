@@ -196,9 +196,9 @@ class Downloader:
         """Stop requesting a manifest that is of no use."""
         self._manifest_requests.pop(update)
 
-    def defer_manifest(self, update: UpdateId, round: int, current: int) -> None:
-        """Postpone a manifest of a later round until that round; drop one of an earlier round."""
-        if round < current:
+    def defer_manifest(self, update: UpdateId, round: int, oldest: int) -> None:
+        """Postpone a manifest until its round; drop one of a round before ``oldest``."""
+        if round < oldest:
             self._manifest_requests.pop(update)
         else:
             self._manifest_requests.defer_to_round(update, round)
