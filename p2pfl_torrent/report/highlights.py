@@ -23,7 +23,7 @@ from p2pfl_torrent.wording import (
 )
 
 MAX_SENTENCES = 5  # most peers with a sentence each; more are summarised
-ABSENT = ("missing", "dead", "dropped")
+ABSENT = ("missing", "dead")
 HEADLINE_STATUSES = ("absent", "left")  # named in the headline instead
 
 ALL_COMPLETE = "all complete"
@@ -97,8 +97,10 @@ def _models(run: RunSummary) -> Iterator[str]:
     hashes = {final.model_hash for final in reports if final is not None and final.round == last}
     count = sum(1 for final in reports if final is not None and final.round == last)
     if count > 1 and len(hashes) == 1:
-        who = f"All {count}" if count == len(run.peers) else f"{count} of {len(run.peers)}"
-        yield f"{who} peers hold the same model after round {last}."
+        if count == len(run.peers):
+            yield f"All {count} peers hold the same model after round {last}."
+        else:
+            yield f"All {count} peers that finished round {last} hold the same model."
     elif count > 1:
         yield f"After round {last} the peers hold {len(hashes)} different models."
 
@@ -140,12 +142,15 @@ def _absent(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
     """Describe missing and incomplete updates, except those that a slow link explains."""
     slow = {link.peer for link in links}
     ids = {peer.label: peer.peer for peer in run.peers.values()}
-    absent, partly, refused = _RoundsByPeer(), _RoundsByPeer(), _RoundsByPeer()
+    absent, partly, refused, dropped = (_RoundsByPeer() for _ in range(4))
     for number, by_peer in run.rounds():
         for label, done in by_peer.items():
             for owner in done.incomplete_owners:
                 is_explained = owner.status == "partial" and slow & {ids[label], owner.owner}
                 if is_explained or owner.status in HEADLINE_STATUSES:
+                    continue
+                if owner.status == "dropped":  # reported some rounds after it was trained
+                    dropped.add(owner.owner, owner.trained_round, label)
                     continue
                 kind = partly if owner.status == "partial" else refused
                 (absent if owner.status in ABSENT else kind).add(owner.owner, number, label)
@@ -160,6 +165,9 @@ def _absent(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
     )
     yield from _describe_rounds(
         run, refused, "What {who} sent could not be averaged{where} {when}", "not averaged"
+    )
+    yield from _describe_rounds(
+        run, dropped, "What {who} trained {when} arrived too late to be merged{where}", "too late"
     )
 
 

@@ -37,6 +37,20 @@ def test_missing_updates_are_described(tmp_path: Path) -> None:
     assert "peer-3 was not waited for in rounds 2 and 4-5." in sentences
 
 
+def test_a_dropped_update_belongs_to_the_round_of_its_training(tmp_path: Path) -> None:
+    late = frozenset({(1, 3)})
+    sentences = highlights(load_run(write_demo(tmp_path, Written(absent=late, dropped=late))))
+    assert [each for each in sentences if "peer-3" in each] == [
+        "peer-3 was not waited for in round 1.",
+        "What peer-3 trained in round 1 arrived too late to be merged.",
+    ]
+
+
+def test_a_peer_that_ended_early_is_not_counted_as_having_another_model(tmp_path: Path) -> None:
+    sentences = highlights(load_run(write_demo(tmp_path, Written(killed={2: 2}))))
+    assert "All 3 peers that finished round 3 hold the same model." in sentences
+
+
 def test_a_late_update_is_not_blamed_on_the_link(tmp_path: Path) -> None:
     late = frozenset({(1, 2)})
     sentences = highlights(load_run(write_demo(tmp_path, Written(partial=late, hurried=late))))

@@ -50,6 +50,7 @@ class Written:
         starved: (round, peer) of peers that received half the chunks of all other updates.
         hurried: (round, peer) of updates that were announced shortly before the exchange ended.
         cut_off: (round, peer) of peers that were separated from the others during a round.
+        dropped: (round, peer) of absent updates that the others report as dropped two rounds later.
         killed: for killed peers, the round in which their log ends.
         faults: faults, with times in seconds since the start of the run.
         gpu: bytes of GPU memory that each peer uses.
@@ -62,6 +63,7 @@ class Written:
     starved: frozenset[tuple[int, int]] = frozenset()
     hurried: frozenset[tuple[int, int]] = frozenset()
     cut_off: frozenset[tuple[int, int]] = frozenset()
+    dropped: frozenset[tuple[int, int]] = frozenset()
     killed: dict[int, int] = field(default_factory=dict)
     faults: tuple[FleetEvent, ...] = ()
     gpu: int | None = None
@@ -184,6 +186,11 @@ def _report(
     others = [own for own in owners if own.owner != peer_id(number) and own.status != "absent"]
     had = sum(own.chunks for own in others)
     completeness = had / (CHUNKS * max(1, len(others)))
+    owners += [
+        OwnerReport(peer_id(owner), trained, 0, 0.0, 0, 0, CHUNKS, "dropped", 0.0)
+        for trained, owner in run.dropped
+        if round == trained + 2 and owner != number
+    ]
     merged = 1 - 0.5 * math.exp(-round / 3)
     return RoundReport(
         round=round,
