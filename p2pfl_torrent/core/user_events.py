@@ -380,11 +380,13 @@ class WaitingForMembers:
         members: members present, this peer included.
         wanted: members for which it waits.
         in_seconds: until it stops waiting for more.
+        advice: what to do if the others may have finished the run without this peer; else empty.
     """
 
     members: int
     wanted: int
     in_seconds: float
+    advice: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,11 +51,14 @@ LEVELS: Mapping[type[PeerEvent], int] = {
 def log_event(event: PeerEvent) -> None:
     """Log an event, if its level is enabled."""
     level = LEVELS.get(type(event), logging.DEBUG)
+    if isinstance(event, WaitingForMembers) and event.advice:
+        level = logging.WARNING
     if log.isEnabledFor(level):
         log.log(level, "%s", event_line(event))
 
 
 def event_line(event: PeerEvent) -> str:
     """Format an event as its name and ``name=value`` pairs."""
-    pairs = (f"{each.name}={getattr(event, each.name)}" for each in fields(event))
+    values = ((each.name, getattr(event, each.name)) for each in fields(event))
+    pairs = (f"{name}={value}" for name, value in values if (name, value) != ("advice", ""))
     return exchange_line(event) or f"{type(event).__name__} {' '.join(pairs)}"

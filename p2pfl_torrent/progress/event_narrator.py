@@ -72,7 +72,7 @@ class EventNarrator:
             case events.WaitingForMembers():
                 # All peers of a new run wait at the same time; later, a peer can wait alone.
                 text = f"{label} {text}"
-                key = (self._last_described_round, event.wanted - event.members)
+                key = (self._last_described_round, event.wanted - event.members, event.advice)
             case _:
                 return []
         if (type(event), *key) in self._described:

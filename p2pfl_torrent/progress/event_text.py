@@ -9,6 +9,7 @@ from p2pfl_torrent.wording import (
     change,
     counted,
     describe_counted_updates,
+    duration,
     milliseconds,
     rate,
     rounded_up,
@@ -40,11 +41,13 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Joined():
             members = counted(event.members, "member")
             return f"joined swarm {event.swarm[:8]} with {members} as {event.peer}"
+        case events.WaitingForMembers() if event.members >= event.wanted:
+            return "waits for the current model from the other members"
         case events.WaitingForMembers():
             missing = counted(event.wanted - event.members, "more member")
             return (
-                f"waits for {missing}: {event.members} of {event.wanted} are here; "
-                f"it continues without them in {event.in_seconds:.0f} s"
+                f"waits up to {duration(event.in_seconds)} for {missing}: {event.members} of "
+                f"{event.wanted} are here{event.advice and f'. {event.advice}'}"
             )
         case events.MemberChanged():
             return f"{name_of(event.member)} {MEMBER_CHANGES.get(event.change, event.change)}"

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import sys
 import threading
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -36,7 +37,7 @@ def main(path: str, seed: int, megabytes: int) -> None:
     torch.set_num_threads(1)
     model = own_model(megabytes)
     generator = torch.Generator().manual_seed(seed)
-    peer = Peer(PeerConfig.load(path), model)
+    peer = Peer(PeerConfig.load(path), model, on_address=partial(print_json, "listening"))
     events = peer.events(backlog=100_000)
 
     def follow() -> None:

@@ -10,11 +10,11 @@ import pytest
 import torch
 import trio
 
-from p2pfl_torrent import RoundFinished, RoundReport
+from p2pfl_torrent import AsyncPeer, RoundFinished, RoundReport
 from p2pfl_torrent.core.lifecycle import lifecycle
 from p2pfl_torrent.core.lifecycle.gathering import members_needed
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
-from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm
+from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm, until
 from tests.peer.test_start_again import ROUNDS, Site, run_first_rounds, until_joined
 
 LAST = 2
@@ -126,6 +126,30 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
         first.reports[-1].round == ROUNDS - 1
     )  # it did not train the round that the other had finished
     assert late._node.member.rounds.base_hash == again._node.member.rounds.base_hash
+
+
+@pytest.mark.slow
+async def test_a_peer_that_trained_past_the_end_gets_the_final_model(tmp_path: Path) -> None:
+    """Only one of the others starts again, which would be too few for an exchange."""
+    slow, *others = sites = [Site(tmp_path, number) for number in (1, 2, 3, 4)]
+    trained = trio.Event()
+
+    def peer(site: Site) -> AsyncPeer:
+        addresses = [other.address for other in sites if other is not site]
+        torrent = {"timeout": 2.0, "linger": 0.1}
+        return site.peer(addresses, 4, torrent, total_round_num=2, min_members=3)
+
+    with trio.fail_after(TEST_TIMEOUT):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(slow.take_part, peer(slow), 2, trained)
+            async with trio.open_nursery() as finishing:
+                for site in others:
+                    finishing.start_soon(site.take_part, peer(site))
+            async with peer(others[0]):
+                trained.set()
+                await until(lambda: any(report.next_round == 3 for report in slow.reports))
+    assert slow.reports[-1].late
+    assert slow.reports[-1].model_hash in {site.reports[-1].model_hash for site in others}
 
 
 async def test_a_finished_run_can_be_extended(tmp_path: Path) -> None:

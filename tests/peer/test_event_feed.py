@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from p2pfl_torrent.core.user_events import ChunkReceived, Left, RoundClosed
+from p2pfl_torrent.core.user_events import ChunkReceived, Left, RoundClosed, WaitingForMembers
 from p2pfl_torrent.peer.event_feed import EventFeed
 from scripts.event_reference import EXAMPLES
 
@@ -20,6 +20,16 @@ def test_events_have_the_time_at_which_they_happened(monkeypatch: pytest.MonkeyP
     assert slow.drain_timed() == [(1.0, closed), (2.0, left)]
     feed.emit(left)
     assert slow.drain() == [left]
+
+
+def test_advice_to_a_waiting_peer_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "p2pfl_torrent")
+    for advice in ("", "Start one."):
+        EventFeed().emit(WaitingForMembers(1, 5, 60.0, advice))
+    assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
+        ("INFO", "WaitingForMembers members=1 wanted=5 in_seconds=60.0"),
+        ("WARNING", "WaitingForMembers members=1 wanted=5 in_seconds=60.0 advice=Start one."),
+    ]
 
 
 def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:

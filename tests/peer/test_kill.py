@@ -1,4 +1,4 @@
-"""Kills processes with SIGKILL: a bootstrap node, a member during an exchange, and a star's hub."""
+"""Kills processes with SIGKILL: a bootstrap node, members, a founder, and a star's hub."""
 
 from __future__ import annotations
 
@@ -130,6 +130,28 @@ def test_members_do_not_wait_for_one_killed_during_an_exchange(kind: str, tmp_pa
         assert_not_waited_for(reports)
         assert have_one_model_if_they_merged_the_same(reports)
         assert_complete_round(others, 3, terms)
+
+
+def test_a_founder_killed_in_round_1_finds_the_others_while_they_train(tmp_path: Path) -> None:
+    """It has no bootstrap address, and listens on another port after the restart."""
+    state = str(tmp_path / "founder")
+    with swarm(tmp_path, sections(3, 2, type="full")) as fleet:
+        founder = fleet.start([], state)
+        others = start_members(fleet, founder.wait_for("listening"), 2)
+        founder.wait_for("addrs")
+        founder.kill()
+        for member in others:
+            member.wait_for("MemberChanged", member=founder.peer_id, change="dead")
+        again = fleet.start([], state)
+        again.wait_for("RoundStarted", round=1)
+        again.go()  # first, because the others do not wait for it in the round that it begins late
+        for member in others:
+            member.wait_for("MemberChanged", member=founder.peer_id, change="returned")
+            member.wait_for("ManifestSeen", owner=founder.peer_id, round=1)
+        first = [*one_round(others, 1), again.report(1)]
+        for reports in (first, one_round([*others, again], 2)):
+            assert have_one_model(reports)
+            assert [owner["status"] for owner in reports[0]["owners"]] == ["complete"] * 3
 
 
 def test_a_killed_hub_of_a_star_is_replaced(tmp_path: Path) -> None:

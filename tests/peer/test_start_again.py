@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from pathlib import Path
 
@@ -35,7 +35,13 @@ class Site:
         self.address = f"{self.listen}/p2p/{identity_of(self.state_dir)}"
         self.reports: list[RoundReport] = []
 
-    def peer(self, bootstrap: Sequence[str], count: int, **federate: object) -> AsyncPeer:
+    def peer(
+        self,
+        bootstrap: Sequence[str],
+        count: int,
+        torrent: Mapping[str, float] | None = None,
+        **federate: object,
+    ) -> AsyncPeer:
         federate = {
             "client_num": count,
             "total_round_num": ROUNDS,
@@ -44,7 +50,7 @@ class Site:
         }
         mapping = {
             "federate": federate,
-            "bittorrent": {"timeout": TEST_TIMEOUT},
+            "bittorrent": torrent or {"timeout": TEST_TIMEOUT},
             "topology": {"type": "full"},
             "network": {"listen": [self.listen], "bootstrap": list(bootstrap)},
             "storage": {"state_dir": str(self.state_dir)},

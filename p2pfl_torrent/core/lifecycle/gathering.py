@@ -22,6 +22,11 @@ ASK_PAUSE = 1.0  # seconds between two requests for the round that the members a
 REMINDER = 30.0  # seconds after which an unchanged number of members is reported again
 RECENT_ROUNDS = 3  # finished rounds that show how many members a run had before it stopped
 
+# A peer cannot tell whether the missing members are only late, or have finished and left.
+MISSED_THE_END = (
+    "If the others have finished the run, start one of them again: it provides the final model."
+)
+
 
 class Step(Enum):
     """What a peer does next to begin its first round."""
@@ -172,13 +177,13 @@ class Gatherer:
         now = self._runtime.now()
         # A peer without weights waits for others to begin, and they may have started later.
         is_behind = own_round == 0 and gathering.is_restart
-        late = now >= self.until + (self._seconds if is_behind else 0.0)
+        left = self.until + (self._seconds if is_behind else 0.0) - now
         step = next_step(
-            gathering, self.furthest, self.needed, self._terms, late=late, total=self._total
+            gathering, self.furthest, self.needed, self._terms, late=left <= 0, total=self._total
         )
         if step is Step.WAIT:
             self.is_restart |= not gathering.ready and any(gathering.waiting)
-            self._report(gathering.here, now)
+            self._report(gathering, now, left)
         return step
 
     async def wait(self, own_round: int) -> Step:
@@ -209,12 +214,15 @@ class Gatherer:
         self._is_answered = bool(claims)
         return quorum_round(claims, self._terms.quorum)
 
-    def _report(self, members: int, now: float) -> None:
+    def _report(self, gathering: Gathering, now: float, seconds_left: float) -> None:
         """Report the number of members when it changes, and again from time to time."""
-        previous, reported_at = self._reported
-        if members != previous or now >= reported_at + REMINDER:
-            self._reported = members, now
-            self._runtime.emit(WaitingForMembers(members, self.needed, round(self.until - now, 1)))
+        members, (previous, reported_at) = gathering.here, self._reported
+        if members == previous and now < reported_at + REMINDER:
+            return
+        self._reported = members, now
+        is_stuck = gathering.is_restart and previous == members < self.needed
+        advice = MISSED_THE_END if is_stuck else ""
+        self._runtime.emit(WaitingForMembers(members, self.needed, round(seconds_left, 1), advice))
 
 
 def _median(rounds: Iterable[int]) -> int:

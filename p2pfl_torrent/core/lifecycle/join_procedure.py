@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
-from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step
+from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 
@@ -30,6 +30,7 @@ class JoinProcedure:
         self._own = own
         self._damage = damage
         self._has_bootstrap = has_bootstrap
+        self._has_announced_catching_up = False
 
     async def run(self) -> None:
         """Return when this peer has begun a round.
@@ -58,6 +59,8 @@ class JoinProcedure:
                 raise self._damage
             if step is Step.GIVE_UP:
                 raise JoinError(self._too_few(gatherer))
+            if gatherer.is_restart:
+                self._announce_catching_up(gatherer.here(own_round))
             is_new = self._damage is None and not gatherer.here(own_round).is_restart
             if self._own is None and is_new:
                 self._own = await self._runtime.fetch_initial_state(gatherer.until)
@@ -76,6 +79,16 @@ class JoinProcedure:
     def _resume(self, own: OwnState) -> None:
         self._runtime.set_ready(own.round)
         self._life.begin(own.round, own.base_hash, caught_up=own.is_taken)
+
+    def _announce_catching_up(self, gathering: Gathering) -> None:
+        """Become ready for the round in which the others restart, if that is a later one.
+
+        They begin it when all peers are ready, and only then can this peer download its weights.
+        """
+        ahead = [round for round in gathering.ready if round > max(1, gathering.own)]
+        if ahead and not self._has_announced_catching_up:
+            self._has_announced_catching_up = True
+            self._runtime.set_ready(min(ahead))
 
     async def _begin_together(self, gatherer: Gatherer, own: OwnState) -> None:
         """Wait until all peers that are online are ready and connected."""
@@ -102,7 +115,7 @@ class JoinProcedure:
                 f"{patience:g} s; try again, or enter through another member."
             )
         if not is_expected or taken.round > furthest:
-            self._runtime.set_ready(taken.round + 1)
+            self._life.join_after(taken.round)
         await self._life.take_over(taken)
 
     def _too_few(self, gatherer: Gatherer) -> str:

@@ -27,7 +27,7 @@ from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, rank_states
+from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, quorum_round, rank_states
 from p2pfl_torrent.core.transfer.manifest import Manifest
 
 FIRST_PAUSE = 0.2  # seconds between two attempts to find the weights of a later round
@@ -97,6 +97,8 @@ class Lifecycle:
         self.closed_at = 0.0
         self._recent_members = recent_members
         self._is_published = False
+        self._final: TakenState | None = None  # the result of a run that ended without this peer
+        self._postponing_record = b""  # this peer's member record after `join_after`
 
     # --- beginning a round -------------------------------------------------------------------
 
@@ -106,7 +108,7 @@ class Lifecycle:
         ``total`` + 1 begins no training: this peer then only serves its final weights to others.
         """
         self.round, self.base_hash = round, base_hash
-        self._is_published = False
+        self._is_published, self._final = False, None
         self.phase = "training" if round <= self.total else "seeding"
         self.runtime.begin_round(round, base_hash, caught_up=caught_up)
 
@@ -173,8 +175,22 @@ class Lifecycle:
                 await gatherer.until_ready(self.runtime.now() + self.patience.edges)
             finally:
                 self.phase, self.is_waiting = phase, False
+        if self._final is None and not self._is_published and await self._has_missed_the_end():
+            self._final = await self.take(self.total + 1, self.terms.exchange_timeout)
         if not has_data and self._awaited_from <= self.round:
             self.runtime.set_ready(self.round + 1)
+
+    async def _has_missed_the_end(self) -> bool:
+        """Whether the other members had finished the run, and were started again.
+
+        Rounds with them would end at once, with a model that could replace their final one.
+        """
+        rounds = [each for peer, each in self.machine.live.items() if peer != self.machine.local]
+        finished = sum(joined_round > self.total for joined_round in rounds)
+        if not finished or 2 * finished < len(rounds) or not self.machine.mode.has_common_model:
+            return False
+        claims = await self.runtime.ask_claims(self.runtime.others(), ASK_PATIENCE)
+        return quorum_round(claims, self.terms.quorum) > self.total
 
     @property
     def _needs_members(self) -> bool:
@@ -235,7 +251,7 @@ class Lifecycle:
         Returns:
             False if there are too few members for an exchange.
         """
-        if self._is_published:
+        if self._is_published or self._final is not None:
             return True
         if self._is_alone:
             return False
@@ -268,6 +284,10 @@ class Lifecycle:
             None if the updates were averaged here. The weights of other members if they had
             finished the round without this peer.
         """
+        if (final := self._final) is not None:
+            self.closed_at = self.runtime.now()
+            await self.take_over(final)
+            return final
         outcome = await self.runtime.outcome()
         if self.phase == "exchanging":
             self.phase, self.closed_at = "aggregating", self.runtime.now()
@@ -293,6 +313,15 @@ class Lifecycle:
         before. A peer that was declared dead has rejoined at the end of the roster. It begins the
         current round late, so the others should not wait for its update before the next one, but
         merge it if it arrives in time. So a peer that is suspended again and again delays nobody.
+
+        This happens once for each return. If the others never waited, a peer that trains no faster
+        than they do would be late in every round.
         """
-        if missed < self._awaited_from < float("inf"):
-            self.runtime.set_ready(self.round + 1)
+        has_rejoined = self.membership.record() != self._postponing_record
+        if has_rejoined and missed < self._awaited_from < float("inf"):
+            self.join_after(self.round)
+
+    def join_after(self, round: int) -> None:
+        """Announce that the others should wait for this peer only after this round."""
+        self.runtime.set_ready(round + 1)
+        self._postponing_record = self.membership.record()

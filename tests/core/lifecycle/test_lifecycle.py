@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Callable, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 
+from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import JoinError
+from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import MAX_PAUSE, Lifecycle, Patience
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
@@ -18,6 +22,8 @@ from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import Claim
+from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.progress.event_text import describe_event
 from tests.exchange.member_drivers import genesis
 
 OTHERS = [PeerId(name) for name in "abcd"]
@@ -39,6 +45,7 @@ class FakeRuntime:
         self.given: set[bytes] = set()
         self.asked: list[tuple[float, list[PeerId]]] = []
         self.fed: list[ev.ExchangeEvent] = []
+        self.events: list[PeerEvent] = []
         self.members: Callable[[], list[PeerId]] = lambda: OTHERS
 
     def now(self) -> float:
@@ -47,8 +54,8 @@ class FakeRuntime:
     async def sleep(self, seconds: float) -> None:
         self.time += seconds
 
-    def emit(self, event: object) -> None:
-        pass
+    def emit(self, event: PeerEvent) -> None:
+        self.events.append(event)
 
     def others(self) -> list[PeerId]:
         return self.members()
@@ -74,7 +81,7 @@ class FakeRuntime:
 def lifecycle(runtime: Any) -> Lifecycle:
     membership: Any = SimpleNamespace(
         local=PeerId("e"),
-        roster=lambda: [SimpleNamespace(peer=peer, joined_round=1) for peer in OTHERS],
+        roster=lambda: [SimpleNamespace(peer=peer, joined_round=1) for peer in runtime.others()],
         joining=frozenset,
         member_table={},
     )
@@ -96,6 +103,23 @@ async def test_a_peer_that_gets_no_start_weights_says_so() -> None:
     joining = JoinProcedure(lifecycle(FakeRuntime()), None, has_bootstrap=True)
     with pytest.raises(JoinError, match="Nobody gave the weights that the swarm begins with"):
         await joining.run()
+
+
+async def test_with_default_settings_two_of_five_begin_after_a_countdown() -> None:
+    defaults = PeerConfig().federate
+    runtime: Any = FakeRuntime()
+    began = runtime.time
+    runtime.members = lambda: OTHERS[:1] if runtime.time >= began + 10.0 else []
+    life = lifecycle(runtime)
+    life.terms = msgspec.structs.replace(life.terms, client_num=5, min_members=defaults.min_members)
+    assert await life.gatherer(defaults.join_timeout).wait(own_round=1) is Step.BEGIN
+    assert runtime.time - began == pytest.approx(120.0, abs=0.5)
+    assert [event.in_seconds for event in runtime.events] == pytest.approx(
+        [120, 110, 80, 50, 20], abs=1.0
+    )
+    first, *_, last = (describe_event(event, str) for event in runtime.events)
+    assert first == "waits up to 2 min for 4 more members: 1 of 5 are here"
+    assert re.fullmatch(r"waits up to [\d.]+ s for 3 more members: 2 of 5 are here", last or "")
 
 
 async def test_members_are_asked_ever_more_rarely() -> None:
