@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import trio
 from p2pfl_torrent import AsyncPeer, RoundFinished, RoundReport
 from p2pfl_torrent.core.lifecycle import lifecycle
 from p2pfl_torrent.core.lifecycle.gathering import members_needed
-from p2pfl_torrent.core.model.chunk_values import ChunkSource
+from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm, until
 from tests.peer.test_start_again import ROUNDS, Site, run_first_rounds, until_joined
 
@@ -36,11 +37,9 @@ def end_differently(member: Member) -> None:
             merger: Any = rounds._merger
             average = merger._average
 
-            def average_less(
-                round: int, chunks: Mapping[int, Sequence[ChunkSource]], *others: Any
-            ) -> Any:
-                less = {chunk: found[:1] for chunk, found in chunks.items()}
-                return average(round, less, *others)
+            def average_less(round: int, plan: AggregationPlan, *others: Any) -> Any:
+                less = {chunk: found[:1] for chunk, found in plan.sources.items()}
+                return average(round, replace(plan, sources=less), *others)
 
             merger._average = average_less
         return await exchange(num_samples)
