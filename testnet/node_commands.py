@@ -44,6 +44,8 @@ def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
         ),
     ]
     environment = {**gpu.environment(who.gpu), **clocks.environment(run, name, backend)}
+    if who.site:  # no cable leads to this machine's proxy
+        environment["no_proxy"] = "*"
     return ProcessSpec(MODULE, arguments, environment, run.log(name))
 
 

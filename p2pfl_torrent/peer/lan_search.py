@@ -10,11 +10,14 @@ from dataclasses import dataclass
 import trio
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import PeerDiscovered
+from p2pfl_torrent.core.user_events import EdgeChanged, PeerDiscovered, PeerEvent
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.overlay.dialing import DialError
+from p2pfl_torrent.overlay.host import Host
 
 SEARCH_SECONDS = 2.0  # a peer may delay its answer by a second (RFC 6762, section 6)
 SEARCH_POLL = 0.05
+CONNECT_TIMEOUT = 10.0  # seconds
 
 MAX_LAN_CONTACTS = 4
 """Peers that are contacted at a time. Anybody on the network can announce peers."""
@@ -26,9 +29,16 @@ Announced = Mapping[PeerId, tuple[str, ...]]
 
 
 @dataclass(slots=True)
-class _Backoff:
+class _Contact:
+    """An announced peer.
+
+    Attributes:
+        is_new: it has been neither reached nor reported as unreachable.
+    """
+
     due_at: float = -math.inf
     interval: float = CONTACT_INTERVAL
+    is_new: bool = True
 
 
 class LanSearch:
@@ -36,28 +46,28 @@ class LanSearch:
 
     Args:
         announced: returns these peers with their addresses.
-        emit: reports each peer when it is first contacted.
+        emit: reports each peer once, and once more if it cannot be reached.
     """
 
     def __init__(
         self,
+        host: Host,
         announced: Callable[[], Announced],
-        emit: Callable[[PeerDiscovered], None],
+        emit: Callable[[PeerEvent], None],
         rng: random.Random,
     ) -> None:
+        self._host = host
         self._announced = announced
         self._emit = emit
         self._rng = rng
-        self._contacted: dict[PeerId, _Backoff] = {}
+        self._contacts: dict[PeerId, _Contact] = {}
 
     async def first_addresses(self) -> list[str]:
         """Return the addresses of the first peers that answer; none if this peer is alone."""
         with trio.move_on_after(SEARCH_SECONDS):
             while not self._announced():  # noqa: ASYNC110 - another thread fills that table
                 await trio.sleep(SEARCH_POLL)
-        self._contacted.clear()  # this may be the second search, with other terms
-        chosen = self._take_due(self._announced())
-        return [address for addrs in chosen.values() for address in addrs]
+        return [address for addrs in self._choose(self._announced()).values() for address in addrs]
 
     async def run(self, membership: MembershipDriver) -> None:
         """Synchronise with announced peers that are not members, until cancelled.
@@ -65,29 +75,48 @@ class LanSearch:
         If peers that started together have founded two swarms, this makes one of them give way.
         """
         while True:
-            announced = self._announced()
+            announced, now = self._announced(), trio.current_time()
             members = {member.peer for member in membership.machine.roster()}
-            self._contacted = {p: each for p, each in self._contacted.items() if p in announced}
+            self._contacts = {
+                peer: one for peer, one in self._contacts.items() if peer in announced
+            }
             for peer in members & announced.keys():
-                self._backoff_of(peer, announced[peer]).interval = CONTACT_INTERVAL
-            strangers = {peer: addrs for peer, addrs in announced.items() if peer not in members}
+                self._report_once(peer, announced[peer])
+                self._contacts[peer] = _Contact(is_new=False)
+            due = {
+                peer: addrs
+                for peer, addrs in announced.items()
+                if peer not in members and self._contacts.get(peer, _Contact()).due_at <= now
+            }
             async with trio.open_nursery() as nursery:
-                for peer, addrs in self._take_due(strangers).items():
-                    nursery.start_soon(membership.introduce, peer, addrs)
+                for peer, addrs in self._choose(due).items():
+                    nursery.start_soon(self._contact, membership, peer, addrs)
             await trio.sleep(CONTACT_INTERVAL)
 
-    def _take_due(self, peers: Announced) -> Announced:
-        """Choose the peers to contact now, and postpone their next contact."""
-        now = trio.current_time()
-        due = [peer for peer in peers if self._contacted.get(peer, _Backoff()).due_at <= now]
-        chosen = self._rng.sample(due, min(MAX_LAN_CONTACTS, len(due)))
+    def _choose(self, peers: Announced) -> Announced:
+        """Choose the peers to contact now."""
+        chosen = self._rng.sample(sorted(peers), min(MAX_LAN_CONTACTS, len(peers)))
         for peer in chosen:
-            backoff = self._backoff_of(peer, peers[peer])
-            backoff.due_at = now + backoff.interval
-            backoff.interval = min(2 * backoff.interval, LONGEST_CONTACT_INTERVAL)
+            self._report_once(peer, peers[peer])
         return {peer: peers[peer] for peer in chosen}
 
-    def _backoff_of(self, peer: PeerId, addrs: tuple[str, ...]) -> _Backoff:
-        if peer not in self._contacted:
+    def _report_once(self, peer: PeerId, addrs: tuple[str, ...]) -> None:
+        if peer not in self._contacts:
+            self._contacts[peer] = _Contact()
             self._emit(PeerDiscovered(peer, addrs[0]))
-        return self._contacted.setdefault(peer, _Backoff())
+
+    async def _contact(
+        self, membership: MembershipDriver, peer: PeerId, addrs: tuple[str, ...]
+    ) -> None:
+        contact = self._contacts[peer]
+        try:
+            await self._host.connect(peer, addrs, CONNECT_TIMEOUT)
+        except DialError as error:
+            if contact.is_new:
+                reason = f"{error}; check the firewall of its machine"
+                self._emit(EdgeChanged(peer, "unreachable", reason))
+        else:
+            await membership.introduce(peer, addrs)
+        contact.is_new = False
+        contact.due_at = trio.current_time() + contact.interval
+        contact.interval = min(2 * contact.interval, LONGEST_CONTACT_INTERVAL)

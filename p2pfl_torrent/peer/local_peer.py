@@ -118,7 +118,7 @@ async def _open_lan(
         yield None
         return
     async with open_lan_discovery(config.swarm.name, host.peer_id, host.addrs()) as discovery:
-        yield LanSearch(discovery.peers, feed.emit, rng)
+        yield LanSearch(host, discovery.peers, feed.emit, rng)
 
 
 @asynccontextmanager

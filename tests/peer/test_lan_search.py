@@ -6,16 +6,18 @@ import random
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import trio
 
-from p2pfl_torrent.core.user_events import Joined, PeerDiscovered
+from p2pfl_torrent.core.user_events import EdgeChanged, Joined, PeerDiscovered, PeerEvent
+from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer import lan_search, local_peer
 from p2pfl_torrent.peer.lan_search import MAX_LAN_CONTACTS, LanSearch
-from tests.peer.swarms import Member, all_done, at_once, config, until
+from tests.peer.swarms import Member, all_done, at_once, config, identities, until
 
 NETWORK = {"lan": True, "listen": ["/ip4/127.0.0.2/tcp/0"]}  # the default would be all interfaces
 
@@ -38,14 +40,16 @@ def network(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return network
 
 
-@pytest.mark.parametrize("hear_each_other", [True, False], ids=["at once", "after founding"])
+@pytest.mark.parametrize("is_delivered", [True, False], ids=["at once", "after founding"])
 async def test_peers_that_start_together_end_in_one_swarm(
-    network: SimpleNamespace, hear_each_other: bool
+    network: SimpleNamespace, is_delivered: bool, tmp_path: Path
 ) -> None:
     gone = Identity.ephemeral().peer_id
     network.announced[gone] = (f"/ip4/127.0.0.2/tcp/1/p2p/{gone}",)
-    network.delivers = hear_each_other
-    members = [Member(config(2, [], "", {"network": NETWORK}), number) for number in (1, 2)]
+    network.delivers = is_delivered
+    security = {"admission": "allowlist", "allow": identities(tmp_path, 2)}
+    sections = {"network": NETWORK, "security": security}
+    members = [Member(config(2, [], str(tmp_path / str(n)), sections), n) for n in (1, 2)]
     async with trio.open_nursery() as nursery:
         for member in members:
             nursery.start_soon(member.take_part, at_once)
@@ -64,14 +68,18 @@ async def test_strangers_are_contacted_few_at_a_time_and_ever_more_rarely(
 ) -> None:
     announced = {f"stranger {n}": (f"address {n}",) for n in range(10)}
     contacts: list[tuple[float, str]] = []
-    events: list[PeerDiscovered] = []
+    events: list[PeerEvent] = []
 
-    async def introduce(peer: str, addrs: Sequence[str]) -> None:
+    async def connect(peer: str, addrs: Sequence[str], timeout: float) -> None:
         contacts.append((trio.current_time(), peer))
+        raise DialError("no answer")
 
-    membership = SimpleNamespace(introduce=introduce, machine=SimpleNamespace(roster=tuple))
+    search = LanSearch(
+        SimpleNamespace(connect=connect), lambda: announced, events.append, random.Random(1)
+    )
     with trio.move_on_after(120):
-        await LanSearch(lambda: announced, events.append, random.Random(1)).run(membership)
+        await search.run(SimpleNamespace(machine=SimpleNamespace(roster=tuple)))
     assert max(Counter(time for time, _ in contacts).values()) == MAX_LAN_CONTACTS
     assert set(Counter(peer for _, peer in contacts).values()) <= {6, 7}
-    assert sorted(event.peer for event in events) == sorted(announced)
+    assert Counter(map(type, events)) == {PeerDiscovered: 10, EdgeChanged: 10}
+    assert events[-1].reason == "no answer; check the firewall of its machine"

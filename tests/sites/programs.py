@@ -6,13 +6,13 @@ import json
 import os
 import sys
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from p2pfl_torrent.cli.child_processes import ChildProcess
+from p2pfl_torrent.cli.child_processes import ChildProcess, ProcessFailedError
 from testnet.laboratory import Laboratory, why_no_laboratory
 
 ROOT = Path(__file__).parents[2]
@@ -54,6 +54,16 @@ def line_with(process: ChildProcess, text: str) -> str:
     while text not in (line := process.next_line(PATIENCE)):
         pass
     return line
+
+
+def output_of(process: ChildProcess) -> str:
+    """Return all that a program prints from now on. It must end without an error."""
+    lines = []
+    with suppress(ProcessFailedError):
+        while True:
+            lines.append(process.next_line(PATIENCE))
+    assert process.check()
+    return "\n".join(lines)
 
 
 def call(process: ChildProcess, *command: object) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,7 +12,15 @@ import pytest
 from p2pfl_torrent.cli.child_processes import ChildProcess
 from p2pfl_torrent.overlay.port_mapping import LEASE_SECONDS
 from testnet.laboratory import Laboratory, laboratory
-from tests.sites.programs import NEEDS_LABORATORY, PATIENCE, ROOT, Programs, call, line_with
+from tests.sites.programs import (
+    NEEDS_LABORATORY,
+    PATIENCE,
+    ROOT,
+    Programs,
+    call,
+    line_with,
+    output_of,
+)
 
 pytestmark = NEEDS_LABORATORY
 
@@ -54,10 +63,9 @@ def test_two_peers_find_each_other_and_nothing_leaves_the_site(
         )
         for n in (1, 2)
     ]  # fmt: skip
-    for peer in peers:
-        line_with(peer, 'looks for "digits" on this network')
-        line_with(peer, "on this network")  # found the other
-    assert all(peer.wait(PATIENCE) and peer.check() for peer in peers)
+    printed = "".join(map(output_of, peers))
+    assert printed.count('looks for "digits" on this network') == 2
+    assert re.search(r"found \S+ on this network, at 198\.19\.", printed)
     ours, theirs = (json.loads((tmp_path / f"{n}.json").read_text())["rounds"] for n in (1, 2))
     assert [report["members"] for report in ours] == [2, 2]
     assert ours[-1]["model_hash"] == theirs[-1]["model_hash"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -12,9 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from p2pfl_torrent.fleetlog import RUNS_VARIABLE
 from testnet import process_tags, sites
 from testnet.backends import BOOTSTRAP
 from testnet.backends.netns import NetnsBackend
+from testnet.entry import main
 from testnet.laboratory import FORWARDED_PORT, Laboratory, laboratory, why_no_laboratory
 from testnet.plan import LinkShape
 from tests.testnet import fleets
@@ -28,6 +31,13 @@ SITES = {
     "cone": "cone", "reset": "reset", "symmetric": "symmetric", "phone": "phone",
     "https": "only443", "tls": "only443tls", "forward": "forward", "six": "v6", "dual": "dual",
 }  # fmt: skip
+FLEET = """
+backend = "netns"
+rounds = 1
+devices = { hospital = 1, phone = 1 }
+profiles = { hospital = { site = "only443tls" }, phone = { site = "v6" } }
+task = { recipe = "digits" }
+"""
 
 REASON = why_no_laboratory()
 pytestmark = [pytest.mark.slow, pytest.mark.netns, pytest.mark.skipif(bool(REASON), reason=REASON)]
@@ -118,3 +128,14 @@ def test_peers_of_a_fleet_run_behind_their_routers(tmp_path: Path) -> None:
         assert "8Mbit" in backend.run_command("peer-1", ["tc", "class", "show", "dev", "eth0"], 60)
     finally:
         backend.remove()
+
+
+def test_a_fleet_trains_although_no_site_can_be_dialled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(RUNS_VARIABLE, str(tmp_path / "runs"))
+    fleet, summary = tmp_path / f"sites{os.getpid()}.toml", tmp_path / "summary.json"
+    fleet.write_text(FLEET)
+    assert main(["up", str(fleet), "--json", str(summary)]) == 0
+    [round] = json.loads(summary.read_text())["rounds"]
+    assert (round["closed_by"], round["hashes_equal"]) == ({"complete": 2}, True)
