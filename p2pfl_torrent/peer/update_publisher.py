@@ -163,7 +163,11 @@ class UpdatePublisher:
         try:
             for index in range(len(self._layout.chunks)):
                 offset = 0
-                for part in await trio.to_thread.run_sync(encoded, index, None):
+                if self._layout.compression.is_plain:  # views: a thread would cost more
+                    parts = encoded(index, None)
+                else:
+                    parts = await trio.to_thread.run_sync(encoded, index, None)
+                for part in parts:
                     for begin in range(0, len(part), WRITTEN_AT_A_TIME):
                         piece = part[begin : begin + WRITTEN_AT_A_TIME]
                         self._store.write(manifest.update, index, offset + begin, piece)

@@ -455,10 +455,14 @@ class Store:
         self._path(update).unlink(missing_ok=True)  # chunks that are still mapped stay readable
 
     def _keep_for_reuse(self, update: UpdateId) -> None:
-        """Keep the file for another update, unless a chunk of it is still mapped."""
+        """Keep the file for another update, unless a chunk of it is still mapped.
+
+        A file with gaps is not kept either: reused for other chunks, it would grow to full size.
+        """
         path = self._path(update)
         is_mapped = any(mapping() is not None for mapping in self._mappings[update])
-        if is_mapped or not path.exists():
+        has_gaps = not self._complete[update].complete
+        if is_mapped or has_gaps or not path.exists():
             self._delete(update)
             return
         spare = path.with_name(f"spare-{self._num_spare_files_made}")

@@ -19,11 +19,12 @@ from blake3 import blake3
 
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array, array_bytes
-from p2pfl_torrent.core.model.tiles import TILE, as_floats
+from p2pfl_torrent.core.model.tiles import as_floats
 
 NUM_SUMS = 4  # of each slice, with independent factors
 SLICE_BYTES = 8 * NUM_SUMS  # as float64; a hash has the same size
 COLUMNS = 256
+TILE = 128 * COLUMNS  # values at a time; for more, BLAS wakes threads that then spin
 ROUNDING = {"BF16": 2.0**-8, "F16": 2.0**-11, "F32": 2.0**-24, "F64": 2.0**-40}
 """The largest relative error of a value in an average. For float64, that of the sums is larger.
 
@@ -107,7 +108,7 @@ def _tolerance(dtype: str, values: Array) -> float:
     squares = flat.size * SMALLEST.get(dtype, 0.0) ** 2
     for begin in range(0, flat.size, TILE):
         tile = as_floats(dtype, flat[begin : begin + TILE]).astype(np.float64)
-        squares += float(tile @ tile)
+        squares += float(np.square(tile, out=tile).sum())
     return ROUNDING[dtype] * math.sqrt(squares)
 
 

@@ -39,6 +39,7 @@ from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 MAX_MANIFESTS = 256  # of averages by one member in a round; batches get longer, so far fewer do
 MAX_SIGNATURES = 2  # by one member in a round, times the chunks; a correct member signs each once
 MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it checks each about once
+NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
 
 
 def machine_class(terms: Terms) -> type[ExchangeMachine]:
@@ -64,6 +65,7 @@ class ReduceMachine(ExchangeMachine):
         self._agreed: Terms = arguments["genesis"].terms
         self._rng = arguments["rng"]
         self._uplinks = {self.local: self._policy.uplink} if self._policy.uplink else {}
+        self._followers: list[PeerId] = []
         self._num_summed: Counter[PeerId] = Counter()
         self._signed: defaultdict[tuple[int, PeerId], list[int]] = defaultdict(list)
         self._begin_round()
@@ -178,6 +180,9 @@ class ReduceMachine(ExchangeMachine):
         if self.live.keys() - event.live.keys():
             self.announcer.reannounce_all()  # others may need from here what a dead member had
         self._are_committees_stale = True
+        # If all announced everything to all, that would grow with the square of their number.
+        in_a_circle = sorted(event.live, key=lambda peer: (peer <= self.local, peer))
+        self._followers = [peer for peer in in_a_circle[:NUM_FOLLOWERS] if peer != self.local]
         return super()._members_now(event, now)
 
     def _update_wanted_chunks(self) -> list[TransferEffect]:
@@ -216,6 +221,11 @@ class ReduceMachine(ExchangeMachine):
         known = self._add_averages(manifest, (), now)
         self.downloader.add_manifest(known, [])
         return [ev.StoreManifest(manifest), *self._forward_manifest(known, via)]
+
+    def _forward_manifest(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
+        """Announce a manifest to the followers. Its signer sends it to all that it can reach."""
+        self.announcer.add_chunks_for(self._followers, known.manifest.update)
+        return []
 
     def _add_averages(self, manifest: Manifest, held: Iterable[int], now: float) -> KnownUpdate:
         self._signed[manifest.round, manifest.owner].append(len(manifest.sources))
@@ -261,7 +271,7 @@ class ReduceMachine(ExchangeMachine):
             for update in sources:
                 is_own = self.registry.owner_of(update) == self.local
                 if self.state.holds(update, chunk) and not is_own:
-                    self.announcer.add_chunk(update, chunk)
+                    self.announcer.add_chunks_for(self.state.committees.of(chunk), update, chunk)
 
     # --- chunks and messages -----------------------------------------------------------------
 
@@ -270,7 +280,8 @@ class ReduceMachine(ExchangeMachine):
         candidate = self.state.committees.candidates.get(self.local)
         has_slow_uplink = candidate is not None and candidate.tier == SLOW
         if known.manifest.sources and not (has_slow_uplink and known.manifest.owner in self.live):
-            super()._chunk_arrived(known, chunk, now)
+            followers = self._followers if known.manifest.owner in self.live else self.live
+            self.announcer.add_chunks_for(followers, known.manifest.update, chunk)
 
     def _fetcher_view(self, peer: PeerId, known: KnownUpdate) -> tuple[Bitfield | None, Bitfield]:
         announced = self.downloader.announced_by(peer, known.manifest.update)

@@ -11,7 +11,7 @@ can still request many other chunks from this peer gets fewer announcements.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
@@ -201,6 +201,13 @@ class Announcer:
             if chunks is None:
                 chunks = fetcher.pending[update] = Bitfield(self._num_chunks)
             chunks.add(chunk)
+
+    def add_chunks_for(self, peers: Iterable[PeerId], update: UpdateId, *chunks: int) -> None:
+        """Queue an update, and any new chunks of it, to be announced to some fetchers only."""
+        for fetcher in filter(None, map(self._fetchers.get, peers)):
+            pending = fetcher.pending.setdefault(update, Bitfield(self._num_chunks))
+            for chunk in chunks:
+                pending.add(chunk)
 
     def reannounce_all(self) -> None:
         """Queue all chunks again.
