@@ -130,6 +130,9 @@ def _init(commands: Any) -> None:
     add("--authority", metavar="DIR",
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds")
+    add("--uplink", type=float, metavar="MBIT",
+        help="Mbit/s that a typical peer can send; init then chooses the mode")  # fmt: skip
+    add("--mode", choices=("swarm", "reduce", "neighbour", "fragment"), help="who receives what")
     add("--topology", choices=TOPOLOGIES[:-1], help="how the peers are connected")
     add("--recipe", metavar="NAME", choices=tuple(RECIPES),
         help=f"what `join` trains: {', '.join(RECIPES)}")  # fmt: skip

@@ -92,14 +92,19 @@ def estimate_exchange(
                 f"This is not enough to check bittorrent.timeout: give {missing}, too."
             )
         return None
-    updates = MODES[config.federate.mode].updates_per_round(
+    updates = updates_received(config, neighbours)
+    seconds = exchange_seconds(update, updates, rate)
+    timeout = config.bittorrent.timeout
+    return ExchangeEstimate(updates, update, rate, seconds, timeout, least_timeout(seconds))
+
+
+def updates_received(config: PeerConfig, neighbours: Mapping[int, Sequence[int]]) -> float:
+    """Return how many updates the peer with the most neighbours receives in a round."""
+    return MODES[config.federate.mode].updates_per_round(
         max(map(len, neighbours.values()), default=0),
         len(neighbours),
         config.federate.fragment_share,
     )
-    seconds = exchange_seconds(update, updates, rate)
-    timeout = config.bittorrent.timeout
-    return ExchangeEstimate(updates, update, rate, seconds, timeout, least_timeout(seconds))
 
 
 def _update_bytes(config: PeerConfig, megabytes: float) -> float:

@@ -34,6 +34,7 @@ QUESTIONS = (
     Question("swarm.name", "name", "What is the swarm called?"),
     Question("federate.client_num", "peers", "How many peers are there?"),
     Question("federate.total_round_num", "rounds", "How many rounds do they train?"),
+    Question("network.uplink", "uplink", "How many Mbit/s can a typical peer send (0: unknown)?"),
     Question("topology.type", "topology", "How are they connected: mesh, ring, star, tree, full?"),
     Question("task.recipe", "recipe", f"What does `join` train: {', '.join(RECIPES)}?"),
     Question(
@@ -42,6 +43,13 @@ QUESTIONS = (
         "Where does this peer listen (/ip4/0.0.0.0/tcp/4001 lets other machines in)?",
     ),
 )
+
+FEW_PEERS = (
+    5  # with compression, which only the mode swarm has, they receive no more than in reduce
+)
+FEW_PEERS_ON_FAST_LINKS = 10
+FAST_UPLINK = 1000.0  # Mbit/s
+MOST_PEERS_OF_REDUCE = 64
 
 DAY = 86400.0
 OTHER_DEFAULTS = {"federate.join_timeout": DAY}
@@ -66,12 +74,18 @@ def run(arguments: Namespace) -> int:
         given = getattr(arguments, question.option)
         if given is not None:
             config = _with_answer(config, question.key, given)
-    if not arguments.yes and sys.stdin.isatty():
-        for question in QUESTIONS:
-            if getattr(arguments, question.option) is None:
-                config = _ask(config, question)
+    is_interactive = not arguments.yes and sys.stdin.isatty()
+    for question in QUESTIONS:
+        if question.option == "topology":
+            config = _with_mode(config, arguments)
+            if config.federate.mode == "reduce":
+                continue  # it has only one topology
+        if is_interactive and getattr(arguments, question.option) is None:
+            config = _ask(config, question)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
-    keys = [question.key for question in QUESTIONS]
+    keys = [question.key for question in QUESTIONS if question.option != "uplink"]
+    if config.network.uplink or arguments.mode:
+        keys += ["federate.mode", "network.uplink"]
     if arguments.sites:
         return _write_for_sites(arguments, config, keys, offered)
     text = annotated_yaml(config, keys, offered)
@@ -98,6 +112,27 @@ def _initial_config(arguments: Namespace) -> PeerConfig:
     return PeerConfig().with_values(
         **{key.replace(".", "__"): value for key, value in values.items()}
     )
+
+
+def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
+    """Set the given mode. Without one, choose it if the links are known and the topology is not."""
+    mode = arguments.mode
+    if mode is None and config.network.uplink and arguments.topology is None:
+        mode, reason = choose_mode(config.federate.client_num, config.network.uplink)
+        print(f"Chose federate.mode: {mode}, {reason}.", file=sys.stderr)
+    if mode is None:
+        return config
+    topology = arguments.topology or ("full" if mode == "reduce" else config.topology.type)
+    return config.with_values(federate__mode=mode, topology__type=topology)
+
+
+def choose_mode(peers: int, uplink: float) -> tuple[str, str]:
+    """Return the mode for so many peers with uplinks of so many Mbit/s, and the reason."""
+    if peers <= FEW_PEERS or (peers <= FEW_PEERS_ON_FAST_LINKS and uplink >= FAST_UPLINK):
+        return "swarm", f"since {peers} peers on such links can each receive every update"
+    if peers <= MOST_PEERS_OF_REDUCE:
+        return "reduce", f"in which a peer receives two models each round instead of {peers - 1}"
+    return "neighbour", f"since {peers} peers are too many to be all connected with each other"
 
 
 def _write_for_sites(
@@ -150,7 +185,7 @@ def _ask(config: PeerConfig, question: Question) -> PeerConfig:
             print(error, file=sys.stderr)
 
 
-def _with_answer(config: PeerConfig, key: str, given: int | str) -> PeerConfig:
+def _with_answer(config: PeerConfig, key: str, given: float | str) -> PeerConfig:
     """Return the configuration with the value of an option or an answer.
 
     Raises:

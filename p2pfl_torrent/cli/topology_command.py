@@ -11,7 +11,11 @@ from rich.console import Console
 
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
 from p2pfl_torrent.cli.demo_swarm import topology_name
-from p2pfl_torrent.cli.exchange_estimate import ExchangeEstimate, estimate_exchange
+from p2pfl_torrent.cli.exchange_estimate import (
+    ExchangeEstimate,
+    estimate_exchange,
+    updates_received,
+)
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
@@ -35,6 +39,7 @@ class OverlayGraph:
 
     Attributes:
         farthest: most hops between any two peers.
+        models_received: by the peer with the most neighbours in a round, in sizes of an update.
         exchange: how long a round's exchange takes on the slowest link; None if not known.
     """
 
@@ -43,6 +48,7 @@ class OverlayGraph:
     links: int
     farthest: int
     neighbours: Mapping[int, Sequence[int]]
+    models_received: float = 0.0
     exchange: ExchangeEstimate | None = None
 
 
@@ -55,7 +61,8 @@ def run(arguments: Namespace) -> int:
         config = config.with_values(federate__client_num=arguments.peers)
     overlay = build_overlay(config, arguments.round)
     exchange = estimate_exchange(config, overlay.neighbours, arguments.model_size, arguments.rate)
-    overlay = replace(overlay, exchange=exchange)
+    received = updates_received(config, overlay.neighbours)
+    overlay = replace(overlay, models_received=received, exchange=exchange)
     console = create_console(progress_stream(arguments.json))
     if arguments.show:
         _draw(console, overlay)
@@ -99,6 +106,11 @@ def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Itera
         yield str(overlay.exchange)
     if config.topology.type in ("mesh", "ring", "tree") and config.topology.use:
         yield "In a real run, the PeerIds determine each peer's position."
+    yield (
+        f"In the mode {config.federate.mode}, a round costs each peer up to "
+        f"{overlay.models_received:.3g} times the size of an update to receive, and on average as "
+        "much to send."
+    )
     for peer, others in overlay.neighbours.items() if overlay.peers <= MAX_DRAWN else ():
         yield f"{peer:>4}: {', '.join(map(str, others))}"
 

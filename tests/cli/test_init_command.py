@@ -53,7 +53,7 @@ def test_answers_at_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     # --peers is given; two invalid answers are asked for again; the last two are empty.
-    monkeypatch.setattr(sys, "stdin", Keyboard("trees\nmany\n6\nmash\nring\n\n\n"))
+    monkeypatch.setattr(sys, "stdin", Keyboard("trees\nmany\n6\n\nmash\nring\n\n\n"))
     assert main(["init", "garden.yaml", "--peers", "4"]) == 0
     config = PeerConfig.load("garden.yaml")
     assert (config.swarm.name, config.federate.client_num) == ("trees", 4)
@@ -63,6 +63,35 @@ def test_answers_at_a_terminal(
     assert "How many peers" not in asked
     assert "federate.total_round_num must be a whole number, not 'many'." in asked
     assert asked.count("How are they connected") == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "mode", "topology"),
+    [
+        ("--peers 12", "swarm", "mesh"),
+        ("--peers 5 --uplink 20", "swarm", "mesh"),
+        ("--peers 8 --uplink 1000", "swarm", "mesh"),
+        ("--peers 8 --uplink 20", "reduce", "full"),
+        ("--sites 8 --uplink 2.5", "reduce", "full"),
+        ("--peers 200 --uplink 20", "neighbour", "mesh"),
+        ("--peers 8 --uplink 20 --topology ring", "swarm", "ring"),
+        ("--peers 3 --mode reduce", "reduce", "full"),
+    ],
+)
+def test_the_mode_is_chosen_for_the_peers_and_their_links(options, mode, topology) -> None:
+    assert main(["init", *options.split()]) == 0
+    config = PeerConfig.load("swarm.yaml")
+    assert (config.federate.mode, config.topology.type) == (mode, topology)
+
+
+def test_the_topology_is_not_asked_for_if_the_links_call_for_reduce(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(sys, "stdin", Keyboard("\n12\n\n7.5\n"))
+    assert main(["init"]) == 0
+    config = PeerConfig.load("swarm.yaml")
+    assert (config.federate.mode, config.network.uplink) == ("reduce", 7.5)
+    asked = capsys.readouterr().err
+    assert "two models each round instead of 11" in asked
+    assert "How are they connected" not in asked
 
 
 def test_every_commented_key_is_valid_without_its_comment_sign() -> None:

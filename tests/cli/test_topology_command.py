@@ -28,7 +28,8 @@ def shown(
 def test_each_peers_neighbours_are_listed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    summary, _, *peers = shown(tmp_path, capsys, type="ring", peers=6)
+    summary, _, cost, *peers = shown(tmp_path, capsys, type="ring", peers=6)
+    assert "swarm, a round costs each peer up to 5 times the size of an update" in cost
     assert summary == "ring: 6 peers, 6 links, 2 for each peer; at most 3 hops apart."
     near = {int(line[:4]): {int(n) for n in line[5:].split(",")} for line in peers}
     assert near.keys() == set(range(1, 7))
@@ -48,7 +49,7 @@ def test_options_accept_other_spellings_and_a_tilde(
 def test_the_largest_swarm_has_no_list_of_peers(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    [summary, _] = shown(tmp_path, capsys, type="mesh", peers=1024)
+    [summary, _, _] = shown(tmp_path, capsys, type="mesh", peers=1024)
     assert summary.startswith("mesh of 3: 1024 peers")
 
 
@@ -57,7 +58,7 @@ def test_a_custom_graph_is_listed_with_all_its_links(
 ) -> None:
     graph = "custom_graph: {1: [2], 2: [3]}"
     lines = shown(tmp_path, capsys, type="custom", peers=3, more=graph)
-    assert lines[1:] == ["   1: 2", "   2: 1, 3", "   3: 2"]
+    assert lines[2:] == ["   1: 2", "   2: 1, 3", "   3: 2"]
 
 
 def test_the_timeout_is_compared_with_the_time_the_slowest_link_needs(
