@@ -16,12 +16,15 @@ BENCHMARKS = {
     "control": "bytes and CPU time of announcements and membership as the swarm grows",
     "exchange": "one round of a swarm: seconds, CPU time, duplicates, control bytes, memory",
     "freeze": "a peer frozen for a minute: when it is noticed, who waits, how it returns",
+    "join": "a newcomer fetches the model from members with slow uplinks",
     "kills": "random kill -9 and restarts while a swarm learns: what is lost or repeated",
+    "lead_kills": "the busiest lead of the mode reduce is killed in each phase of a round",
     "learning": "what deadlines, methods and faults cost in accuracy: real data, virtual time",
     "links": "a swarm on slow and unequal links, beside the best possible time and a server",
     "memory": "an idle peer beside a bare py-libp2p host, and the peak in exchanges",
     "training": "a training loop during an exchange, with the network in a thread or process",
     "picker": "the picker alone on virtual time: CPU time per block, distance from the optimum",
+    "reduce_traffic": "a round in the mode reduce on virtual time: seconds, bytes of each peer",
     "rounds": "time of a round with almost no data, and its gossip messages",
     "schedule": "which chunks are sent to whom: virtual time, unequal links",
     "scoring": "ranking chunks by each method, as a share of the training time",
@@ -35,7 +38,7 @@ def main(argv: list[str]) -> int:
     if not argv or argv[0] not in BENCHMARKS:
         print("usage: python -m benchmarks NAME [--help] [--json FILE]\n")
         for name, what in BENCHMARKS.items():
-            print(f"  {name:10} {what}")
+            print(f"  {name:15} {what}")
         return 0 if argv in (["--help"], ["-h"]) else 2
     module = importlib.import_module(f"benchmarks.{argv[0]}")
     return int(module.main(argv[1:]))

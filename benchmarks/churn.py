@@ -83,7 +83,7 @@ def latest_round(peer: PeerProcess) -> int:
 
 
 def run_swarm(
-    directory: Path, count: int, rounds: int, share: float, length: float, seed: int
+    directory: Path, count: int, rounds: int, share: float, length: float, seed: int, mode: str
 ) -> ChurnResult:
     """Run a swarm for some rounds, and return its results.
 
@@ -91,7 +91,7 @@ def run_swarm(
         length: seconds of an undisturbed round, in which the kills are spread.
     """
     directory.mkdir()
-    with running_swarm(directory, count, 4) as peers:
+    with running_swarm(directory, count, 4, mode=mode) as peers:
         killer = PeerKiller(peers, share, length, seed)
         starts = {1: time.monotonic()}
 
@@ -142,13 +142,14 @@ def main(argv: Sequence[str]) -> int:
         PEERS, ("--rounds", 12, "N"), ("--killed", 0.3, "SHARE", "each round"),
         ("--seed", 0, "N", "of the random choice of victims"), KEEP,
     )  # fmt: skip
+    parser.add_argument("--mode", choices=("swarm", "reduce"), default="swarm")
     args = parser.parse_args(argv)
     results: dict[str, ChurnResult] = {}
     with working_directory(args.keep) as directory:
         length = 0.0
         for name, share in (("undisturbed", 0.0), ("killed", args.killed)):
             results[name] = run_swarm(
-                directory / name, args.peers, args.rounds, share, length, args.seed
+                directory / name, args.peers, args.rounds, share, length, args.seed, args.mode
             )
             length = results[name].round_seconds
     killed = results["killed"]

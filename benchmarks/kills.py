@@ -199,14 +199,21 @@ def findings(
 
 @contextmanager
 def running_swarm(
-    directory: Path, count: int, connections: int, *, completed: int = 1, **options: float
+    directory: Path,
+    count: int,
+    connections: int,
+    *,
+    completed: int = 1,
+    mode: str = "swarm",
+    **options: float,
 ) -> Iterator[list[PeerProcess]]:
     """Start a swarm, and wait until all peers have completed a round.
 
     Args:
         options: see ``create_peers``.
     """
-    settings = config(count, type="mesh", connections=connections)
+    settings = config(count, type="full" if mode == "reduce" else "mesh", connections=connections)
+    settings["federate"]["mode"] = mode
     with create_peers(directory, count, settings, **options) as peers:
         for peer in peers:
             peer.start()

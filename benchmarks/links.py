@@ -8,6 +8,9 @@ about a minute. Then there is one round without the slowest device, which all mu
 with it, which ends at a deadline; one in the mode ``reduce``, also without it, in which peers get
 only the average; and a central server at the best link. Only rates are shaped: there is no extra
 delay or loss.
+
+With ``--devices N``, only the mode ``reduce`` and the FedAvg server run, with the same model and N
+devices of the same mix.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from itertools import pairwise
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any
 
 from benchmarks import central_server
@@ -56,6 +59,12 @@ SAMPLE_SECONDS = 0.25
 IDLE = 0.5  # a sample with less than this share of the mean rate counts as idle
 WINDOW = 1.5  # times the best possible time: the deadline of the round with the slowest device
 PATIENCE = 10.0  # times the best possible time: a deadline that the first round never needs
+
+
+def devices_of(scenario: str, count: int) -> list[Device]:
+    """Return so many devices in the mix of those that must complete a round, the best first."""
+    mix, _ = SCENARIOS[scenario]
+    return [mix[index * len(mix) // count] for index in range(count)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +102,7 @@ class AverageRound:
         bound_seconds: the best possible time until all peers have an average.
         ratio: its time divided by the best possible time.
         complete: whether no peer had to stop at a deadline.
+        sent, received: bytes of the median peer on its chunk streams, in model sizes.
     """
 
     seconds: float
@@ -100,6 +110,8 @@ class AverageRound:
     ratio: float
     complete: bool
     models_equal: bool
+    sent: float
+    received: float
 
 
 class LinkSampler:
@@ -236,6 +248,8 @@ class SwarmTrial:
             ratio=seconds / best.seconds,
             complete=all(row["closed_by"] == "complete" for row in rows),
             models_equal=len({row["hash"] for row in rows}) == 1,
+            sent=median(row["uploaded"] + row["control"] for row in rows) / self.size,
+            received=median(row["downloaded"] + row["control_down"] for row in rows) / self.size,
         )
 
     def figures(
@@ -300,8 +314,7 @@ def run(scenario: str, seconds: float, topology: dict[str, object], run_dir: str
     with shaped_namespaces([*(link for _, link in devices), LinkRates()]) as (*namespaces, hub):
         measured = goodputs(namespaces, hub, METER_SECONDS)
         whole = len(good)
-        full = {index: set(range(whole)) - {index} for index in range(whole)}
-        size = round(seconds / bound(1.0, measured[:whole], full).seconds)
+        size = _update_size(seconds, measured[:whole])
 
         def trial(count: int, deadline: float, name: str, mode: str = "swarm") -> SwarmTrial:
             logs = f"{run_dir}/{name}" if run_dir else ""
@@ -335,6 +348,36 @@ def run(scenario: str, seconds: float, topology: dict[str, object], run_dir: str
     }
 
 
+def run_averages(scenario: str, seconds: float, count: int, run_dir: str) -> dict[str, Any]:
+    """Run the mode ``reduce`` and a FedAvg server with so many devices; return the JSON result.
+
+    Raises:
+        NetworkError: no namespaces can be created here.
+    """
+    devices, (mix, _) = devices_of(scenario, count), SCENARIOS[scenario]
+    with shaped_namespaces([*(link for _, link in devices), LinkRates()]) as (*namespaces, hub):
+        measured = goodputs(namespaces, hub, METER_SECONDS)
+        of_kind = dict(zip(devices, measured, strict=True))
+        size = _update_size(seconds, [of_kind[device] for device in mix if device in of_kind])
+        average = SwarmTrial(
+            namespaces, measured, 0, size, PATIENCE * seconds, {"type": "full"}, run_dir, "reduce"
+        ).run_average()
+        server_seconds = central_server.measure("fedavg", namespaces, size)
+    return {
+        "scenario": scenario,
+        "megabytes": size / 1e6,
+        "reduce": asdict(average),
+        "reduce_over_fedavg": average.seconds / server_seconds,
+        "central": {"fedavg_seconds": server_seconds},
+    }
+
+
+def _update_size(seconds: float, links: Sequence[Goodput]) -> int:
+    """Return the bytes of an update with which all get all updates in this time, at best."""
+    full = {index: set(range(len(links))) - {index} for index in range(len(links))}
+    return round(seconds / bound(1.0, links, full).seconds)
+
+
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark and print its results."""
     parser = argparse.ArgumentParser(
@@ -348,16 +391,23 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--topology", default="full", help="full, ring, star, tree or mesh")
     parser.add_argument("--connections", type=int, default=4, metavar="N", help="of a mesh")
     parser.add_argument("--run-dir", default="", metavar="DIR", help="keep the peers' logs")
+    only = "run only the mode reduce and the FedAvg server, with so many devices"
+    parser.add_argument("--devices", type=int, metavar="N", help=only)
     add_json(parser)
     args = parser.parse_args(argv)
+    if args.devices is not None and args.devices < 2:
+        parser.error("--devices must be at least 2")
     signal.signal(signal.SIGTERM, _stop)  # else the namespaces would not be removed
     topology: dict[str, object] = {"type": args.topology, "connections": args.connections}
     try:
-        result = run(args.scenario, args.seconds, topology, args.run_dir)
+        if args.devices:
+            result = run_averages(args.scenario, args.seconds, args.devices, args.run_dir)
+        else:
+            result = run(args.scenario, args.seconds, topology, args.run_dir)
     except NetworkError as error:
         print(error, file=sys.stderr)
         return 1
-    write(args.json, result, table(result))
+    write(args.json, result, [average_line(result)] if args.devices else table(result))
     return 0
 
 
@@ -388,11 +438,15 @@ def table(result: Mapping[str, Any]) -> list[str]:
         f"{result['ratios'][f'central_{mode}']:.2f} times the swarm's"
         for mode in central_server.MODES
     ]
+    return [*lines, average_line(result)]
+
+
+def average_line(result: Mapping[str, Any]) -> str:
+    """Return the results of the mode ``reduce`` as a line."""
     average = result["reduce"]
     wrong = "" if average["complete"] and average["models_equal"] else "; NOT the same everywhere"
-    lines.append(
+    return (
         f"reduce          {average['seconds']:7.1f} s, {average['ratio']:.3f} of the bound of "
         f"{average['bound_seconds']:.1f} s for an average, "
         f"{result['reduce_over_fedavg']:.2f} times central fedavg's{wrong}"
     )
-    return lines

@@ -251,7 +251,7 @@ def publish(world: SimulatedNetwork, peer: PeerId, rng: np.random.Generator) -> 
         base_hash=bytes(32),
         num_samples=10,
         sizes=[len(file) for file in files],
-        ranks=random.Random(int(rng.integers(1 << 30))).sample(range(CHUNKS), CHUNKS),
+        ranks=random.Random(int(rng.integers(1 << 30))).sample(range(len(files)), len(files)),
         blocks=[block_hashes(file, layout.block_size) for file in files],
         sign=sign_as(peer),
     )

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import trio
 
+from benchmarks.lead_death import chunks_led, die_in
 from benchmarks.systems.child import anonymous_bytes, cpu_seconds, print_json, read_anonymous
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
@@ -45,6 +46,7 @@ class MemberSpec:
         megabytes: size of the model in 10^6 bytes.
         tensors: number of tensors in the model; a small one has fewer.
         network: the section ``network``, without the bootstrap addresses.
+        start_seed: of its start weights. With another than the swarm's, it fetches those.
         waits: whether it listens, but neither serves nor dials before it receives a first line.
     """
 
@@ -52,6 +54,7 @@ class MemberSpec:
     place: int
     megabytes: float
     tensors: int = 20
+    start_seed: int = 0
     waits: bool = False
     network: dict[str, object] = field(default_factory=dict)
 
@@ -121,7 +124,7 @@ async def next_line() -> str:
 async def member(spec: MemberSpec) -> None:
     """Take part in a swarm until standard input is closed."""
     shapes = noise_model(spec)
-    start = noise_weights(shapes, np.random.default_rng(0))
+    start = noise_weights(shapes, np.random.default_rng(spec.start_seed))
     rng = np.random.default_rng(spec.place + 1)
     config = PeerConfig.from_mapping(spec.config)
     used = 0.0
@@ -146,8 +149,9 @@ async def member(spec: MemberSpec) -> None:
                 print_json(anonymous=anonymous_bytes())
                 continue
             update = noise_weights(shapes, rng)
-            print_json(trained=True, idle=anonymous_bytes())
-            await next_line()
+            print_json(trained=True, idle=anonymous_bytes(), leads=len(chunks_led(node)))
+            if (line := (await next_line()).strip()).startswith("die "):
+                die_in(node, line.removeprefix("die "))
             with peak_memory() as peak:
                 row = await _exchange(node, update)
             del update
@@ -173,6 +177,7 @@ async def _exchange(node: Node, update: dict[str, Array]) -> dict[str, object]:
         "exchange_seconds": report.exchange_seconds,
         "cpu_seconds": cpu_seconds() - cpu,
         "closed_by": report.closed_by,
+        "untouched": report.untouched,
         "payload": report.bytes_payload,
         "duplicate": report.bytes_duplicate,
         "owners": {owner.owner: owner.completeness for owner in report.owners},

@@ -14,6 +14,7 @@ import numpy as np
 
 from benchmarks.learning.task_learner import TaskLearner
 from benchmarks.learning.tasks import TASKS, LearningTask
+from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
@@ -330,6 +331,7 @@ def _genesis(condition: Condition, layout: Layout, start: Arrays) -> Genesis:
         compression=layout.compression.name,
         aggregation=_aggregation(condition),
         fragment_share=condition.fragment_share,
+        collect_share=PeerConfig().federate.collect_share if condition.mode == "reduce" else 0.0,
         overlap=condition.overlap,
         clip_norm=condition.clip_norm,
     )

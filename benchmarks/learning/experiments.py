@@ -151,6 +151,7 @@ EXPERIMENTS = {
         what="exchange modes, if every fifth link is ten times slower and all peers are waited for",
         conditions=[
             ONE_SLOW,
+            replace(ONE_SLOW, mode="reduce"),
             *(replace(ONE_SLOW, mode="neighbour", topology=t) for t in ("mesh", "ring")),
             *(replace(ONE_SLOW, mode="fragment", fragment_share=s) for s in (0.33, 0.15)),
         ],

@@ -61,9 +61,11 @@ def test_equal_links_need_as_long_for_an_average_as_an_all_reduce() -> None:
 
 def test_a_round_of_averages_ends_with_the_last_peer() -> None:
     trial = SwarmTrial([], [Goodput(10.0, 10.0)] * 2, 0, 100, 50.0, {"type": "full"}, mode="reduce")
-    rows = [{"seconds": each, "closed_by": "complete", "hash": "a"} for each in (12.0, 15.0)]
+    same = {**row(0.0, {}, 150), "closed_by": "complete", "hash": "a"}
+    rows = [{**same, "seconds": each} for each in (12.0, 15.0)]
     found = trial.average_figures(rows)
     assert (found.seconds, found.bound_seconds, found.ratio) == (15.0, 10.0, 1.5)
+    assert (found.sent, found.received) == (0.1, 1.5)
     assert found.complete
     assert found.models_equal
     assert not trial.average_figures([*rows, {**rows[0], "hash": "b"}]).models_equal
