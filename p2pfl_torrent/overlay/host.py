@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
@@ -286,10 +286,13 @@ class Host:
         is_admitted = self.access_policy.is_allowed(str(remote))
         protocols = self.libp2p.multiselect if is_admitted else self._public_protocols
         try:
-            protocol, handler = await protocols.negotiate(
-                BoundedCommunicator(StreamPipe(cast(NetStream, net))),
-                int(self.limits.negotiation_timeout),
-            )
+            protocol, handler = None, None
+            # py-libp2p raises KeyError if the handler is removed while it confirms the protocol.
+            with suppress(KeyError):
+                protocol, handler = await protocols.negotiate(
+                    BoundedCommunicator(StreamPipe(cast(NetStream, net))),
+                    int(self.limits.negotiation_timeout),
+                )
             if protocol is None or handler is None:
                 raise StreamBroken("no protocol")
             net.set_protocol(protocol)

@@ -19,6 +19,7 @@ from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, HostError, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.limits import HostLimits
+from p2pfl_torrent.overlay.negotiation import BoundedCommunicator
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken
 from tests.overlay.hosts import ECHO, LOOPBACK, PATIENCE, a_host, a_pair, ask_echo, echo, until
 
@@ -275,6 +276,28 @@ async def test_unsupported_protocol_is_reported() -> None:
         theirs.remove_handler(ECHO)
         with pytest.raises(StreamBroken, match=f"does not speak {ECHO}"):
             await ours.open_stream(theirs.peer_id, ECHO, PATIENCE)
+
+
+async def open_and_read(ours: Host, theirs: Host) -> None:
+    stream = await ours.open_stream(theirs.peer_id, ECHO, PATIENCE)
+    await stream.read_exactly(1, PATIENCE)
+
+
+async def test_a_handler_may_be_removed_during_a_negotiation(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    write = BoundedCommunicator.write
+    async with a_pair() as (ours, theirs):
+
+        async def remove_and_write(self: BoundedCommunicator, message: str) -> None:
+            if message == ECHO:  # the confirmation; the request is sent with the greeting
+                theirs.remove_handler(ECHO)
+            await write(self, message)
+
+        monkeypatch.setattr(BoundedCommunicator, "write", remove_and_write)
+        with pytest.raises(StreamBroken):
+            await open_and_read(ours, theirs)
+    assert "handler of a stream" not in caplog.text
 
 
 # Lost connections
