@@ -57,9 +57,9 @@ class BaseModels:
 
     async def load(self, manifests: Iterable[Manifest]) -> dict[UpdateId, Arrays | None]:
         """Load the base of each manifest, memory-mapped; None if this peer does not have it."""
-        named = {manifest.update: manifest.header.base_hash for manifest in manifests}
-        loaded = {base: await self._load(base) for base in set(named.values())}
-        return {update: loaded[base] for update, base in named.items()}
+        base_hashes = {manifest.update: manifest.header.base_hash for manifest in manifests}
+        loaded = {base: await self._load(base) for base in set(base_hashes.values())}
+        return {update: loaded[base] for update, base in base_hashes.items()}
 
     async def fetch_missing(
         self, manifests: Sequence[Manifest], bases: dict[UpdateId, Arrays | None]
@@ -78,14 +78,15 @@ class BaseModels:
             if manifest.update in missing:
                 owners[manifest.header.base_hash].add(manifest.owner)
         queue = deque(self._fairness.order(owners))
-        shares = min(math.ceil(len(queue) / MAX_FETCHED), MAX_BASE_SHARES)
+        bases_per_slot = min(math.ceil(len(queue) / MAX_FETCHED), MAX_BASE_SHARES)
         fetched: dict[bytes, Arrays] = {}
 
         async def fetch_in_slot() -> None:
             while queue:
                 base_hash = queue.popleft()
                 self._fairness.record_slot(owners[base_hash])
-                base = await self._fetch_one(base_hash, owners[base_hash], self._timeout / shares)
+                timeout = self._timeout / bases_per_slot
+                base = await self._fetch_one(base_hash, owners[base_hash], timeout)
                 if base is not None:
                     fetched[base_hash] = base
                     return
@@ -94,9 +95,9 @@ class BaseModels:
             async with trio.open_nursery() as nursery:
                 for _ in range(MAX_FETCHED):
                     nursery.start_soon(fetch_in_slot)
-        named = {manifest.update: manifest.header.base_hash for manifest in manifests}
+        base_hashes = {manifest.update: manifest.header.base_hash for manifest in manifests}
         return {
-            update: fetched.get(named[update]) if update in missing else base
+            update: fetched.get(base_hashes[update]) if update in missing else base
             for update, base in bases.items()
         }
 
@@ -107,10 +108,10 @@ class BaseModels:
     async def _fetch_one(
         self, base_hash: bytes, owners: Collection[PeerId], timeout: float
     ) -> Arrays | None:
-        share = timeout / min(len(owners), MAX_OWNER_SHARES)
+        timeout_per_owner = timeout / min(len(owners), MAX_OWNER_SHARES)
         with trio.move_on_after(timeout):
             for owner in self._fairness.by_last_failure(owners):
-                with trio.move_on_after(share):
+                with trio.move_on_after(timeout_per_owner):
                     self._fairness.record_request(owner)
                     base = await self._state_fetcher.fetch(owner, base_hash)
                     if base is not None:
@@ -140,18 +141,18 @@ class _FetchFairness:
     """
 
     def __init__(self) -> None:
-        self._now = 0
+        self._num_calls = 0  # of `order`; the unit of all times here
         # The keys are members, of which a run has a limited number.
         self._last_slot: dict[PeerId, int] = {}
         self._last_failure: dict[PeerId, int] = {}
 
     def order(self, owners: Mapping[bytes, Set[PeerId]]) -> list[bytes]:
         """Return the bases to fetch in this call, those that have waited longest first."""
-        self._now += 1
+        self._num_calls += 1
 
         def waiting_time(base_hash: bytes) -> int:
             return sum(
-                self._now - self._last_slot.setdefault(owner, self._now - 1)
+                self._num_calls - self._last_slot.setdefault(owner, self._num_calls - 1)
                 for owner in owners[base_hash]
             )
 
@@ -159,7 +160,7 @@ class _FetchFairness:
 
     def record_slot(self, owners: Set[PeerId]) -> None:
         """Note that a base of these owners got a slot, whether it arrives or not."""
-        self._last_slot.update(dict.fromkeys(owners, self._now))
+        self._last_slot.update(dict.fromkeys(owners, self._num_calls))
 
     def by_last_failure(self, owners: Collection[PeerId]) -> list[PeerId]:
         """Return the owners of a base, in the order to ask them: recent failures come last."""
@@ -167,7 +168,7 @@ class _FetchFairness:
 
     def record_request(self, owner: PeerId) -> None:
         """Note a request. It counts as failed until ``record_success`` is called."""
-        self._last_failure[owner] = self._now
+        self._last_failure[owner] = self._num_calls
 
     def record_success(self, owner: PeerId) -> None:
         """Note that an owner sent a base: earlier failures no longer count."""

@@ -62,9 +62,9 @@ class SwarmConnection:
         self._genesis = genesis
         self._nursery = nursery
         self._event_limiter = EventRateLimiter()
-        self._max_control = max(MAX_CONTROL_FRAME, max_average_bytes(layout))
+        self._max_control_bytes = max(MAX_CONTROL_FRAME, max_average_bytes(layout))
         self._topics = GossipTopics(local.gossip, genesis.swarm_id, local.id)
-        dialer = HostDialer(local.host, self._max_control)
+        dialer = HostDialer(local.host, self._max_control_bytes)
         self.exchange = ExchangeDriver(exchange, store, dialer, self, local.rng)
         self.membership = MembershipDriver(
             membership,
@@ -89,7 +89,7 @@ class SwarmConnection:
         self._server = ProtocolServer(
             self._local.host,
             self._genesis.swarm_id,
-            self._max_control,
+            self._max_control_bytes,
             self.exchange,
             self.membership,
             self.neighbourhood,
@@ -97,8 +97,8 @@ class SwarmConnection:
         )
         self._server.start()
         self._local.gossip.set_peer_filters(
-            lambda peer: peer in self.neighbourhood.members,
-            lambda peer: self.exchange.banned_for(PeerId(peer)) > 0,
+            is_member=lambda peer: peer in self.neighbourhood.members,
+            is_banned=lambda peer: self.exchange.banned_for(PeerId(peer)) > 0,
         )
         self._nursery.start_soon(self._local.admission.run, self)
         self._nursery.start_soon(self.neighbourhood.run)

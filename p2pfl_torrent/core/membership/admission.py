@@ -108,21 +108,22 @@ class Admission:
             return None
         presented = self._credentials.get(peer)
         if presented is None:
-            try:
+            try:  # without a credential, the error says how to join
                 verify_credential(self.terms, self.swarm, peer, b"", self._verify)
             except CredentialError as error:
                 return str(error)
             return None
+        _, credential = presented
         revoked = self._revoked.get(peer)
-        if revoked is not None and presented[1].issued <= revoked.revocation.issued:
+        if revoked is not None and credential.issued <= revoked.revocation.issued:
             return (
                 f"What let {peer} into the swarm {self.swarm!r} was revoked on "
                 f"{_format_date(revoked.revocation.issued)} by {revoked.revocation.authority}: "
                 "ask there."
             )
-        if self._now > presented[1].until + CLOCK_TOLERANCE:
+        if self._now > credential.until + CLOCK_TOLERANCE:
             return (
-                f"The invitation of {peer} ended on {_format_date(presented[1].until)}, and here "
+                f"The invitation of {peer} ended on {_format_date(credential.until)}, and here "
                 f"it is {_format_date(int(self._now))}: ask for a new one, or set the clock."
             )
         return None

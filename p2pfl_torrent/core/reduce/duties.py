@@ -201,6 +201,7 @@ class Duties:
             duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk))
 
     def _lead(self, chunk: int, duty: _Duty, now: float) -> None:
+        """Collect a chunk of all updates, and plan its average once all are here or time is up."""
         state, registry = self._state, self._state.registry
         found = (registry.find(owner, state.round) for owner in registry.publishers(state.round))
         updates = {known.manifest.owner: known.manifest.update for known in found if known}
@@ -224,12 +225,16 @@ class Duties:
     # --- batches of chunks -------------------------------------------------------------------
 
     def take_requests(self, now: float) -> tuple[list[ev.ToHolder], list[int]]:
-        """Ask owners for sums, if it is time. Returns the requests, and the chunks to review."""
+        """Return the requests for owners' sums that are due, and the chunks to ``review`` again.
+
+        Requests wait for chunks that other leads will sign soon, so that they share one message.
+        """
         checks = {k: duty.check for k, duty in self._duties.items() if duty.check and duty.must_ask}
         self._asking_due = self._batch_due(self._asking_due, now) if checks else math.inf
         if not checks or (self._upcoming and now < self._asking_due):
             return [], []
         self._asking_due = math.inf
+        # Each batch gets a new seed, which a lead cannot predict from earlier ones.
         self._secret = hashlib.sha256(b"next" + self._secret).digest()
         seed = hashlib.sha256(b"seed" + self._secret).digest()[:SEED_BYTES]
         asked: dict[UpdateId, list[int]] = {}
@@ -279,19 +284,23 @@ class Duties:
         return ev.AverageChunks(self._state.round, self._running)
 
     def _expects_more(self, ready: list[ev.ChunkTask]) -> bool:
-        """Whether other chunks will be ready that are at the same step: averaging or checking."""
+        """Whether a job should wait for more chunks of its kind: to average, or else to check."""
         unready = [duty for duty in self._duties.values() if duty.task is None]
         if any(task.check is None for task in ready):
             return any(duty.check is None for duty in unready)
         return bool(self._upcoming) or any(duty.check is not None for duty in unready)
 
     def _batch_due(self, due: float, now: float) -> float:
-        """When a batch ends that began now, or that is ``due`` already."""
+        """Return when a batch stops waiting: ``due``, or a new time if the batch begins now."""
         elapsed = max(0.0, now - self._began_at)
         return min(due, now + max(MIN_BATCH_SECONDS, BATCH_SHARE * elapsed))
 
     def finish_job(self) -> list[int]:
-        """Record that the job is over, after ``mark_signed``. Returns the chunks to review."""
+        """Record that the job is over, and return the chunks to ``review`` again.
+
+        Call ``mark_signed`` first. Every check of the job is noted as failed, which matters only
+        for the chunks that were not signed: their averages are then recomputed.
+        """
         tasks, self._running = self._running, ()
         for task in tasks:
             duty = self._duties.get(task.chunk)

@@ -639,9 +639,10 @@ class ExchangeMachine:
     # --- rounds ------------------------------------------------------------------------------
 
     def _round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
+        """Begin a round, and stop downloading updates that have expired or were merged."""
         # A peer that was left behind did not see the end of its last round, and so does not know
         # which updates arrived in time for it.
-        last_round = self.round - self._was_left_behind
+        last_round = self.round - 1 if self._was_left_behind else self.round
         self.round, self._was_left_behind = event.round, False
         self.phase, self._is_late = "training", False
         self.clock = RoundClock(self.terms, self.round, now)
@@ -677,9 +678,10 @@ class ExchangeMachine:
         return []
 
     def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:
+        """Register an update that was stored before a restart, and resume its download."""
         manifest = event.manifest
         if self.registry.record_header(manifest.signed) is not None:
-            return []
+            return []  # its owner signed two updates for that round
         wanted = self.mode.chunks_to_fetch(manifest.owner, manifest.round)
         known = self.registry.add(manifest, event.held, wanted)
         if event.merged_in is not None:
@@ -692,6 +694,7 @@ class ExchangeMachine:
         return []
 
     def _update_ready(self, event: ev.UpdateReady, now: float) -> list[ExchangeEffect]:
+        """Publish this peer's own update, and begin the exchange unless it is over already."""
         manifest = event.manifest
         if self.phase != "training" or self.clock is None or manifest.round != self.round:
             raise LocalProtocolError(
@@ -734,6 +737,7 @@ class ExchangeMachine:
     def _miss_round(self, now: float) -> ev.MissedRound:
         assert self.clock is not None
         self.phase = "missed"
+        # Before its deadline, a round is missed only because the others have gone on.
         self._was_left_behind = not self.clock.is_over(now)
         return ev.MissedRound(self.round)
 

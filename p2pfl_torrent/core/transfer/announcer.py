@@ -113,10 +113,10 @@ class Announcer:
         self._fetchers.pop(peer, None)
 
     def start_round(self, now: float) -> None:
-        """Measure the duration of an exchange from the previous round's start at the earliest.
+        """Record that a round starts, and forget activity from before the previous round.
 
-        Without this, short rounds that follow each other without a pause would count as one long
-        exchange, and chunks would be announced later and later.
+        The longer an exchange has lasted, the longer announcements wait (``BY_DURATION``). Short
+        rounds without a pause would count as one long exchange, and the wait would keep growing.
         """
         self._busy_since = max(self._busy_since, self._round_started)
         self._round_started = now
@@ -152,7 +152,10 @@ class Announcer:
         owner = known.manifest.owner
         message = ManifestData(known.manifest.encode())
         for peer, fetcher in sorted(self._fetchers.items()):
-            if peer in (via, owner) or self._view(peer, known)[0] is not None:
+            if peer in (via, owner):
+                continue
+            announced, _ = self._view(peer, known)
+            if announced is not None:  # so it has the manifest
                 continue
             if peer not in recipients or owner in fetcher.lazy_owners:
                 fetcher.pending.setdefault(known.manifest.update, Bitfield(self._num_chunks))
