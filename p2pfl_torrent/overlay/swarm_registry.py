@@ -42,7 +42,7 @@ class _Swarm:
     """One swarm, and when one of its members last made contact."""
 
     genesis: Genesis
-    census: MemberTable  # what the members have published about each other
+    member_table: MemberTable  # what the members have published about each other
     admission: Admission
     last_contact: float
 
@@ -71,7 +71,7 @@ class SwarmRegistry:
     def swarms(self) -> dict[str, int]:
         """The number of members of each swarm, by its name, without those that have left."""
         return {
-            name: sum(record.status != LEFT for record in swarm.census)
+            name: sum(record.status != LEFT for record in swarm.member_table)
             for name, swarm in self._swarms.items()
         }
 
@@ -88,7 +88,7 @@ class SwarmRegistry:
         )
 
     def _is_member(self, swarm: _Swarm, peer: PeerId) -> bool:
-        record = swarm.census.get(peer)
+        record = swarm.member_table.get(peer)
         if record is None or record.status == LEFT:
             return False
         swarm.admission.tick(self._wall_clock())
@@ -132,9 +132,9 @@ class SwarmRegistry:
             return Refused("a bootstrap node is not a member")
         if (refusal := self._refusal(swarm.admission, sender)) is not None:
             return refusal
-        swarm.census.merge(request.news)
+        swarm.member_table.merge(request.news)
         self._note_contact(swarm, sender)
-        return answer_sync(swarm.census, request)
+        return answer_sync(swarm.member_table, request)
 
     def _join(self, join: Join, sender: PeerId) -> MemberResponse:
         terms = decode_terms(join.terms)
@@ -156,9 +156,9 @@ class SwarmRegistry:
             return Mismatch(encode_terms(swarm.genesis.terms))
         swarm = self._choose_swarm(join, swarm, sender)
         if join.genesis == swarm.genesis.encode():
-            swarm.census.merge(join.record)
+            swarm.member_table.merge(join.record)
         self._note_contact(swarm, sender)
-        return Welcome(swarm.genesis.encode(), swarm.census.delta_for(b""))
+        return Welcome(swarm.genesis.encode(), swarm.member_table.delta_for(b""))
 
     def _choose_swarm(self, join: Join, swarm: _Swarm, sender: PeerId) -> _Swarm:
         """Return the known swarm, or the sender's other one if that replaces it."""
@@ -172,7 +172,7 @@ class SwarmRegistry:
         member_table = MemberTable(other.swarm_id, self._verify, swarm.admission.verify_member)
         member_table.merge(join.record)
         known_rank, other_rank = (
-            swarm_rank(swarm.genesis, swarm.census),
+            swarm_rank(swarm.genesis, swarm.member_table),
             swarm_rank(other, member_table),
         )
         has_begun = not known_rank[0]
@@ -219,10 +219,12 @@ class SwarmRegistry:
 
         Requests of other peers do not keep a swarm alive.
         """
-        record = swarm.census.get(sender)
+        record = swarm.member_table.get(sender)
         if record is not None and record.status != LEFT:
             swarm.last_contact = self._clock()
 
     def _has_ended(self, swarm: _Swarm) -> bool:
-        all_left = len(swarm.census) > 0 and all(record.status == LEFT for record in swarm.census)
+        all_left = len(swarm.member_table) > 0 and all(
+            record.status == LEFT for record in swarm.member_table
+        )
         return all_left or self._clock() - swarm.last_contact > self._contact_timeout

@@ -30,8 +30,8 @@ from p2pfl_torrent.core.rounds.chunk_sources import chunk_sources, fills_by_chan
 from p2pfl_torrent.core.rounds.exchange_events import CloseRound
 from p2pfl_torrent.core.rounds.round_closing import select_contributions
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from tests.core.small_ledgers import WORLD, ledger, update
 from tests.core.small_models import finite_arrays, merge_plan, same_bits, specs
+from tests.core.small_registries import WORLD, make_registry, update
 
 FLOATS = ["F64", "F32", "F16", "BF16"]
 RULES = [
@@ -180,12 +180,12 @@ def test_every_rule_gives_the_same_bits_for_any_order_of_arrival(
     base = finite_arrays(WORLD.layout.spec, 98)
 
     def merged(arrived: Sequence[int]) -> dict[str, Array]:
-        made = ledger(*(held[k] for k in arrived))
+        made = make_registry(*(held[k] for k in arrived))
         for manifest, text in held:
             if manifest.round == 1:
                 made.mark_merged(manifest.update, [k for k in range(9) if text[k] == "#"], 1)
         found = select_contributions(
-            local=PeerId("a"), round=2, terms=terms.rounds, ledger=made, dead=set()
+            local=PeerId("a"), round=2, terms=terms.rounds, registry=made, dead=set()
         )
         close = CloseRound(2, "deadline", 4, found, (), (), 1.0, False, False, True)
         sources = chunk_sources(WORLD.layout, close, terms)

@@ -28,8 +28,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.chunk_sources import chunk_sources, importance_factor
 from p2pfl_torrent.core.rounds.exchange_events import CloseRound, Contribution, Substitute
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from tests.core.small_ledgers import WORLD, update
 from tests.core.small_models import merge_plan, same_bits
+from tests.core.small_registries import WORLD, update
 
 Floats = npt.NDArray[np.float32]
 

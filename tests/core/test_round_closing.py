@@ -25,7 +25,7 @@ from p2pfl_torrent.core.rounds.round_closing import (
 )
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
-from tests.core.small_ledgers import ledger, update
+from tests.core.small_registries import make_registry, update
 from tests.core.swarm_world import terms
 
 TERMS = terms(max_staleness=2, fill_max_age=2)
@@ -57,13 +57,15 @@ def stand(
 def count(
     made: UpdateRegistry, round: int, dead: set[PeerId] | None = None
 ) -> list[tuple[str, int, str]]:
-    found = select_contributions(local=A, round=round, terms=TERMS, ledger=made, dead=dead or set())
+    found = select_contributions(
+        local=A, round=round, terms=TERMS, registry=made, dead=dead or set()
+    )
     return [(c.manifest.owner, c.manifest.round, c.status) for c in found]
 
 
 def test_progress_is_measured_by_the_updates_that_others_announced() -> None:
     mine, whole, part = update(2), update(2, "b"), update(2, "c")
-    made = ledger((mine, "#########"), (whole, "#########"), (part, "##......."))
+    made = make_registry((mine, "#########"), (whole, "#########"), (part, "##......."))
     state = stand(made, Verified({part.update: 700}, {part.update}), {A: 1, B: 1, C: 1})
     assert state == RoundProgress((C,), False, True, SIZE + 700, 2 * SIZE, SIZE - 700, viable=True)
     assert state.completeness == (SIZE + 700) / (2 * SIZE)
@@ -86,7 +88,7 @@ def test_a_round_is_viable_with_the_critical_chunks_of_a_quorum() -> None:
     (first, second, third), (of_c, *_) = critical(b, 0.3), critical(c, 0.3)
 
     def viable(held_b: str, held_c: str, live: str = "abcd", round: int = 2) -> bool:
-        made = ledger((mine, "#########"), (b, held_b), (c, held_c), critical_share=0.3)
+        made = make_registry((mine, "#########"), (b, held_b), (c, held_c), critical_share=0.3)
         downloads = Verified({}, set())
         return stand(made, downloads, {PeerId(name): 1 for name in live}, round).viable
 
@@ -104,7 +106,7 @@ def others_of(manifest: Manifest) -> list[int]:
 
 
 def test_a_newcomer_does_not_count_for_the_quorum_before_its_first_round() -> None:
-    made = ledger((update(2), "#########"), (update(2, "b"), "#########"))
+    made = make_registry((update(2), "#########"), (update(2, "b"), "#########"))
     live = {A: 1, B: 1, C: 1, PeerId("d"): 1}
     newcomer = PeerId("e")
     assert stand(made, Verified({}, set()), {**live, newcomer: 3}).viable
@@ -114,20 +116,20 @@ def test_a_newcomer_does_not_count_for_the_quorum_before_its_first_round() -> No
 def test_a_contribution_has_the_share_of_critical_chunks_that_are_here() -> None:
     b = update(2, "b")
     (first, *_) = critical(b, 0.5)
-    made = ledger((b, without(b, first)), critical_share=0.5)
-    (found,) = select_contributions(local=A, round=2, terms=TERMS, ledger=made, dead=set())
+    made = make_registry((b, without(b, first)), critical_share=0.5)
+    (found,) = select_contributions(local=A, round=2, terms=TERMS, registry=made, dead=set())
     assert found.critical_completeness == pytest.approx(4 / 5)
 
 
 def test_a_round_without_other_updates_is_complete() -> None:
-    state = stand(ledger((update(2), "#########")), Verified({}, set()), {A: 1})
+    state = stand(make_registry((update(2), "#########")), Verified({}, set()), {A: 1})
     assert state.completeness == 1.0
     assert not state.waiting_for
     assert not state.has_missing
 
 
 def test_a_round_waits_neither_for_newcomers_nor_for_equivocators() -> None:
-    made = ledger((update(2, "b"), "........."))
+    made = make_registry((update(2, "b"), "........."))
     made.record_header(update(2, "b", salt="other").signed)
     state = stand(made, Verified({}, set()), {A: 1, B: 1, C: 3})
     assert state.waiting_for == ()
@@ -135,7 +137,7 @@ def test_a_round_waits_neither_for_newcomers_nor_for_equivocators() -> None:
 
 
 def test_which_updates_are_merged_and_with_which_status() -> None:
-    made = ledger(
+    made = make_registry(
         (update(2, "a"), "#########"),
         (update(2, "b"), "##......."),
         (update(2, "c"), "........."),
@@ -149,19 +151,21 @@ def test_which_updates_are_merged_and_with_which_status() -> None:
 
 
 def test_a_late_update_has_less_weight() -> None:
-    made = ledger((update(1, "b"), "#########"))
+    made = make_registry((update(1, "b"), "#########"))
     for round in (1, 2, 3):
-        (found,) = select_contributions(local=A, round=round, terms=TERMS, ledger=made, dead=set())
+        (found,) = select_contributions(
+            local=A, round=round, terms=TERMS, registry=made, dead=set()
+        )
         assert found.weight == 10 * staleness_factor(round - 1)
-    assert select_contributions(local=A, round=4, terms=TERMS, ledger=made, dead=set()) == ()
+    assert select_contributions(local=A, round=4, terms=TERMS, registry=made, dead=set()) == ()
 
 
 def test_missing_chunks_are_replaced_by_older_ones_up_to_an_age() -> None:
     old, older, part = update(2, "b"), update(1, "b"), update(4, "b")
-    made = ledger((older, "#########"), (old, "####....."), (part, "##......."))
+    made = make_registry((older, "#########"), (old, "####....."), (part, "##......."))
     made.mark_merged(old.update, range(4), 2)
     made.mark_merged(older.update, range(9), 1)
-    (found,) = select_contributions(local=A, round=4, terms=TERMS, ledger=made, dead=set())
+    (found,) = select_contributions(local=A, round=4, terms=TERMS, registry=made, dead=set())
     assert found.chunks == (0, 1)
     # The oldest is three rounds old.
     assert found.substitutes == {2: Substitute(old.update, 10.0), 3: Substitute(old.update, 10.0)}
@@ -169,13 +173,13 @@ def test_missing_chunks_are_replaced_by_older_ones_up_to_an_age() -> None:
 
 def test_an_older_substitute_has_less_weight_but_never_none() -> None:
     first, second, part = update(1, "b"), update(2, "b"), update(3, "b")
-    made = ledger((first, "#########"), (second, "####....."), (part, "##......."))
+    made = make_registry((first, "#########"), (second, "####....."), (part, "##......."))
     made.mark_merged(first.update, range(9), 1)
     made.mark_merged(second.update, range(4), 2)
 
     def weights(decay: float) -> list[float]:
         agreed = msgspec.structs.replace(TERMS, fill_decay=decay)
-        (found,) = select_contributions(local=A, round=3, terms=agreed, ledger=made, dead=set())
+        (found,) = select_contributions(local=A, round=3, terms=agreed, registry=made, dead=set())
         return [fill.weight / found.weight for _, fill in sorted(found.substitutes.items())]
 
     assert weights(0.25) == [0.25] * 2 + [0.0625] * 5
@@ -185,17 +189,17 @@ def test_an_older_substitute_has_less_weight_but_never_none() -> None:
 @pytest.mark.parametrize("fill", ["renormalise", "round_start"])
 def test_with_other_fills_no_older_chunk_is_used(fill: str) -> None:
     old, part = update(1, "b"), update(2, "b")
-    made = ledger((old, "#########"), (part, "##......."))
+    made = make_registry((old, "#########"), (part, "##......."))
     made.mark_merged(old.update, range(9), 1)
     agreed = msgspec.structs.replace(TERMS, fill=fill)
-    (found,) = select_contributions(local=A, round=2, terms=agreed, ledger=made, dead=set())
+    (found,) = select_contributions(local=A, round=2, terms=agreed, registry=made, dead=set())
     assert (found.chunks, dict(found.substitutes)) == ((0, 1), {})
 
 
 def test_a_late_update_that_is_merged_is_no_substitute_too() -> None:
     late, part = update(1, "b"), update(2, "b")
-    made = ledger((late, "#########"), (part, "##......."))
-    found = select_contributions(local=A, round=2, terms=TERMS, ledger=made, dead=set())
+    made = make_registry((late, "#########"), (part, "##......."))
+    found = select_contributions(local=A, round=2, terms=TERMS, registry=made, dead=set())
     assert [(c.manifest.round, dict(c.substitutes)) for c in found] == [(1, {}), (2, {})]
 
 
@@ -213,7 +217,7 @@ def test_the_most_common_start_is_chosen_and_of_two_the_lower() -> None:
 
 def test_an_expired_update_is_reported_once() -> None:
     first, second = update(1, "b"), update(2, "c")
-    made = ledger((first, "#........"), (second, "........."))
+    made = make_registry((first, "#........"), (second, "........."))
     assert [known.manifest.owner for known in expired_updates(made, 4, 2)] == [B]
     made[first.update].reported_dropped = True
     assert expired_updates(made, 4, 2) == []

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
-from tests.core.small_ledgers import bits, ledger, update
+from tests.core.small_registries import bits, make_registry, update
 
 A = PeerId("a")
 
@@ -21,14 +21,14 @@ def mergeable(registry: UpdateRegistry, round: int, staleness: int = 2) -> list[
 
 
 def test_mergeable_updates_are_sorted_and_recent() -> None:
-    registry = ledger(*((update(r, o), "#########") for r in (3, 1, 2, 4) for o in "ba"))
+    registry = make_registry(*((update(r, o), "#########") for r in (3, 1, 2, 4) for o in "ba"))
     assert mergeable(registry, 3) == [("a", 1), ("a", 2), ("a", 3), ("b", 1), ("b", 2), ("b", 3)]
     assert mergeable(registry, 4, 1) == [("a", 3), ("a", 4), ("b", 3), ("b", 4)]
 
 
 def test_an_update_is_merged_once() -> None:
     first = update(1)
-    registry = ledger((first, "#########"))
+    registry = make_registry((first, "#########"))
     registry.mark_merged(first.update, range(9), 1)
     assert mergeable(registry, 1) == mergeable(registry, 2) == []
     assert registry[first.update].merged_in == 1
@@ -36,7 +36,7 @@ def test_an_update_is_merged_once() -> None:
 
 def test_merged_updates_are_restored_after_a_restart() -> None:
     first = update(1)
-    registry = ledger((first, "####....."))
+    registry = make_registry((first, "####....."))
     registry.restore_merged({first.update: 1, UpdateId(b"x" * 32): 1})
     assert mergeable(registry, 2) == []
     assert registry.rounds_since_merged(A, 3) == [2, 2, 2, 2, 3, 3, 3, 3, 3]
@@ -44,7 +44,7 @@ def test_merged_updates_are_restored_after_a_restart() -> None:
 
 def test_equivocation_excludes_both_updates_and_is_reported_once() -> None:
     first, second, third = update(1), update(1, salt="x"), update(1, salt="y")
-    registry = ledger((first, "#########"), (update(2), "#########"))
+    registry = make_registry((first, "#########"), (update(2), "#########"))
     proof = registry.record_header(second.signed)
     assert proof is not None
     assert (proof.owner, proof.round, proof.first, proof.second) == (
@@ -66,7 +66,7 @@ def test_equivocation_excludes_both_updates_and_is_reported_once() -> None:
 
 def test_the_latest_version_of_a_chunk_is_the_substitute() -> None:
     old, new = update(1), update(3)
-    registry = ledger((old, "#########"), (new, "##......."))
+    registry = make_registry((old, "#########"), (new, "##......."))
     assert registry.find_substitute(A, 0, 4, 5) == new.update
     assert registry.find_substitute(A, 8, 4, 5) == old.update
     assert registry.find_substitute(A, 8, 4, 2) is None  # three rounds old
@@ -81,7 +81,7 @@ def test_the_latest_version_of_a_chunk_is_the_substitute() -> None:
 
 def test_a_deleted_update_is_no_substitute() -> None:
     old = update(1)
-    registry = ledger((old, "#########"))
+    registry = make_registry((old, "#########"))
     registry.remove(old.update)
     registry.remove(old.update)
     assert registry.find_substitute(A, 0, 2, 5) is None
@@ -102,7 +102,7 @@ def test_publishers_are_known_from_their_headers() -> None:
 
 def test_updates_in_earlier_aggregates() -> None:
     first, second, third = update(1), update(1, "b"), update(2)
-    registry = ledger((first, "#########"), (second, "#########"), (third, "#########"))
+    registry = make_registry((first, "#########"), (second, "#########"), (third, "#########"))
     registry.mark_merged(first.update, [], 1)
     registry.mark_merged(third.update, [], 2)
     assert registry.merged_before(2) == {first.update: 1}

@@ -39,7 +39,7 @@ from tests.core.swarm_world import World, exchanging
 HELLO = m.Hello(b"s" * 32, 1, False, b"")
 
 
-class Surroundings:
+class AcceptingCallbacks:
     """A peer that accepts everybody and ignores all reports."""
 
     def make_hello(self, wanted: bool) -> m.Hello:
@@ -129,7 +129,7 @@ def make_exchange() -> tuple[World, ExchangeDriver]:
     world = exchanging()
     store = cast(UpdateStore, None)
     swarm = world["a"].swarm
-    return world, ExchangeDriver(swarm, store, NoDialer(), Surroundings(), random.Random(1))
+    return world, ExchangeDriver(swarm, store, NoDialer(), AcceptingCallbacks(), random.Random(1))
 
 
 async def test_requests_of_a_peer_that_does_not_read_answers_are_not_read(

@@ -16,14 +16,14 @@ from p2pfl_torrent.core.transfer.messages import Message
 from p2pfl_torrent.exchange.exchange_driver import PING_INTERVAL, ExchangeDriver
 from p2pfl_torrent.exchange.interfaces import MessageStream, UpdateStore
 from tests.core.swarm_world import exchanging
-from tests.exchange.test_bounds import HELLO, FakeChannel, Surroundings
+from tests.exchange.test_bounds import HELLO, AcceptingCallbacks, FakeChannel
 
 STOPS_AT = 30.0  # when the neighbour stops sending, in seconds
 ROUND_TRIP = 0.25  # seconds
 HOLDER = PeerId("b")
 
 
-class Listening(Surroundings):
+class Listening(AcceptingCallbacks):
     """Records when the neighbour showed signs of life, and the round trips."""
 
     def __init__(self) -> None:

@@ -39,7 +39,7 @@ class CountingBuffer:
         self.credit = 0
         self.held = 0
         self.reservations = Reservations()
-        self.inbox = ReceiveBuffer(self._give, self._hold, BufferPool(), self.reservations)
+        self.buffer = ReceiveBuffer(self._give, self._hold, BufferPool(), self.reservations)
 
     def _give(self, count: int) -> None:
         assert count >= 0
@@ -53,14 +53,14 @@ class CountingBuffer:
         """Add data as the connection does: directly into the reader's memory if there is any."""
         view = memoryview(data)
         while view:
-            room = self.inbox.get_buffer()
+            room = self.buffer.get_buffer()
             if 0 < len(room) <= len(view):
                 count = len(room)
                 room[:] = view[:count]
-                self.inbox.buffer_updated(count)
+                self.buffer.buffer_updated(count)
             else:
                 count = min(len(view), 7)
-                self.inbox.data_received(view[:count])
+                self.buffer.data_received(view[:count])
             view = view[count:]
 
 
@@ -76,7 +76,7 @@ def frame(body: bytes) -> bytes:
 
 
 async def next_frame(box: CountingBuffer) -> bytes:
-    head, body = await box.inbox.read_frame(HEAD, body_bytes)
+    head, body = await box.buffer.read_frame(HEAD, body_bytes)
     assert body_bytes(head) == len(body)
     return bytes(body)
 
@@ -88,20 +88,20 @@ async def test_cancelled_reads_return_credit_once() -> None:
         sent += bytes([round]) * 10
         with trio.CancelScope() as cancelled:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(box.inbox.read_exactly, 501)
+                nursery.start_soon(box.buffer.read_exactly, 501)
                 await wait_all_tasks_blocked()
                 box.put(bytes([round]) * 10)
                 cancelled.cancel()
     assert box.credit <= len(sent)
     assert box.held == len(sent)
-    assert await box.inbox.read_exactly(500) == sent
+    assert await box.buffer.read_exactly(500) == sent
     assert (box.credit, box.held) == (500, 0)
 
 
 async def test_frames_can_be_read_after_a_cancelled_read() -> None:
     box = CountingBuffer()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(box.inbox.read_exactly, 100)
+        nursery.start_soon(box.buffer.read_exactly, 100)
         await wait_all_tasks_blocked()
         box.put(frame(b"first") + frame(b"second")[:4])
         await wait_all_tasks_blocked()
@@ -139,7 +139,7 @@ async def _take_frames(
 
     async def take() -> None:
         if num_before:
-            assert await box.inbox.read_exactly(num_before) == stream[:num_before]
+            assert await box.buffer.read_exactly(num_before) == stream[:num_before]
         while len(got) < len(bodies):
             got.append(await next_frame(box))
 
@@ -154,7 +154,7 @@ async def _take_frames(
     assert got == bodies
     assert box.credit == len(stream)
     assert box.held == 0
-    assert not box.inbox.has_unread_data
+    assert not box.buffer.has_unread_data
 
 
 async def test_credit_is_returned_when_frames_are_read() -> None:
@@ -197,10 +197,10 @@ async def test_stream_ends_while_a_message_waits_for_memory(is_whole: bool) -> N
     last = os.urandom(MAX_UNRESERVED + 1)
     box.put(frame(last)[: None if is_whole else -1])
     assert box.held <= len(last)
-    box.inbox.end_stream(Ended())
+    box.buffer.end_stream(Ended())
     if is_whole:
         assert await next_frame(box) == last
-    assert box.inbox.has_unread_data == (not is_whole)
+    assert box.buffer.has_unread_data == (not is_whole)
     with pytest.raises(Ended):
         await next_frame(box)
 
@@ -234,10 +234,10 @@ async def test_rejected_header_ends_reading() -> None:
 async def test_received_data_can_be_read_after_the_end() -> None:
     box = CountingBuffer()
     box.put(frame(b"last") + b"\0")
-    box.inbox.end_stream(Ended())
-    box.inbox.end_stream(ZeroDivisionError())
+    box.buffer.end_stream(Ended())
+    box.buffer.end_stream(ZeroDivisionError())
     assert await next_frame(box) == b"last"
-    assert box.inbox.has_unread_data
+    assert box.buffer.has_unread_data
     for _ in range(2):
         with pytest.raises(Ended):
             await next_frame(box)
@@ -285,7 +285,7 @@ async def test_number_of_received_body_bytes() -> None:
         nursery.start_soon(next_frame, box)
         await wait_all_tasks_blocked()
         box.put(frame(bytes(1000))[: HEAD + 300])
-        assert box.inbox.partial_bytes == 300
+        assert box.buffer.partial_bytes == 300
         nursery.cancel_scope.cancel()
 
 
@@ -333,11 +333,11 @@ async def test_reset_during_a_read_does_not_return_partial_data() -> None:
 
         async def read(box: CountingBuffer = box) -> None:
             with pytest.raises(Ended):
-                await box.inbox.read_exactly(6)
+                await box.buffer.read_exactly(6)
 
         async def reset(box: CountingBuffer = box) -> None:
-            box.inbox.discard()
-            box.inbox.end_stream(Ended())
+            box.buffer.discard()
+            box.buffer.end_stream(Ended())
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read)
@@ -348,8 +348,8 @@ async def test_reset_during_a_read_does_not_return_partial_data() -> None:
 async def test_second_reader_raises() -> None:
     box = CountingBuffer()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(box.inbox.read_some, 1)
+        nursery.start_soon(box.buffer.read_some, 1)
         await wait_all_tasks_blocked()
         with pytest.raises(trio.BusyResourceError):
-            await box.inbox.read_some(1)
+            await box.buffer.read_some(1)
         nursery.cancel_scope.cancel()

@@ -80,12 +80,12 @@ class Bulk:
     """A stream that sends much data and has no window."""
 
     stream_id: int
-    outbox: SendQueue
+    queue: SendQueue
 
     async def write(self, size: int) -> None:
         while size:
-            count = min(size, self.outbox.frame_limit)
-            await self.outbox.send_data(self, [memoryview(bytes(count))], count)
+            count = min(size, self.queue.frame_limit)
+            await self.queue.send_data(self, [memoryview(bytes(count))], count)
             size -= count
 
     def frame_cancelled(self, count: int) -> None:
@@ -94,23 +94,23 @@ class Bulk:
 
 async def test_control_frames_go_first_and_streams_take_turns(autojump_clock: MockClock) -> None:
     link = Link(rate=1e9)
-    outbox = SendQueue(link)
+    queue = SendQueue(link)
     async with trio.open_nursery() as nursery:
         async with trio.open_nursery() as writing:
             for number in (1, 3, 5):
-                writing.start_soon(Bulk(number, outbox).write, 1 << 20)
+                writing.start_soon(Bulk(number, queue).write, 1 << 20)
             await trio.testing.wait_all_tasks_blocked()
-            outbox.send_control(PING, SYN, 0)
-            outbox.send_window_update(3, 1000)
-            outbox.send_window_update(3, 24)
-            nursery.start_soon(outbox.run)
+            queue.send_control(PING, SYN, 0)
+            queue.send_window_update(3, 1000)
+            queue.send_window_update(3, 24)
+            nursery.start_soon(queue.run)
         nursery.cancel_scope.cancel()
     sent = [what for _, what in link.frames_sent]
     assert sent[:2] == [(PING, 0, 0), (WINDOW_UPDATE, 3, 1024)]
     numbers = [number for kind, number, _ in sent if kind == DATA]
     turns = [set(numbers[n : n + 3]) for n in range(0, len(numbers) - 3, 3)]
     assert turns == [{1, 3, 5}] * len(turns)
-    assert outbox.bytes_sent == 3 << 20
+    assert queue.bytes_sent == 3 << 20
 
 
 @pytest.mark.parametrize("before", [16_000, 5_000_000, 20_000_000, 1_000_000_000])
@@ -120,39 +120,39 @@ async def test_heartbeats_wait_only_for_short_frames_after_the_rate_drops(
 ) -> None:
     """A stream sends data, and pings are sent each second, while the link's rate drops."""
     link = Link(rate=before)
-    outbox = SendQueue(link)
+    queue = SendQueue(link)
     waits: list[float] = []
 
     async def send_pings() -> None:
         for number in range(1000, 1030):
             sent_at = trio.current_time()
-            outbox.send_control(PING, SYN, 0, number)
-            await outbox.flush()
+            queue.send_control(PING, SYN, 0, number)
+            await queue.flush()
             waits.append(trio.current_time() - sent_at)
             await trio.sleep(1)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(outbox.run)
-        nursery.start_soon(Bulk(1, outbox).write, 1 << 30)
+        nursery.start_soon(queue.run)
+        nursery.start_soon(Bulk(1, queue).write, 1 << 30)
         await trio.sleep(5 if before < 1_000_000 else 0.5)
         link.rate = kbit * 125
-        begun = outbox.frame_limit
+        begun = queue.frame_limit
         assert begun <= max(FIRST_FRAME, before * FAST_FRAME)
         await send_pings()
         nursery.cancel_scope.cancel()
     # The size of two frames was chosen for the old rate: the current one and the next in the queue.
     assert max(waits[:2]) <= begun / link.rate * 1.1 + SLOW_FRAME
     assert max(waits[2:]) <= max(SLOW_FRAME, MIN_FRAME / link.rate) * 1.1
-    assert outbox.frame_limit >= MIN_FRAME
-    assert link.unsent == max(MIN_FRAME, outbox.frame_limit // UNSENT_DIVISOR)
+    assert queue.frame_limit >= MIN_FRAME
+    assert link.unsent == max(MIN_FRAME, queue.frame_limit // UNSENT_DIVISOR)
 
 
 async def test_fast_link_gets_large_frames(autojump_clock: MockClock) -> None:
     link = Link(rate=1e9)
-    outbox = SendQueue(link)
+    queue = SendQueue(link)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(outbox.run)
-        await Bulk(1, outbox).write(16 << 20)
+        nursery.start_soon(queue.run)
+        await Bulk(1, queue).write(16 << 20)
         nursery.cancel_scope.cancel()
     assert link.frames_sent[-2][1] == (DATA, 1, MAX_FRAME)
     assert MAX_FRAME <= 1 << 20  # other implementations of yamux accept no larger ones
@@ -162,12 +162,12 @@ async def test_large_parts_are_not_copied(
     autojump_clock: MockClock,
 ) -> None:
     link = Link(rate=1e9)
-    outbox = SendQueue(link)
-    outbox.frame_limit = MAX_FRAME
+    queue = SendQueue(link)
+    queue.frame_limit = MAX_FRAME
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(outbox.run)
+        nursery.start_soon(queue.run)
         head, body = b"head of a piece", bytes(200_000)
-        await outbox.send_data(Bulk(1, outbox), [head, body], len(head) + len(body))
+        await queue.send_data(Bulk(1, queue), [head, body], len(head) + len(body))
         nursery.cancel_scope.cancel()
     assert link.messages == [HEADER.size + len(head), 65519, 65519, 65519, 200_000 - 3 * 65519]
 
@@ -184,25 +184,25 @@ class FastLink(Link):
 
 
 async def an_idle_outbox(nursery: trio.Nursery, link: Link) -> SendQueue:
-    outbox = SendQueue(link)
-    nursery.start_soon(outbox.run)
+    queue = SendQueue(link)
+    nursery.start_soon(queue.run)
     await trio.testing.wait_all_tasks_blocked()
-    return outbox
+    return queue
 
 
 async def test_frame_is_sent_at_once_if_the_kernel_accepts_it() -> None:
     async with trio.open_nursery() as nursery:
         link = FastLink(rate=1e9)
-        outbox = await an_idle_outbox(nursery, link)
-        bulk = Bulk(1, outbox)
-        await outbox.send_data(bulk, [b"first"], 5)
+        queue = await an_idle_outbox(nursery, link)
+        bulk = Bulk(1, queue)
+        await queue.send_data(bulk, [b"first"], 5)
         assert link.frames_sent[-1][1] == (DATA, 1, 5)
-        outbox.send_control(PING, SYN, 0)
-        await outbox.send_data(bulk, [b"second"], 6)
+        queue.send_control(PING, SYN, 0)
+        await queue.send_data(bulk, [b"second"], 6)
         sent = [what for _, what in link.frames_sent]
         assert sent == [(DATA, 1, 5), (PING, 0, 0), (DATA, 1, 6)]  # control frames still go first
         nursery.cancel_scope.cancel()
-    assert outbox.bytes_sent == 11
+    assert queue.bytes_sent == 11
 
 
 @pytest.mark.parametrize("turn", [0.0, 1e9])
@@ -219,17 +219,17 @@ async def test_fast_writer_lets_other_tasks_run_and_can_be_cancelled(
             await trio.lowlevel.checkpoint()
 
     async with trio.open_nursery() as nursery:
-        outbox = await an_idle_outbox(nursery, FastLink(rate=1e9))
-        bulk = Bulk(1, outbox)
-        await outbox.send_data(bulk, [b"x"], 1)  # starts a time slice
+        queue = await an_idle_outbox(nursery, FastLink(rate=1e9))
+        bulk = Bulk(1, queue)
+        await queue.send_data(bulk, [b"x"], 1)  # starts a time slice
         async with trio.open_nursery() as running:
             running.start_soon(other)
             for _ in range(100):
-                await outbox.send_data(bulk, [b"x"], 1)
+                await queue.send_data(bulk, [b"x"], 1)
             assert turns >= 99 if turn == 0 else turns <= 1
             with trio.CancelScope() as scope:
                 scope.cancel()
-                await outbox.send_data(bulk, [b"x"], 1)
+                await queue.send_data(bulk, [b"x"], 1)
             assert scope.cancelled_caught
             running.cancel_scope.cancel()
         nursery.cancel_scope.cancel()
@@ -250,13 +250,13 @@ async def test_unfinished_frame_fails_when_the_connection_closes(
 ) -> None:
     """The frame is started in the same turn of the event loop that cancels the sending task."""
     link = FullLink(rate=1e9)
-    outbox = SendQueue(link)
+    queue = SendQueue(link)
 
     async def sending() -> None:
         try:
-            await outbox.run()
+            await queue.run()
         finally:
-            outbox.close()
+            queue.close()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(sending)
@@ -265,5 +265,5 @@ async def test_unfinished_frame_fails_when_the_connection_closes(
         with trio.fail_after(60) as patience:
             patience.shield = True
             with pytest.raises(MuxedStreamError):
-                await outbox.send_data(Bulk(1, outbox), [b"half"], 4)
+                await queue.send_data(Bulk(1, queue), [b"half"], 4)
     assert link.begun.ended

@@ -357,11 +357,11 @@ async def test_long_messages_wait_for_memory(in_frames: bool) -> None:
     """Forty messages of 1 MiB, all started at once by a peer that keeps to its windows."""
     conn, size, done = a_conn(), 1 << 20, []
 
-    async def take(inbox: ReceiveBuffer) -> None:
+    async def take(buffer: ReceiveBuffer) -> None:
         if in_frames:
-            done.append(len((await inbox.read_frame(1, lambda head: size - 1))[1]) + 1)
+            done.append(len((await buffer.read_frame(1, lambda head: size - 1))[1]) + 1)
         else:
-            done.append(len(await inbox.read_exactly(size)))
+            done.append(len(await buffer.read_exactly(size)))
 
     left = dict.fromkeys(range(2, 82, 2), size)
     async with trio.open_nursery() as nursery:

@@ -23,7 +23,7 @@ from p2pfl_torrent.peer.base_models import MAX_FETCHED, BaseModels
 from p2pfl_torrent.peer.state_fetcher import StateFetcher
 from p2pfl_torrent.simulation.simulated_network import sign_as
 from p2pfl_torrent.store import Checkpoints, Store
-from tests.core.small_ledgers import WORLD, update
+from tests.core.small_registries import WORLD, update
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (4, 2)),))
 LAYOUT = replace(cut_model(SPEC, num_chunks=1, block_size=64), compression=Compression("topk"))

@@ -18,7 +18,7 @@ from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.peer.base_models import Residuals
 from p2pfl_torrent.peer.peer_runtime import KEPT_CHECKPOINTS, kept_checkpoints
 from p2pfl_torrent.peer.swarm_member import CheckpointSource
-from tests.core.small_ledgers import WORLD
+from tests.core.small_registries import WORLD
 from tests.peer.processes import Member as Process
 from tests.peer.processes import bootstrap_node, swarm, until
 from tests.peer.swarms import Member, all_done

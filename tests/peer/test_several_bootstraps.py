@@ -175,7 +175,7 @@ def register_members(node: Bootstrap, of: Genesis, members: int) -> None:
         identity = Identity.ephemeral()
         peer = PeerId(identity.peer_id)
         record = sign_record(peer, of.swarm_id, 1, ACTIVE, 1, ["/memory/x"], identity.sign)
-        swarm.census.merge(encode_batch([record]))
+        swarm.member_table.merge(encode_batch([record]))
 
 
 async def find(*bootstrap: Bootstrap) -> Genesis:

@@ -914,7 +914,7 @@ class ExchangeMachine:
             local=self.local,
             round=self.round,
             terms=self.terms,
-            ledger=self.registry,
+            registry=self.registry,
             dead=self.dead,
             weight=lambda owner, samples: self.mode.weight(owner, self.round, samples),
             # After the last round, the others never merge late updates. Without them, too, this

@@ -205,7 +205,7 @@ def select_contributions(
     local: PeerId,
     round: int,
     terms: RoundTerms,
-    ledger: UpdateRegistry,
+    registry: UpdateRegistry,
     dead: Collection[PeerId],
     weight: Callable[[PeerId, int], float] = lambda owner, num_samples: float(num_samples),
     without_late: bool = False,
@@ -217,14 +217,14 @@ def select_contributions(
     incomplete one of an earlier round, is left for the next round unless it would then be too old.
 
     Args:
-        ledger: the known updates.
+        registry: the known updates.
         weight: returns the weight of an owner's update, from its number of samples.
         without_late: leave out the updates of this round that arrived after its deadline, unless
             there are no others. So a peer that is late itself gets the same average as the others.
     """
     mergeable = [
         known
-        for known in ledger.mergeable(round, terms.max_staleness)
+        for known in registry.mergeable(round, terms.max_staleness)
         if _is_merged_now(known, round - known.manifest.round, terms.max_staleness)
     ]
     if without_late:
@@ -245,7 +245,7 @@ def select_contributions(
                 manifest=known.manifest,
                 weight=discounted,
                 chunks=tuple(chunk for chunk in known.held if chunk in known.wanted),
-                substitutes=_find_substitutes(known, discounted, round, terms, ledger, merged),
+                substitutes=_find_substitutes(known, discounted, round, terms, registry, merged),
                 status=_status(known, staleness, owner in dead),
                 critical_completeness=known.critical_completeness,
                 wanted=tuple(known.wanted),

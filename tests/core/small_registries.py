@@ -22,7 +22,7 @@ def update(round: int, owner: str = "a", salt: str = "") -> Manifest:
     return WORLD.update(owner, round, salt=salt)
 
 
-def ledger(*held: tuple[Manifest, str], critical_share: float = 0.3) -> UpdateRegistry:
+def make_registry(*held: tuple[Manifest, str], critical_share: float = 0.3) -> UpdateRegistry:
     made = UpdateRegistry(9, critical_share)
     for manifest, chunks in held:
         assert made.record_header(manifest.signed) is None
