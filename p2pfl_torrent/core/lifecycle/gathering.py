@@ -174,6 +174,8 @@ class Gatherer:
         """Decide what to do next. ``own_round`` is ``Gathering.own``."""
         gathering = self.here(own_round)
         self.furthest = await self._ask(gathering)
+        # Members may have left during the wait for answers; those that came were not asked.
+        gathering = min(gathering, self.here(own_round), key=lambda each: each.here)
         now = self._runtime.now()
         # A peer without weights waits for others to begin, and they may have started later.
         is_behind = own_round == 0 and gathering.is_restart

@@ -122,6 +122,14 @@ async def test_with_default_settings_two_of_five_begin_after_a_countdown() -> No
     assert re.fullmatch(r"waits up to [\d.]+ s for 3 more members: 2 of 5 are here", last or "")
 
 
+async def test_members_that_leave_while_they_are_asked_do_not_count() -> None:
+    runtime = FakeRuntime()
+    runtime.members = lambda: [] if runtime.asked else OTHERS
+    gatherer = lifecycle(runtime).gatherer(60.0)
+    assert gatherer.here(own_round=2).here >= gatherer.needed
+    assert await gatherer.next_step(own_round=2) is Step.WAIT
+
+
 async def test_members_are_asked_ever_more_rarely() -> None:
     runtime = FakeRuntime()
     began = runtime.time
