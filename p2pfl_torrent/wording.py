@@ -50,6 +50,7 @@ def in_rounds(numbers: Iterable[int]) -> str:
 
 
 ALONE = "{who} {was} alone {when}: no other update was merged"
+VALUES_CUT = "Changes of {who} were cut {when}: raise federate.secure_range"
 LATE = "{who} {was} too late {when} and caught up with the others"
 """Sentences for ``describe_rounds``."""
 
@@ -130,4 +131,12 @@ def describe_privacy_loss(updates: int, epsilon: float, record_epsilon: float, d
         f"Privacy loss after {counted(updates, 'update')}: epsilon {rounded_up(epsilon)} for a "
         f"site's contribution, {rounded_up(record_epsilon)} for any change of its records, with "
         f"delta {delta:g}."
+    )
+
+
+def describe_unsummed(names: Sequence[str]) -> str:
+    """Warn that some members were missing from secure sums."""
+    return (
+        f"sums lacked {named(sorted(names))}, and comparing sums with and without a member tells "
+        "about its update"
     )

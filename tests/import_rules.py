@@ -66,7 +66,9 @@ TRIO = "trio outcome exceptiongroup"
 BELOW_PEER = "config core exchange learning metrics overlay protocols runlog statistics store"
 
 RULES = {
-    "core": may_import("", "blake3 numpy networkx safetensors msgspec zstandard", pure=True),
+    "core": may_import(
+        "", "blake3 cryptography numpy networkx safetensors msgspec zstandard", pure=True
+    ),
     "store": may_import("core", "blake3 numpy safetensors msgspec"),
     "exchange": may_import("core", f"{TRIO} numpy msgspec"),
     "protocols": may_import("core exchange", f"{TRIO} libp2p multiaddr msgspec numpy"),
@@ -97,7 +99,16 @@ RULES = {
     "__main__": may_import("cli"),
 }
 
-CORE_LAYERS = ("model", "privacy", "transfer", "membership", "rounds", "reduce", "lifecycle")
+CORE_LAYERS = (
+    "model",
+    "privacy",
+    "secure_sums",
+    "transfer",
+    "membership",
+    "rounds",
+    "reduce",
+    "lifecycle",
+)
 """The packages in core, the lowest first. Each may import those below it.
 
 All may import the modules directly in core, such as ``core.peers``.

@@ -316,7 +316,8 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "federate.fragment_share", "topology.custom_graph", "topology.members",
         "chunk.importance_config.l2_norm.depth_boost",
         "chunk.importance_config.l2_norm.normalize_by_size",
-        "privacy.noise_multiplier",
+        "privacy.noise_multiplier", "privacy.conspirators",
+        "federate.secure_sums", "federate.secure_absent", "federate.secure_range",
         "chunk.include", "chunk.exclude", "chunk.norm_policy", "chunk.topk_share",
         "security.admission", "security.allow", "security.authorities", "security.invitation",
     }  # fmt: skip

@@ -14,9 +14,12 @@ import hashlib
 import json
 import os
 import resource
+import socket
+import struct
 import sys
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -24,6 +27,7 @@ from typing import IO
 OPEN = "open"  # peers are connected before the time starts
 DIALLED = "dialled"  # peers connect within the time
 SAMPLES = 100  # weight of each update, for systems that use weights
+TCP_BYTES_RECEIVED = struct.Struct("=128xQ")  # tcpi_bytes_received in Linux's struct tcp_info
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +112,19 @@ def cpu_seconds_with_children() -> float:
     return sum(ticks[pid] for pid in family) / os.sysconf("SC_CLK_TCK")
 
 
+def bytes_received() -> int:
+    """Return the bytes that this process has received on the TCP connections that are open."""
+    total = 0
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # it was closed meanwhile, or is another kind of socket
+            if not os.readlink(link).startswith("socket:"):
+                continue
+            with socket.fromfd(int(link.name), socket.AF_INET, socket.SOCK_STREAM) as own:
+                info = own.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES_RECEIVED.size)
+            total += TCP_BYTES_RECEIVED.unpack(info)[0]
+    return total
+
+
 def anonymous_bytes() -> int:
     """Return the resident memory that is not backed by files: what this process really needs."""
     with open("/proc/self/statm", "rb", buffering=0) as pages:
@@ -145,10 +162,12 @@ def run_single_call(
         cpu: returns the CPU time so far, for systems that start more processes.
     """
     read_line()
+    received = bytes_received()  # before any process starts
     print_json(prepared=True)
     read_line()
     used = cpu()
     work()
     print_json(ended=time.monotonic())
     read_line()
-    print_json(cpu_seconds=cpu() - used, digest=digest(), complete=is_right())
+    used, received = cpu() - used, bytes_received() - received
+    print_json(cpu_seconds=used, digest=digest(), complete=is_right(), received=received)

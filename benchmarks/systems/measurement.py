@@ -62,6 +62,7 @@ class RoundTiming:
         links_before: number of connections that still existed when peers should connect.
         duplicate_ratio: payload received more than once, divided by the payload, if reported.
         equal: whether all processes ended with the same result, and with the right one if known.
+        bytes_received: by all processes on their TCP connections; 0 if they do not report it.
     """
 
     seconds: float
@@ -71,6 +72,7 @@ class RoundTiming:
     links_before: int
     duplicate_ratio: float | None
     equal: bool
+    bytes_received: int = 0
 
 
 def write_updates(directory: Path, peers: int, megabytes: float) -> None:
@@ -169,6 +171,7 @@ def lap(
             and (expected is None or digests == {expected})
             and all(check.get("complete", True) for check in checks)
         ),
+        bytes_received=sum(check.get("received", 0) for check in checks),
     )
 
 

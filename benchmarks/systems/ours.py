@@ -1,8 +1,9 @@
 """A peer of our own swarm, with the real protocol, storage and averaging, but without torch.
 
-    python -m benchmarks.systems.ours TASK [reduce]
+    python -m benchmarks.systems.ours TASK [reduce [secure]]
 
 With ``reduce`` it uses that exchange mode, and the time ends when the peer has the average.
+``secure`` adds secure sums.
 
 The time includes all of ``exchange`` until the last update has arrived: also cutting, hashing,
 scoring and storing the peer's own update. In a round of the kind DIALLED, no peers are connected
@@ -15,6 +16,7 @@ import json
 import os
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 import trio
@@ -24,6 +26,7 @@ from benchmarks.systems.child import (
     DIALLED,
     SAMPLES,
     SystemTask,
+    bytes_received,
     cpu_seconds,
     print_json,
     read_task,
@@ -31,6 +34,7 @@ from benchmarks.systems.child import (
 from benchmarks.systems.mean import is_mean
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec
+from p2pfl_torrent.overlay.identity import Identity, key_file
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 
@@ -51,6 +55,20 @@ def configuration(task: SystemTask, bootstrap: list[str], reduces: bool) -> Peer
             "bittorrent": {"timeout": 600.0},
             "network": {"bootstrap": bootstrap},
         }
+    )
+
+
+def with_secure_sums(config: PeerConfig, task: SystemTask) -> PeerConfig:
+    """Give this peer a key that all processes can derive, and turn on secure sums among them."""
+    keys = [Identity.ephemeral(place.to_bytes(32, "big")) for place in range(task.peers)]
+    file = Path(task.scratch, "identity.key")
+    file.touch(mode=0o600)
+    file.write_bytes(key_file(keys[task.place]))
+    return config.with_values(
+        federate__secure_sums=True,
+        security__admission="allowlist",
+        security__allow=[key.peer_id for key in keys],
+        storage__state_dir=task.scratch,
     )
 
 
@@ -97,6 +115,7 @@ async def one_round(node: Node, update: dict[str, Array], task: SystemTask, redu
     if not line:
         return False
     links = ConnectionControl(node) if line.split()[1] == DIALLED else None
+    received = bytes_received()  # before any process starts
     print_json(prepared=True, links=await links.close() if links else 0)
     while (await next_line()).strip() == "part":
         print_json(prepared=True, links=await links.close() if links else 0)
@@ -108,10 +127,11 @@ async def one_round(node: Node, update: dict[str, Array], task: SystemTask, redu
     report, merged = result.report, time.monotonic()
     print_json(ended=merged if reduces else began + report.exchange_seconds, merged=merged)
     await next_line()
-    used = cpu_seconds() - used
+    used, received = cpu_seconds() - used, bytes_received() - received
     is_right = not reduces or is_mean(task, flat(result.weights or {}))
     print_json(
         cpu_seconds=used,
+        received=received,
         digest=report.model_hash,
         complete=report.closed_by == "complete" and is_right,
         payload=report.bytes_payload,
@@ -125,7 +145,7 @@ def flat(weights: dict[str, Array]) -> Array:
     return np.concatenate([array.reshape(-1) for array in weights.values()])
 
 
-async def main(task: SystemTask, reduces: bool) -> None:
+async def main(task: SystemTask, reduces: bool, is_secure: bool) -> None:
     shapes = shapes_of(task)
     rng = np.random.default_rng(task.place + 1)
     start = noise_weights(shapes, np.random.default_rng(0))
@@ -134,6 +154,8 @@ async def main(task: SystemTask, reduces: bool) -> None:
         print_json(address=None)
         bootstrap = [json.loads(await next_line())[0]]
     config = configuration(task, bootstrap, reduces)
+    if is_secure:
+        config = with_secure_sums(config, task)
     node = Node(config, shapes, start, on_address=None if task.place else tell_address)
     async with open_node(node):
         if not task.place:
@@ -149,4 +171,4 @@ def tell_address(address: str) -> None:
 
 if __name__ == "__main__":
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    trio.run(main, read_task(), "reduce" in sys.argv[2:])
+    trio.run(main, read_task(), "reduce" in sys.argv[2:], "secure" in sys.argv[2:])

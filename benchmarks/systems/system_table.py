@@ -47,6 +47,26 @@ HIVEMIND = Environment(
     borrows=("torch", "torchgen"),  # a CUDA build of torch has several gigabytes
 )
 
+FLOWER = Environment(
+    "flower",
+    # Without what only its web server and its installer of apps need.
+    tuple(
+        """
+        flwr==1.42.0 alembic==1.20.1 annotated-doc==0.0.7 annotated-types==0.8.0 anyio==4.16.0
+        certifi==2026.10.19.post1 cffi==2.1.1 charset-normalizer==3.5.3 click==8.5.1
+        cryptography==50.0.2 fastapi==0.138.2 greenlet==3.5.6 grpcio==1.86.1
+        grpcio-health-checking==1.81.1 h11==0.16.0 httpcore==1.0.9 httpx==0.29.0 idna==3.22
+        iterators==0.0.2 Mako==1.4.3 markdown-it-py==4.4.0 MarkupSafe==3.0.4 mdurl==0.1.2
+        numpy==2.4.6 packaging==25.0 pathspec==1.1.1 prompt_toolkit==3.0.53 protobuf==6.33.6
+        pycparser==3.12 pycryptodome==3.24.1 pydantic==2.14.4 pydantic_core==2.50.5 Pygments==2.21.1
+        PyYAML==6.0.5 requests==2.34.2 rich==14.3.4 shellingham==1.5.4 SQLAlchemy==2.1.10
+        starlette==1.3.1 tomli==2.5.0 tomli_w==1.2.0 typer==0.20.1 typing-inspection==0.4.5
+        typing_extensions==4.16.0 urllib3==2.8.1 uvicorn==0.49.0 wcwidth==0.9.6
+        """.split()
+    ),
+    (11, 12, 13),
+)
+
 
 @dataclass(frozen=True, slots=True)
 class System:
@@ -119,5 +139,17 @@ AVERAGING = {
     )
 }
 """The systems that `average` measures: each peer gets the average of all updates."""
+
+SUMMING = {
+    system.name: system
+    for system in (
+        System("reduce", "ours", ("reduce",), gathers=False, patience=600.0),
+        System("secure_sums", "ours", ("reduce", "secure"), gathers=False, patience=600.0),
+        System(
+            "flower", "flower_secagg", environment=FLOWER, servers=1, gathers=False, patience=600.0
+        ),
+    )
+}
+"""The systems that `secure_sums` measures."""
 
 DEFAULT = ("ours", "libtorrent", "gloo", "p2pfl", "central")

@@ -334,6 +334,8 @@ def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
     add("--rounds", type=_whole_number(1), default=4, metavar="R", help="number of rounds (4)")
     add("--mode", choices=_exchange_modes() if scenarios else None, default="swarm",
         metavar="MODE", help="exchange mode, as federate.mode (swarm)")  # fmt: skip
+    add("--secure-sums", action="store_true",
+        help="with --mode reduce: mask updates, as federate.secure_sums")  # fmt: skip
     add("--seed", type=_whole_number(0), metavar="S",
         help="first seed (0); a seed always gives the same run")  # fmt: skip
     add("--seeds", type=_whole_number(1), metavar="N",

@@ -118,6 +118,7 @@ def _peer(
     calibration = list(trainer.batches()) if config.chunk.norm_policy == "recalibrate" else None
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".* fall behind plain averaging")  # run() printed it
+        warnings.filterwarnings("ignore", "federate.secure_sums hides")  # likewise
         return Peer(
             config.with_values(
                 federate__on_merge="keep"

@@ -24,8 +24,9 @@ def run(arguments: Namespace) -> int:
     faults = tuple(map(parse_fault, arguments.mishap)) if arguments.mishap else None
     first = arguments.seed or 0
     seeds = arguments.seeds or (DEFAULT_SEEDS if arguments.seed is None else 1)
+    sizes = arguments.scenario, arguments.peers, arguments.rounds
     cases = [
-        Case(arguments.scenario, arguments.peers, arguments.rounds, seed, faults, arguments.mode)
+        Case(*sizes, seed, faults, arguments.mode, arguments.secure_sums)
         for seed in range(first, first + seeds)
     ]
     output, failed_cases = progress_stream(arguments.json), []
@@ -61,6 +62,8 @@ def repeat_command(case: Case) -> str:
     words += ["--rounds", str(case.rounds), "--seed", str(case.seed)]
     if case.mode != DEFAULT_MODE:
         words += ["--mode", case.mode]
+    if case.secure_sums:
+        words.append("--secure-sums")
     for fault in case.faults or ():
         words += ["--mishap", str(fault)]
     return shlex.join(words)

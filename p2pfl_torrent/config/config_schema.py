@@ -248,8 +248,8 @@ class FederateSection:
     )
     wait_timeout: float = local_key(
         120.0,
-        "seconds that `exchange` waits for other members when all are gone; after that its report "
-        "says `solo`",
+        "seconds that `exchange` waits for other members when too few are left; after that its "
+        "report says `solo`",
         "enough for a restart; training alone gains nothing",
         Bounds(0, WEEK),
     )
@@ -276,6 +276,25 @@ class FederateSection:
         "largest `num_samples` that is accepted",
         "limits the weight that one peer can claim",
         Bounds(1, MAX_COUNT),
+    )
+    secure_sums: bool = shared_key(
+        False,
+        "for mode `reduce` with an allowlist: mask updates, so that only their sum can be read",
+        "needs three members or more; docs/how-to/privacy.md says what it protects",
+    )
+    secure_absent: int = shared_key(
+        -1,
+        "for `secure_sums`: how many members of the allowlist may be missing from a sum; -1: "
+        "fewer than a third",
+        "as in the paper; with fewer, more members must conspire to read an update",
+        Bounds(-1, MAX_MEMBERS),
+    )
+    secure_range: float = shared_key(
+        100_000.0,
+        "for `secure_sums`: the largest change of a value in a round, times `num_samples`; larger "
+        "ones are cut",
+        "suits up to 100,000 samples at a site; a larger range has coarser steps",
+        Bounds(1e-9, 10**15),
     )
     on_merge: Literal["keep", "reset"] = local_key(
         "keep",
@@ -684,6 +703,13 @@ class PrivacySection:
         "noise",
         "noise costs accuracy",
         Bounds(0, 10**6),
+    )
+    conspirators: int = shared_key(
+        1,
+        "with `federate.secure_sums`: how many members may pool their knowledge, and subtract "
+        "their own noise, while epsilon still holds",
+        "protects against any single member; more need more noise",
+        Bounds(1, MAX_MEMBERS),
     )
     delta: float = local_key(
         1e-5,

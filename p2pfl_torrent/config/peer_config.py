@@ -30,7 +30,11 @@ from p2pfl_torrent.config.config_schema import (
     section,
 )
 from p2pfl_torrent.config.key_validation import check_keys, merge_keys, readable_error
-from p2pfl_torrent.config.privacy_settings import check_privacy, privacy_terms
+from p2pfl_torrent.config.privacy_settings import (
+    check_privacy,
+    privacy_terms,
+    secure_sum_terms,
+)
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.errors import ConfigError, quoted
@@ -357,7 +361,9 @@ class PeerConfig:
             plain = cut_by_architecture(
                 spec, architecture, num_chunks=num_chunks, block_size=block_size
             )
-        layout = replace(plain, compression=self._compression())
+        layout = replace(
+            plain, compression=self._compression(), is_masked=self.federate.secure_sums
+        )
         for chunk in layout.chunks:
             layout.file_bounds(chunk.index)  # raises early if a tensor's name cannot be used
         return layout
@@ -375,6 +381,7 @@ class PeerConfig:
         """Return the genesis's terms: all settings that the peers of a swarm must share."""
         federate = self.federate
         is_reduced = MODES[federate.mode].has_committees  # which average no late or older chunks
+        secure_sums = secure_sum_terms(self)
         terms = Terms(
             name=self.swarm.name,
             mode="swarm" if federate.mode == "distributed" else federate.mode,
@@ -386,7 +393,7 @@ class PeerConfig:
             rounds=RoundTerms(
                 total=federate.total_round_num,
                 client_num=federate.client_num,
-                min_members=federate.min_members,
+                min_members=max(federate.min_members, secure_sums.needed if secure_sums else 0),
                 join_timeout=federate.join_timeout,
                 train_timeout=federate.train_timeout,
                 exchange_timeout=self.bittorrent.timeout,
@@ -408,6 +415,7 @@ class PeerConfig:
             clip_norm=federate.clip_norm,
             admission=self.admission_terms(),
             privacy=privacy_terms(self),
+            secure_sums=secure_sums,
         )
         return terms.within_bounds()
 

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import Aggregator
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
+from p2pfl_torrent.core.secure_sums.sum_group import (
+    MAX_SUM_CHUNKS,
+    MAX_SUM_MEMBERS,
+    MIN_SUM_MEMBERS,
+    SecureSumTerms,
+    default_needed,
+    max_conspirators,
+)
 
 if TYPE_CHECKING:
     from p2pfl_torrent.config.peer_config import PeerConfig
@@ -15,7 +24,14 @@ MIN_NOISE_MULTIPLIER = 0.001  # epsilon is half a million after one update
 
 
 def check_privacy(config: PeerConfig, aggregator: Aggregator) -> None:
-    """Raise a ConfigError if the section ``privacy`` does not fit the other settings."""
+    """Raise a ConfigError if noise or secure sums do not fit the other settings."""
+    _check_noise(config, aggregator)
+    if config.federate.secure_sums:
+        _check_secure_settings(config, aggregator)
+        _check_secure_numbers(config)
+
+
+def _check_noise(config: PeerConfig, aggregator: Aggregator) -> None:
     privacy = config.privacy
     if privacy.noise_multiplier and not privacy.clip_norm:
         raise ConfigError(
@@ -34,9 +50,94 @@ def check_privacy(config: PeerConfig, aggregator: Aggregator) -> None:
         )
 
 
+def _check_secure_settings(config: PeerConfig, aggregator: Aggregator) -> None:
+    federate, chunk, security = config.federate, config.chunk, config.security
+    if federate.mode != "reduce" or security.admission != "allowlist" or security.authorities:
+        raise ConfigError(
+            "federate.secure_sums needs federate.mode: reduce, and security.admission: allowlist "
+            "without security.authorities, so that all members are known: set these, or turn it "
+            "off."
+        )
+    needs_single_values = {
+        f"federate.aggregator: {aggregator.name}": aggregator.combine is not None,
+        "federate.clip_norm": federate.clip_norm > 0,
+        "federate.importance_weighting": federate.importance_weighting,
+        f"chunk.compression: {chunk.compression}": chunk.compression != "none",
+        "chunk.delta": chunk.delta,
+        "chunk.zstd_level": chunk.zstd_level > 0,
+    }
+    for setting, is_on in needs_single_values.items():
+        if is_on:
+            raise ConfigError(
+                f"federate.secure_sums does not work with {setting}, because masked values can "
+                "only be added: turn one of them off."
+            )
+    if chunk.num_chunks > MAX_SUM_CHUNKS:
+        raise ConfigError(
+            f"chunk.num_chunks is {chunk.num_chunks}: with federate.secure_sums it must be at most "
+            f"{MAX_SUM_CHUNKS}."
+        )
+
+
+def _check_secure_numbers(config: PeerConfig) -> None:
+    federate, (members, needed) = config.federate, _members_and_needed(config)
+    if not MIN_SUM_MEMBERS <= members <= MAX_SUM_MEMBERS:
+        raise ConfigError(
+            f"federate.secure_sums needs {MIN_SUM_MEMBERS} to {MAX_SUM_MEMBERS} members in "
+            f"security.allow, not {members}: change the list, or turn it off."
+        )
+    if max_conspirators(members, needed) < 1:
+        raise ConfigError(
+            f"federate.secure_absent is {federate.secure_absent}, with which one of {members} "
+            f"members could read another's update: make it {members // 2 - 1} or less."
+        )
+    if federate.client_num < needed:
+        raise ConfigError(
+            f"federate.client_num is {federate.client_num}, but a secure sum needs {needed} of the "
+            f"{members} members in security.allow: raise it, or list only members that train."
+        )
+    if config.privacy.conspirators > (most := max_conspirators(members, needed)):
+        raise ConfigError(
+            f"privacy.conspirators is {config.privacy.conspirators}, but these secure sums "
+            f"withstand {most}: lower it, or lower federate.secure_absent."
+        )
+    if members * federate.max_num_samples >= 2**32:
+        raise ConfigError(
+            f"federate.max_num_samples is {federate.max_num_samples}: with federate.secure_sums "
+            f"and {members} members it must be at most {(2**32 - 1) // members}."
+        )
+
+
+def _members_and_needed(config: PeerConfig) -> tuple[int, int]:
+    members, absent = len(set(config.security.allow)), config.federate.secure_absent
+    return members, default_needed(members) if absent < 0 else members - absent
+
+
+def secure_sum_warnings(config: PeerConfig) -> Iterator[str]:
+    """Yield a sentence if secure sums protect against single members only."""
+    if config.federate.secure_sums and max_conspirators(*_members_and_needed(config)) == 1:
+        yield (
+            "federate.secure_sums hides an update from any single member, but here two members "
+            "together can read it. More members, or a lower federate.secure_absent, protect better."
+        )
+
+
+def secure_sum_terms(config: PeerConfig) -> SecureSumTerms | None:
+    """Return the genesis's terms about secure sums; None if they are off."""
+    if not config.federate.secure_sums:
+        return None
+    privacy = privacy_terms(config)
+    # A clipped update is never cut: that would remove some of its noise.
+    largest = config.federate.secure_range if privacy is None else privacy.largest_change
+    return SecureSumTerms(_members_and_needed(config)[1], largest)
+
+
 def privacy_terms(config: PeerConfig) -> PrivacyTerms | None:
     """Return the genesis's terms about differential privacy; None if it is off."""
     privacy = config.privacy
     if not privacy.clip_norm:
         return None
-    return PrivacyTerms(privacy.clip_norm, privacy.noise_multiplier, noise_shares=1)
+    shares = 1
+    if config.federate.secure_sums:  # the honest owners of the smallest sum that can be opened
+        shares = _members_and_needed(config)[1] - privacy.conspirators
+    return PrivacyTerms(privacy.clip_norm, privacy.noise_multiplier, shares)

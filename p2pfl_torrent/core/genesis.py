@@ -16,6 +16,7 @@ from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionTerms
 from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
+from p2pfl_torrent.core.secure_sums.sum_group import SecureSumTerms
 
 MAX_GENESIS_BYTES = 32768
 _FOUNDING_BYTES = 256  # of a genesis without its terms: run id, creator and hash
@@ -123,6 +124,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
             ``clipping``. 0, for no limit, is not encoded.
         admission: which peers may take part; not encoded for an open swarm.
         privacy: how updates are clipped and get noise; None, for neither, is not encoded.
+        secure_sums: None, if updates are not masked, is not encoded.
     """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -142,6 +144,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     clip_norm: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.0
     admission: AdmissionTerms = OPEN_ADMISSION
     privacy: PrivacyTerms | None = None
+    secure_sums: SecureSumTerms | None = None
 
     def within_bounds(self) -> Terms:
         """Return a copy that fits into a genesis, with a hash in place of a long topology."""

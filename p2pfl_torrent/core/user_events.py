@@ -134,6 +134,11 @@ class RoundReport:
         privacy: the privacy loss so far; None without ``privacy.noise_multiplier``.
         unconfirmed: in the mode ``reduce``, the number of chunks whose average no second member
             has checked.
+        unsummed: with secure sums, the members that were missing from the sum of any chunk, as far
+            as this peer has seen. Comparing rounds with and without a member tells about its
+            update.
+        values_cut: with secure sums, how many of this peer's changes were cut to
+            ``federate.secure_range``.
     """
 
     round: int
@@ -167,6 +172,8 @@ class RoundReport:
     never_joined: int = 0
     privacy: PrivacyLoss | None = None
     unconfirmed: int = 0
+    unsummed: tuple[PeerId, ...] = ()
+    values_cut: int = 0
 
     @property
     def counted(self) -> tuple[PeerId, ...]:

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import Sign
 from p2pfl_torrent.core.reduce.jobs import JobResult, average_chunks, files_read_by, sum_chunks
+from p2pfl_torrent.core.reduce.masked_jobs import average_masked_chunks
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -90,6 +91,8 @@ class AverageWorker:
         def read(update: UpdateId, chunk: int) -> memoryview:
             return files[update, chunk]
 
+        if self._life.sums is not None:
+            return await average_masked_chunks(job, self._layout, self._life.sums, read, start)
         terms = self._genesis.terms
         return await trio.to_thread.run_sync(average_chunks, job, self._layout, terms, read, start)
 

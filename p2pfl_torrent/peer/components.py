@@ -19,6 +19,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.reduce_machine import machine_class
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
+from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
@@ -158,6 +159,7 @@ def make_lifecycle(
     store: Store,
     connection: SwarmConnection,
     runtime: PeerRuntime,
+    sums: SecureRounds | None,
 ) -> Lifecycle:
     """Create the state machine that takes this peer from round to round."""
     config = local.config
@@ -174,6 +176,7 @@ def make_lifecycle(
         total=config.federate.total_round_num,
         is_networked=config.bittorrent.enable,
         recent_members=partial(recent_members, store),
+        sums=sums,
     )
 
 

@@ -142,7 +142,8 @@ class RoundExchange:
         )
         fills_by_change = genesis.terms.rounds.fill == "recycle"
         has_optimizer = self._aggregator.optimizer is not None
-        self.keeps_bases = layout.compression.needs_base or fills_by_change or has_optimizer
+        needs_bases = layout.compression.needs_base or layout.is_masked
+        self.keeps_bases = needs_bases or fills_by_change or has_optimizer
         self._merger = RoundMerger(
             local=self._local,
             terms=genesis.terms,
@@ -242,14 +243,9 @@ class RoundExchange:
             began, machine.downloader.bytes_duplicate, machine.uploader.bytes_uploaded
         )
 
-        async def make_update() -> Manifest:
-            if self._privacy is not None:
-                # The number of samples and the ranks of chunks would reveal data without noise.
-                noisy = await self._privacy.privatize(
-                    arrays, self._checkpoints.load(self.round - 1)
-                )
-                ranks = range(len(self._layout.chunks))
-                return await self._publisher.publish(self.round, self.base_hash, noisy, 1, ranks)
+        async def make_update() -> Manifest | None:
+            if self._hides_updates:
+                return await self._publish_hidden(arrays, num_samples)
             pending.method = self._scorer.method
             return await self._publisher.publish(self.round, self.base_hash, arrays, num_samples)
 
@@ -258,6 +254,28 @@ class RoundExchange:
         if not pending.method:
             self._scorer.skip(self.round)
         return pending
+
+    @property
+    def _hides_updates(self) -> bool:
+        """Whether trained weights may leave this peer only with noise or masks."""
+        return self._privacy is not None or self.life.sums is not None
+
+    async def _publish_hidden(self, arrays: Arrays, num_samples: int) -> Manifest | None:
+        """Sign an update with noise, masks or both; None if it cannot be masked in this round.
+
+        The manifest has neither the number of samples nor ranks by importance: they reveal data.
+        """
+        round, sums, start = self.round, self.life.sums, self._checkpoints.load(self.round - 1)
+        if self._privacy is not None:
+            arrays = await self._privacy.privatize(arrays, start, exact=sums is not None)
+            num_samples = 1
+        if sums is None:
+            ranks = range(len(self._layout.chunks))
+            return await self._publisher.publish(round, self.base_hash, arrays, 1, ranks)
+        files = await sums.mask(arrays, start, num_samples)
+        if files is None:
+            return None
+        return await self._publisher.publish_masked(round, self.base_hash, files)
 
     async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
         """The second half: wait until the round is over, merge it, and begin the next.
@@ -313,7 +331,7 @@ class RoundExchange:
         is_needed = self._exchange.machine.mode.has_committees and self.round <= self.life.total
         if not is_needed or len(counted) == len(self._layout.chunks):
             return weights
-        if self._privacy is not None:  # it would add mostly noise
+        if self._hides_updates:  # it would add mostly noise, or put one change into two sums
             return weights
         with trio.CancelScope(shield=True):  # the round is over, so the call cannot be repeated
             trained = await trio.to_thread.run_sync(self._publisher.load_update, round)
@@ -395,7 +413,7 @@ class RoundExchange:
         """Report a round without an exchange, and finish it if it is over."""
         round, base_hash = self.round, self.base_hash
         if self.life.is_over_alone:
-            if self._privacy is not None:
+            if self._hides_updates:
                 arrays = {}  # other members can download a checkpoint
             state = {**self._checkpoints.load(round - 1), **arrays}  # an optimizer's moments stay
             base_hash = await trio.to_thread.run_sync(model_hash, self._state_spec, state)

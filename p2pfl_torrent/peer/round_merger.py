@@ -12,6 +12,7 @@ from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.masked_jobs import start_of_most
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import plan_merge
 from p2pfl_torrent.core.rounds.exchange_modes import MODES
@@ -89,13 +90,11 @@ class RoundMerger:
 
     async def _common_start(self, close: ev.CloseRound, base_hash: bytes) -> Arrays:
         """The weights that most members began the round with, or this peer's own."""
-        if self._aggregator.optimizer is not None:  # else nothing of it goes into what was merged
+        other = start_of_most(close, self._ledger, self._layout, base_hash)
+        if other is None and self._aggregator.optimizer is not None:  # which steps from the start
             other = other_start(close, base_hash)
-            if other is not None:
-                found = await self._bases.fetch_start_weights(*other)
-                if found is not None:
-                    return found
-        return self._checkpoints.load(close.round - 1)
+        found = None if other is None else await self._bases.fetch_start_weights(*other)
+        return self._checkpoints.load(close.round - 1) if found is None else found
 
     def _with_bases(self, plan: AggregationPlan) -> list[Manifest]:
         """The manifests of updates that can be merged only with the weights they began from."""

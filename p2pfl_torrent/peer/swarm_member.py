@@ -39,6 +39,7 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.overlapped_rounds import OverlappedRounds
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime, kept_checkpoints
 from p2pfl_torrent.peer.round_exchange import ExchangeResult, RoundExchange
+from p2pfl_torrent.peer.secure_sums import SecureSums
 from p2pfl_torrent.peer.snapshot import take_statistics
 from p2pfl_torrent.peer.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.swarm_connection import SwarmConnection
@@ -115,7 +116,12 @@ class SwarmMember:
             emit=local.feed.emit,
             bytes_sent=self._bytes_sent,
         )
-        self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime)
+        self._secure_sums: SecureSums | None = None
+        if genesis.terms.secure_sums is not None:
+            self._secure_sums = SecureSums(local, genesis, layout, self.connection)
+            nursery.start_soon(self._secure_sums.run)
+        sums = None if self._secure_sums is None else self._secure_sums.rounds
+        self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
         keeps_unsent = layout.compression.keeps_unsent
         has_controls = make_aggregator(genesis.terms.aggregator).has_controls
         self._privacy: DifferentialPrivacy | None = None
@@ -264,7 +270,10 @@ class SwarmMember:
         return replace(result, report=self._with_privacy(result.report))
 
     def _with_privacy(self, report: RoundReport) -> RoundReport:
-        return report if self._privacy is None else replace(report, privacy=self._privacy.loss())
+        """Add to a report what differential privacy and secure sums know of its round."""
+        if self._privacy is not None:
+            report = replace(report, privacy=self._privacy.loss())
+        return report if self._secure_sums is None else self._secure_sums.add_warnings(report)
 
     def report_round(self, report: RoundReport) -> None:
         """Report a finished round to the user. Call this when the model has its result."""

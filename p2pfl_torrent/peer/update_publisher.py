@@ -15,6 +15,7 @@ from p2pfl_torrent.core.model.chunk_values import all_finite, has_diverged
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays
 from p2pfl_torrent.core.peers import PeerId, Sign
+from p2pfl_torrent.core.secure_sums.secure_rounds import MaskedFiles
 from p2pfl_torrent.core.transfer.manifest import Manifest, hash_blocks, make_manifest
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.exchange.disk_writer import DiskWriter
@@ -123,12 +124,36 @@ class UpdatePublisher:
                 partial(self._checkpoints.load, round - 1),
             )
             ranks = await trio.to_thread.run_sync(self._scorer.ranks, round, arrays, last, start)
+        manifest = await self._sign_chunks(round, base_hash, encoded, num_samples, ranks)
+        if self._controls is not None:
+            await self._storing.run_in_thread(self._controls.save, round, arrays)
+        await self._storing.retry(partial(self._store_chunks, manifest, encoded))
+        return manifest
+
+    async def publish_masked(self, round: int, base_hash: bytes, files: MaskedFiles) -> Manifest:
+        """Sign and store an update whose chunks are masked for secure sums."""
+
+        def encoded(index: int, keep: UnsentWriter | None) -> list[bytes | memoryview]:
+            return files[index]
+
+        manifest = await self._sign_chunks(round, base_hash, encoded, 1, range(len(files)))
+        await self._storing.retry(partial(self._store_chunks, manifest, encoded))
+        return manifest
+
+    async def _sign_chunks(
+        self,
+        round: int,
+        base_hash: bytes,
+        encoded: _Encoded,
+        num_samples: int,
+        ranks: Sequence[int],
+    ) -> Manifest:
         try:
             sizes, hashes = await self._storing.run_in_thread(self._described, round, encoded)
         except CompressionError as error:
             raise UpdateError(f"{error} This update was not shared.") from error
-        manifest = make_manifest(
-            layout=layout,
+        return make_manifest(
+            layout=self._layout,
             swarm=self._swarm,
             round=round,
             owner=self._local,
@@ -139,10 +164,6 @@ class UpdatePublisher:
             blocks=hashes,
             sign=self._sign,
         )
-        if self._controls is not None:
-            await self._storing.run_in_thread(self._controls.save, round, arrays)
-        await self._storing.retry(partial(self._store_chunks, manifest, encoded))
-        return manifest
 
     def _described(self, round: int, encoded: _Encoded) -> tuple[list[int], list[bytes]]:
         """Sizes and block hashes of the update's chunk files; what a codec leaves out is kept."""

@@ -9,8 +9,10 @@ from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
+    VALUES_CUT,
     describe_counted_updates,
     describe_rounds,
+    describe_unsummed,
     mean,
     number,
     rounded_up,
@@ -128,6 +130,12 @@ class EventNarrator:
             lines.append(describe_rounds(ALONE, [label], [report.round]))
         elif report.late:
             lines.append(describe_rounds(LATE, [label], [report.round]))
+        if report.unsummed and (report.round, report.unsummed) not in self._described:
+            self._described.add((report.round, report.unsummed))
+            names = [self._run.name_of(peer) for peer in report.unsummed]
+            lines.append(f"warning: in round {report.round}, {describe_unsummed(names)}")
+        if report.values_cut:
+            lines.append(describe_rounds(VALUES_CUT, [label], [report.round]))
         total = len(self._run.peers)
         done = sum(1 for peer in self._run.peers.values() if report.round in peer.reports)
         if total > MAX_ANNOUNCED and done == (total + 1) // 2:

@@ -9,6 +9,7 @@ from p2pfl_torrent.wording import (
     change,
     counted,
     describe_counted_updates,
+    describe_unsummed,
     duration,
     milliseconds,
     rate,
@@ -146,6 +147,10 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
         parts.append("too few updates for the aggregator's guarantee")
     if report.untouched:
         parts.append(f"chunks without any update: {report.untouched}")
+    if report.unsummed:
+        parts.append(describe_unsummed([name_of(peer) for peer in report.unsummed]))
+    if report.values_cut:
+        parts.append(f"{counted(report.values_cut, 'value')} cut to federate.secure_range")
     if report.privacy is not None:
         parts.append(f"epsilon {rounded_up(report.privacy.epsilon)} so far")
     parts.append(f"{size(report.bytes_payload)} in {report.seconds:.1f} s")

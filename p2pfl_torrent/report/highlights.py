@@ -14,9 +14,11 @@ from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
+    VALUES_CUT,
     counted,
     describe_privacy_loss,
     describe_rounds,
+    describe_unsummed,
     duration,
     in_rounds,
     named,
@@ -57,6 +59,7 @@ def highlights(run: RunSummary) -> list[str]:
         *_learning(run),
         *_models(run),
         *_privacy(run),
+        *_secure_sums(run),
         *_links(run, links),
         *_absent(run, links),
         *_late(run),
@@ -112,6 +115,21 @@ def _privacy(run: RunSummary) -> Iterator[str]:
     if losses:
         worst = max(losses, key=lambda loss: loss.epsilon)
         yield describe_privacy_loss(worst.updates, worst.epsilon, worst.record_epsilon, worst.delta)
+
+
+def _secure_sums(run: RunSummary) -> Iterator[str]:
+    """Warn of members that were missing from sums, and of changes that were cut."""
+    unsummed, cut = _RoundsByPeer(), _RoundsByPeer()
+    for peer in run.peers.values():
+        for number, done in peer.rounds.items():
+            for member in done.report.unsummed:
+                unsummed.add(member, number)
+            if done.report.values_cut:
+                cut.add(peer.peer, number)
+    if unsummed:
+        when = in_rounds({number for rounds in unsummed.values() for number in rounds})
+        yield f"Warning: {when}, {describe_unsummed([run.name_of(peer) for peer in unsummed])}."
+    yield from _describe_rounds(run, cut, VALUES_CUT, "beyond federate.secure_range")
 
 
 def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:

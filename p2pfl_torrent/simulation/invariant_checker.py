@@ -5,17 +5,20 @@ The module ``invariants`` says what must hold.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_clock import EXTENSION_SHARE
+from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariants import Invariants, InvariantViolation
+from p2pfl_torrent.simulation.invariants import Invariants, InvariantViolation, Unmasked
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 TOLERANCE = 0.5  # seconds by which a peer may pass a deadline, since timers are not exact
@@ -81,6 +84,25 @@ class InvariantChecker:
         self._invariants.published.setdefault(manifest.round, set()).add(process.name)
         window_end = max(process.now, self._window_ends[process.name])
         self._limit_exchange(process, window_end + self._extension)
+
+    def update_masked(
+        self,
+        manifest: Manifest,
+        fixed_point: FixedPoint,
+        arrays: Arrays,
+        start: Arrays,
+        weight: int,
+    ) -> None:
+        """A peer has masked the change from ``start`` to ``arrays``."""
+        self._invariants.unmasked[manifest.update] = Unmasked(fixed_point, arrays, start, weight)
+
+    def sums_opened(
+        self, process: SimulatedProcess, round: int, averages: Mapping[int, AveragedChunk]
+    ) -> None:
+        """A peer has opened or copied averages of masked chunks."""
+        for chunk, average in averages.items():
+            if average.sources:
+                self._invariants.opens_one_exact_sum(process, round, chunk, average)
 
     def _limit_exchange(self, process: SimulatedProcess, until: float) -> None:
         """Require that a peer's exchange ends by then, even if no event reaches the peer."""

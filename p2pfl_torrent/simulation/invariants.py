@@ -6,15 +6,21 @@ is also in ``docs/contributing/testing.md``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
+from p2pfl_torrent.core.model.chunking import encode_plain_slices
+from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.jobs import average_chunks
 from p2pfl_torrent.core.reduce.reduce_machine import ReduceMachine
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_clock import quorum
+from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet
@@ -30,6 +36,15 @@ MAX_ROUNDS = 6  # whose updates a machine may know: the current round, the next,
 
 class InvariantViolation(P2PFLError):
     """An invariant does not hold. The message says which one, at which peer and when."""
+
+
+class Unmasked(NamedTuple):
+    """What an owner has masked for secure sums."""
+
+    fixed_point: FixedPoint
+    arrays: Arrays
+    start: Arrays
+    weight: int
 
 
 class Invariants:
@@ -48,6 +63,8 @@ class Invariants:
         missed: for each peer, the last round that it missed.
         signed: for each peer and round, the update that was signed first.
         merged_updates: hash of a model -> the updates that were merged into it.
+        unmasked: with secure sums, what is in each update.
+        opened_sums: (round, chunk) -> the updates in its sum.
     """
 
     def __init__(self, network: FaultyNetwork, *, is_ample: bool) -> None:
@@ -63,6 +80,8 @@ class Invariants:
         self.missed: dict[PeerId, int] = {}
         self.signed: dict[tuple[PeerId, int], UpdateId] = {}
         self.merged_updates: dict[bytes, frozenset[UpdateId]] = {}
+        self.unmasked: dict[UpdateId, Unmasked] = {}
+        self.opened_sums: dict[tuple[int, int], set[UpdateId]] = {}
         self._true_averages: dict[tuple[int, tuple[UpdateId, ...]], bytes] = {}
 
     def _violation(self, process: SimulatedProcess, text: str) -> InvariantViolation:
@@ -194,6 +213,8 @@ class Invariants:
         """No average with two signatures is wrong, unless both signers cheat."""
         if not isinstance(process.swarm, ReduceMachine) or close.averages is None:
             return
+        if self.network.layout.is_masked:
+            return  # ``opens_one_exact_sum`` has checked them
         for chunk, (_, copy, _) in close.averages.items():
             averages = process.swarm.state.tally.averages(chunk)
             average = next(each for each in averages if copy in each.signatures.values())
@@ -228,6 +249,22 @@ class Invariants:
             )
             self._true_averages[key] = bytes(result.averages[chunk].file)
         return self._true_averages[key]
+
+    def opens_one_exact_sum(
+        self, process: SimulatedProcess, round: int, chunk: int, average: AveragedChunk
+    ) -> None:
+        """With secure sums, a chunk has one sum in a round at most: exact, and of enough owners."""
+        terms, updates = self.network.genesis.terms.secure_sums, set(average.sources)
+        if self.opened_sums.setdefault((round, chunk), updates) != updates:
+            raise self._violation(process, f"two sums of chunk {chunk} were opened")
+        if terms is None or len(updates) < terms.needed:
+            raise self._violation(process, f"a sum of {len(updates)} updates was opened")
+        owners = [self.unmasked[update] for update in average.sources]
+        fixed_point, _, start, _ = owners[0]
+        words = [fixed_point.encode(chunk, o.arrays, o.start, o.weight)[0] for o in owners]
+        slices = fixed_point.decode(chunk, np.sum(words, 0, np.uint32), start, len(words))
+        if slices is None or encode_plain_slices(fixed_point.layout, chunk, slices) != average.file:
+            raise self._violation(process, f"the average of chunk {chunk} is wrong")
 
     def counts_once(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
         """No peer merges an update twice, or two updates of one owner for one round."""

@@ -11,6 +11,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from multiprocessing import get_context
 
+from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
 from p2pfl_torrent.simulation.simulated_run import Case, Result, SimulatedRun
 
 CHUNK_SIZE = 4  # seeds that a process gets at once
@@ -116,5 +117,5 @@ def _smaller(case: Case) -> Iterator[Case]:
         if 0 < rounds < case.rounds:
             yield replace(case, rounds=rounds)
     for peers in sorted({case.peers // 2, case.peers - 1}):
-        if MIN_PEERS <= peers < case.peers:
+        if (MIN_SUM_MEMBERS if case.secure_sums else MIN_PEERS) <= peers < case.peers:
             yield replace(case, peers=peers)

@@ -26,12 +26,14 @@ class SimulatedDisk:
         members: for each round that was averaged here, the number of live members.
         merged_in: for each merged update, the round in which it was merged.
         states: hash -> weights that a recent round started from, the latest last.
+        dealt_round: the last round for which secrets of secure sums were drawn.
     """
 
     finished: dict[int, tuple[str, bytes]] = field(default_factory=dict)
     members: dict[int, int] = field(default_factory=dict)
     merged_in: dict[UpdateId, int] = field(default_factory=dict)
     states: dict[bytes, Arrays] = field(default_factory=dict)
+    dealt_round: int = 0
 
     def recent_members(self) -> list[int]:
         """Return the number of live members in each of the last rounds averaged here."""

@@ -48,20 +48,28 @@ def do_job(
     versions = [averages] if node.cheat != "shift" else []
     if node.cheat in ("shift", "double"):
         versions.insert(0, shifted(averages, layout, node.start))
-    events: list[ev.ExchangeEvent] = []
-    for version in versions:
-        manifest = make_average_manifest(
-            version,
-            layout=layout,
-            swarm=genesis.swarm_id,
-            round=job.round,
-            signer=node.name,
-            base_hash=bytes(HASH_BYTES),
-            sign=sign,
-        )
-        node.keep(manifest, [bytes(version[chunk].file) for chunk in manifest.sources])
-        events.append(ev.ChunksAveraged(job.round, manifest))
-    return events
+    return [sign_averages(job, version, node, genesis, sign) for version in versions]
+
+
+def sign_averages(
+    job: ev.AverageChunks,
+    averages: Mapping[int, AveragedChunk],
+    node: SimulatedNode,
+    genesis: Genesis,
+    sign: Sign,
+) -> ev.ChunksAveraged:
+    """Sign the result of a job, store it on a peer's disk, and return the event for its machine."""
+    manifest = make_average_manifest(
+        averages,
+        layout=node.swarm.layout,
+        swarm=genesis.swarm_id,
+        round=job.round,
+        signer=node.name,
+        base_hash=bytes(HASH_BYTES),
+        sign=sign,
+    )
+    node.keep(manifest, [bytes(averages[chunk].file) for chunk in manifest.sources])
+    return ev.ChunksAveraged(job.round, manifest)
 
 
 def shifted(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import traceback
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +19,12 @@ from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, mode
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.secure_sums.sum_group import (
+    MAX_SUM_MEMBERS,
+    MIN_SUM_MEMBERS,
+    SecureSumTerms,
+    default_needed,
+)
 from p2pfl_torrent.simulation.fault_injector import Fault, FaultInjector, draw_faults
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
@@ -38,6 +44,9 @@ MODEL = ModelSpec(tuple(TensorSpec(f"t{k}", "F64", (8, 8)) for k in range(CHUNKS
 BLOCK_SIZE = 512
 FRAGMENT_SHARE = 0.5  # in mode fragment, as federate.fragment_share
 COLLECT_SHARE = 0.65  # in mode reduce, as federate.collect_share
+SECURE_RANGE = 100_000.0  # as federate.secure_range
+# The allowlist is fixed, and no member can notice that another one cheats with a masked sum.
+NOT_WITH_SECURE_SUMS = ("join", "twofaced", "cheat")
 JOIN_TIMEOUT = 15.0  # seconds that the first members wait for each other
 MAX_DURATION = 15.0  # times the usual duration of a run; one that takes longer is stuck
 SETTLING_SECONDS = 300.0  # after the last round, within which all rosters must be right
@@ -54,6 +63,7 @@ class Case:
         peers: their number at the start.
         faults: what happens; None for the faults that the seed draws.
         mode: as ``federate.mode``. In ``reduce``, all peers are connected with each other.
+        secure_sums: as ``federate.secure_sums``; the first peers are the allowlist.
     """
 
     scenario: str
@@ -62,6 +72,7 @@ class Case:
     seed: int
     faults: tuple[Fault, ...] | None = None
     mode: str = DEFAULT_MODE
+    secure_sums: bool = False
 
     def __post_init__(self) -> None:
         aggregator, mode = SCENARIOS[self.scenario].aggregator, MODES[self.mode]
@@ -70,6 +81,20 @@ class Case:
                 f"Scenario {self.scenario} uses the aggregator {aggregator}, which does not work "
                 f"in mode {self.mode}: leave out --mode, or choose another scenario."
             )
+        if self.secure_sums:
+            self._check_secure_sums()
+
+    def _check_secure_sums(self) -> None:
+        if self.mode != "reduce" or not MIN_SUM_MEMBERS <= self.peers <= MAX_SUM_MEMBERS:
+            raise ConfigError(
+                f"--secure-sums needs --mode reduce and {MIN_SUM_MEMBERS} to {MAX_SUM_MEMBERS} "
+                "peers: set these, or leave it out."
+            )
+        for fault in self.faults or ():
+            if fault.kind in NOT_WITH_SECURE_SUMS:
+                raise ConfigError(
+                    f"--secure-sums has no fault {fault.kind}: leave one of them out."
+                )
 
     def all_faults(self) -> tuple[Fault, ...]:
         """Return the faults in order of time."""
@@ -78,7 +103,9 @@ class Case:
         scenario = SCENARIOS[self.scenario]
         rng = random.Random(f"faults {self.scenario} {self.seed}")
         duration = self.rounds * scenario.round_seconds
-        return tuple(draw_faults(scenario.faults, self.peers, self.rounds, duration, rng))
+        drawn = draw_faults(scenario.faults, self.peers, self.rounds, duration, rng)
+        excluded = NOT_WITH_SECURE_SUMS if self.secure_sums else ()
+        return tuple(fault for fault in drawn if fault.kind not in excluded)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +136,7 @@ class SimulatedRun:
         self._scenario = SCENARIOS[case.scenario]
         self._rng = random.Random(f"{case.scenario} {case.seed}")
         layout = cut_model(MODEL, num_chunks=CHUNKS, block_size=BLOCK_SIZE)
+        layout = replace(layout, is_masked=case.secure_sums)
         self._start = _noise(0)
         genesis = _genesis(case, self._scenario, layout, self._start)
         self.links = SharedLinks({})
@@ -136,7 +164,7 @@ class SimulatedRun:
 
     def add_peer(self) -> PeerId:
         """Create a link for a new peer, and return the peer's name."""
-        peer = PeerId(f"p{len(self.links.links):03}")
+        peer = _peer_name(len(self.links.links))
         low, high = self._scenario.rate
         up, down = (low * (high / low) ** self._rng.random() for _ in range(2))
         self.links.links[peer] = Link(up, down, self._rng.uniform(*self._scenario.delay))
@@ -182,6 +210,7 @@ class SimulatedRun:
             _noise(number + 1),
             lambda round: rng.uniform(shortest, longest),
             leaves=self._scenario.leaves,
+            allowlist=tuple(map(_peer_name, range(self.case.peers * self.case.secure_sums))),
         )
         return process
 
@@ -239,15 +268,20 @@ class SimulatedRun:
         return not any(other.peer.life.round for other in others if not other.has_left)
 
 
+def _peer_name(number: int) -> PeerId:
+    return PeerId(f"p{number:03}")
+
+
 def _genesis(case: Case, scenario: Scenario, layout: Layout, start: Arrays) -> Genesis:
     _, longest = scenario.training
     mode = MODES[case.mode]
     is_reduced = mode.has_committees
     topology = random.Random(f"topology {case.seed}").choice(scenario.topologies)
+    sums = SecureSumTerms(default_needed(case.peers), SECURE_RANGE) if case.secure_sums else None
     rounds = RoundTerms(
         total=case.rounds,
         client_num=case.peers,
-        min_members=2,
+        min_members=2 if sums is None else sums.needed,
         join_timeout=JOIN_TIMEOUT,
         train_timeout=4 * longest,
         exchange_timeout=scenario.window,
@@ -269,6 +303,7 @@ def _genesis(case: Case, scenario: Scenario, layout: Layout, start: Arrays) -> G
         rounds=rounds,
         fragment_share=FRAGMENT_SHARE if case.mode == "fragment" else 1.0,
         collect_share=COLLECT_SHARE if is_reduced else 0.0,
+        secure_sums=sums,
     )
     return Genesis(terms, "run", "bootstrap", model_hash(layout.spec, start).hex())
 

@@ -25,6 +25,7 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.masked_jobs import start_of_most
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_closing import other_start
 from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Claim
@@ -32,6 +33,7 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk
+from p2pfl_torrent.simulation.simulated_sums import SimulatedSums
 from p2pfl_torrent.simulation.simulated_updates import average_round, sign_update
 
 if TYPE_CHECKING:
@@ -89,6 +91,7 @@ class VirtualPeer:
         target: the values towards which this peer's training moves the weights.
         training_seconds: returns the duration of a round's training.
         leaves: whether the program ends after the last round.
+        allowlist: the members, if updates are masked for secure sums.
     """
 
     def __init__(
@@ -100,6 +103,7 @@ class VirtualPeer:
         training_seconds: Callable[[int], float],
         *,
         leaves: bool,
+        allowlist: tuple[PeerId, ...] = (),
     ) -> None:
         self.disk = disk
         self._process = process
@@ -114,6 +118,7 @@ class VirtualPeer:
         terms = self._network.genesis.terms
         self._aggregator = make_aggregator(terms.aggregator, terms.aggregation)
         self._state_spec = self._aggregator.state_spec(self._network.layout.spec)
+        self.sums = SimulatedSums(process, allowlist, self.sleep) if allowlist else None
         self.life = Lifecycle(
             self,
             process.swarm,
@@ -123,6 +128,7 @@ class VirtualPeer:
             total=terms.rounds.total,
             is_networked=True,
             recent_members=lambda: self.disk.recent_members(),
+            sums=None if self.sums is None else self.sums.rounds,
         )
 
     # --- the user's program ------------------------------------------------------------------
@@ -133,6 +139,8 @@ class VirtualPeer:
 
     async def _program(self) -> None:
         life, own = self.life, self._stored_state()
+        if self.sums is not None:
+            self.sums.machine.last_dealt = self.disk.dealt_round
         if own is not None:
             self._process.apply_effects(self._process.membership.set_resumable(own.round))
         was_finished = own is not None and own.round > life.total
@@ -181,7 +189,8 @@ class VirtualPeer:
             await life.close(self._merge)
         elif life.is_over_alone:
             self._network.checker.finishes_alone(self._process, self.now() - called_at)
-            state = self._trained(life.round)
+            start = self.disk.states[life.base_hash]
+            state = self._trained(life.round) if self.sums is None else start
             self._finish_round(life.round, "solo", state)
             life.begin(life.round + 1, model_hash(self._state_spec, state))
 
@@ -348,9 +357,12 @@ class VirtualPeer:
         if wake is not None:  # not at once: the effects of the machine are still being applied
             self._wake_later(0.0, wake)
 
-    async def _make_update(self) -> Manifest:
+    async def _make_update(self) -> Manifest | None:
         """Sign this peer's update. A peer that equivocates also gossips a second one."""
         round = self.life.round
+        if self.sums is not None:
+            start, weight = self.disk.states[self.life.base_hash], 10 + self._process.number
+            return await self.sums.make_update(self._trained(round), start, weight)
         if self._process.equivocates:
             other = self._sign_update(round, direction=-1)
             everything = Bitfield.full(len(other.entries))
@@ -403,10 +415,13 @@ class VirtualPeer:
     async def _common_start(self, close: ev.CloseRound) -> bytes:
         """Return the hash of the start weights to average with.
 
-        A server optimizer needs those that most members began the round with.
+        A server optimizer and secure sums need those that most members began the round with.
         """
-        other = other_start(close, self.life.base_hash)
-        if self._aggregator.optimizer is not None and other is not None:
+        registry, base_hash = self._process.swarm.registry, self.life.base_hash
+        other = start_of_most(close, registry, self._network.layout, base_hash)
+        if other is None and self._aggregator.optimizer is not None:
+            other = other_start(close, base_hash)
+        if other is not None:
             start_hash, owners = other
             state = await self.fetch_state(lambda: owners, start_hash, self.now() + POLL_INTERVAL)
             if state is not None:

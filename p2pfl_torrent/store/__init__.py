@@ -8,6 +8,7 @@ from p2pfl_torrent.store.addresses import load_addresses, save_addresses
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import Checkpoints
 from p2pfl_torrent.store.database import check_format, has_database, quarantine
+from p2pfl_torrent.store.dealt_round import load_dealt_round, save_dealt_round
 from p2pfl_torrent.store.lock import locked
 from p2pfl_torrent.store.privacy_account import load_account, save_account
 from p2pfl_torrent.store.store_errors import DamagedError, StoreError
@@ -24,6 +25,8 @@ __all__ = [
     "has_database",
     "load_account",
     "save_account",
+    "load_dealt_round",
+    "save_dealt_round",
     "save_addresses",
     "save_genesis",
     "load_addresses",

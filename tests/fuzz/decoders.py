@@ -69,7 +69,7 @@ from p2pfl_torrent.overlay.send_queue import DATA, FIN, HEADER, PING, SYN, WINDO
 from p2pfl_torrent.overlay.websocket_transport import WebSocketAddress
 from p2pfl_torrent.overlay.yamux import YamuxConn
 from p2pfl_torrent.protocols import member_protocol, state_protocol
-from tests.fuzz import admission, reachability
+from tests.fuzz import admission, reachability, secure_sums
 
 VECTORS = Path(__file__).parents[1] / "vectors"
 CORPUS = Path(__file__).parent / "corpus"
@@ -499,6 +499,10 @@ def _decoders() -> dict[str, Decoder]:
             noise, (SessionBroken,), (b"\x00\x14" + bytes(20), b"\x00\x10" + bytes(16))
         ),
         **files(),
+        **{
+            name: Decoder(decode, remote, seeds)
+            for name, (decode, seeds) in secure_sums.DECODERS.items()
+        },
         **{
             name: Decoder(decode, (*remote, *admission.MALFORMED), seeds)
             for name, (decode, seeds) in admission.DECODERS.items()

@@ -139,3 +139,10 @@ def test_a_peer_says_how_it_is_reached() -> None:
         "peer-1 is connected to peer-2 directly now",
         "peer-1 can be dialled from outside at /ip4/192.0.2.1/tcp/4001",
     ]
+
+
+def test_a_member_that_secure_sums_lacked_is_named_once() -> None:
+    swarm, _ = joined(3)
+    lines = apply_to_all(swarm, RoundFinished(replace(report(1), unsummed=(PeerId("id-2"),))))
+    (warning,) = [line for line in lines if line.startswith("warning")]
+    assert warning.startswith("warning: in round 1, sums lacked peer-3, and comparing")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.core.user_events import Left, RoundFinished
+from p2pfl_torrent.core.user_events import Left, PrivacyLoss, RoundFinished
 from p2pfl_torrent.fleetlog import FAULTS, FleetEvent, NoRunError
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import create_plots
@@ -263,3 +263,20 @@ def test_consecutive_rounds_are_listed_as_ranges() -> None:
     assert [ranges(each) for each in ([4], [1, 2, 3], [9, 4, 5, 7])] == ["4", "1-3", "4-5, 7 and 9"]
     assert in_rounds([4, 5, 9]) == "in rounds 4-5 and 9"
     assert in_rounds(range(3, 100, 2)) == "in 49 rounds from 3 to 99"
+
+
+def test_the_privacy_loss_and_incomplete_secure_sums_are_stated(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written()))
+    first, second, *_ = run.peers.values()
+    for number in (2, 3):
+        done, loss = first.rounds[number], PrivacyLoss(1.231, 2.5, 1e-5, number)
+        report = replace(done.report, privacy=loss, unsummed=(second.peer,), values_cut=number - 2)
+        first.handle_event(RoundFinished(report))
+        first.rounds[number] = replace(done, report=report)
+    assert highlights(run)[2:] == [
+        "Privacy loss after 3 updates: epsilon 1.24 for a site's contribution, 2.50 for any change "
+        "of its records, with delta 1e-05.",
+        "Warning: in rounds 2-3, sums lacked peer-2, and comparing sums with and without a member "
+        "tells about its update.",
+        "Changes of peer-1 were cut in round 3: raise federate.secure_range.",
+    ]

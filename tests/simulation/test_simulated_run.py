@@ -75,6 +75,7 @@ def test_a_failed_run_is_printed_with_its_mode(
         seed=0,
         seeds=None,
         mode="fragment",
+        secure_sums=False,
         mishap=["1.0 slow 0.0 1.0"],
         jobs=1,
         json=None,

@@ -22,19 +22,21 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.genesis import Genesis
-from p2pfl_torrent.core.lifecycle.gathering import Gatherer, members_needed
+from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, quorum_round, rank_states
+from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.user_events import WaitingForMembers
 
 FIRST_PAUSE = 0.2  # seconds between two attempts to find the weights of a later round
 MAX_PAUSE = 5.0  # seconds; the pause doubles, because each attempt opens streams to several members
 
-MakeUpdate = Callable[[], Awaitable[Manifest]]
-"""Signs and stores this peer's update of the current round."""
+MakeUpdate = Callable[[], Awaitable[Manifest | None]]
+"""Signs and stores this peer's update of the current round; None if it cannot be masked."""
 
 Aggregate = Callable[[ev.CloseRound], Awaitable[bytes]]
 """Averages a round, records it as finished, and returns the hash of the new weights."""
@@ -69,6 +71,7 @@ class Lifecycle:
         phase: as ``PeerStatistics.phase``.
         is_waiting: whether this peer waits for members to return in the middle of the run.
         closed_at: when the last exchange ended, before its updates were averaged.
+        sums: masks updates and opens their sums; None without secure sums.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class Lifecycle:
         total: int,
         is_networked: bool,
         recent_members: Callable[[], list[int]],
+        sums: SecureRounds | None = None,
     ) -> None:
         self.runtime = runtime
         self.machine = machine
@@ -89,6 +93,7 @@ class Lifecycle:
         self.terms = genesis.terms.rounds
         self.patience = patience
         self.total = total
+        self.sums = sums
         self.is_networked = is_networked
         self.round = 0
         self.base_hash = bytes.fromhex(genesis.initial_hash)
@@ -110,6 +115,8 @@ class Lifecycle:
         self.round, self.base_hash = round, base_hash
         self._is_published, self._final = False, None
         self.phase = "training" if round <= self.total else "seeding"
+        if self.sums is not None:
+            self.sums.machine.begin_round(round, base_hash)
         self.runtime.begin_round(round, base_hash, caught_up=caught_up)
 
     async def take_over(self, taken: TakenState) -> None:
@@ -171,13 +178,31 @@ class Lifecycle:
             phase, self.phase, self.is_waiting = self.phase, "joining", True
             try:
                 gatherer = self.gatherer(self.patience.members)
-                await gatherer.wait(self.round)
+                step = await gatherer.wait(self.round)
                 await gatherer.until_ready(self.runtime.now() + self.patience.edges)
             finally:
                 self.phase, self.is_waiting = phase, False
+            if step is not Step.TAKE_OVER:
+                await self._wait_for_min_members(gatherer.until)
         if self._final is None and not self._is_published and await self._has_missed_the_end():
             self._final = await self.take(self.total + 1, self.terms.exchange_timeout)
-        if not has_data and self._awaited_from <= self.round:
+        if not has_data:
+            self._announce_no_update()
+
+    async def _wait_for_min_members(self, until: float) -> None:
+        """Wait while other members are in the run, but too few for an exchange.
+
+        The run is still in progress, so members that return can download its weights meanwhile.
+        """
+        runtime, reported = self.runtime, 0
+        while self._is_alone and (members := len(self.machine.live)) > 1 and runtime.now() < until:
+            if members != reported:
+                left, reported = round(until - runtime.now(), 1), members
+                runtime.emit(WaitingForMembers(members, self.terms.min_members, left))
+            await runtime.sleep(PAUSE)
+
+    def _announce_no_update(self) -> None:
+        if self._awaited_from <= self.round:
             self.runtime.set_ready(self.round + 1)
 
     async def _has_missed_the_end(self) -> bool:
@@ -258,9 +283,10 @@ class Lifecycle:
         update: ev.ExchangeEvent
         if (before := self._earlier_update()) is not None:
             update = ev.UpdateReady(before)
-        elif make_update is not None:
-            update = ev.UpdateReady(await make_update())
+        elif make_update is not None and (manifest := await make_update()) is not None:
+            update = ev.UpdateReady(manifest)
         else:
+            self._announce_no_update()
             update = ev.NoUpdate()
         self._is_published = True
         self.phase = "exchanging"

@@ -32,6 +32,7 @@ MAX_CHUNKS = 1 << 16  # a chunk's index is 16 bits on the wire
 MIN_CHUNK_BYTES = 8 << 10  # smaller chunks do not pay: requesting and sending one takes 2 ms of CPU
 MAX_HEADER_PER_SLICE = 2 << 10  # JSON of one entry, with a name of up to 256 escaped characters
 MAX_HEADER_FIXED = 1 << 10  # braces, metadata and padding
+MASKED_VALUE_BYTES = 4  # of a value of any dtype, with secure sums
 
 
 class TensorSlice(msgspec.Struct, frozen=True, array_like=True):
@@ -89,12 +90,14 @@ class Layout:
     Attributes:
         compression: how the chunks' files are written. ``plain_header`` and the functions of this
             module are for uncompressed files; those of ``chunk_files`` are for all.
+        is_masked: whether the chunks of updates are masked for secure sums. Averages are not.
     """
 
     spec: ModelSpec
     chunks: tuple[ChunkLayout, ...]
     block_size: int
     compression: Compression = PLAIN
+    is_masked: bool = False
 
     @cached_property
     def digest(self) -> str:
@@ -184,7 +187,15 @@ class Layout:
         if not self.compression.is_plain:
             return self.chunk_format(index).size, self.chunk_format(index).size
         chunk = self.chunks[index]
+        if self.is_masked:
+            words = MASKED_VALUE_BYTES * self.count_values(index)
+            most = max(chunk.max_file_bytes, words + MAX_HEADER_FIXED)
+            return min(chunk.payload_bytes, words) + 1, most
         return chunk.payload_bytes + 1, chunk.max_file_bytes
+
+    def count_values(self, index: int) -> int:
+        """Return the number of values in a chunk."""
+        return sum(math.prod(self.slice_shape(part)) for part in self.chunks[index].slices)
 
     def slice_name(self, part: TensorSlice) -> str:
         """Return a slice's name in its safetensors file: ``fc.weight`` or ``fc.weight[0:64]``."""

@@ -6,6 +6,8 @@ When it is this peer's turn to sign an average of a chunk, it does the first of 
    from each owner (``check_sums``).
 2. *Recompute* it from the same updates, if the check failed or the rule is not a weighted mean.
 3. *Lead*: collect the chunk of all updates and average them, if no usable average exists.
+
+The average of masked updates cannot be checked, so it is *copied* in place of the first two.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ GIVE_UP_AFTER = 2  # patiences in which an average could not be checked
 MIN_BATCH_SECONDS = 0.5
 BATCH_SHARE = 1 / 16  # of the time since the round's first update
 MAX_JOB_BYTES = 64 << 20  # of averages in one job, which holds them in memory
+NO_SEED = bytes(SEED_BYTES)  # of a copy, for which no owner is asked
 
 
 @dataclass(slots=True)
@@ -77,6 +80,7 @@ class Duties:
         weight: returns the weight of a chunk of an update.
         chunk_bytes: returns the size of a chunk.
         is_linear: whether averages are weighted means, so that sums can check them.
+        is_masked: whether updates are masked for secure sums.
         secret: random bytes from which the seeds of checks are derived.
     """
 
@@ -88,6 +92,7 @@ class Duties:
         weight: Callable[[Manifest, int], float],
         chunk_bytes: Callable[[int], int],
         is_linear: bool,
+        is_masked: bool,
         secret: bytes,
     ) -> None:
         self._local = local
@@ -95,6 +100,7 @@ class Duties:
         self._weight = weight
         self._chunk_bytes = chunk_bytes
         self._is_linear = is_linear
+        self._is_masked = is_masked
         self._secret = secret
         self._duties: dict[int, _Duty] = {}
         self._done: set[int] = set()  # chunks that this peer has signed, or cannot average
@@ -122,10 +128,14 @@ class Duties:
             return
         duty = self._duties.setdefault(chunk, _Duty())
         usable = [a for a in self._state.averages(chunk) if self._is_usable(a, chunk, now)]
+        if self._is_masked:  # a sum that one member could not open may be opened by another
+            usable = [average for average in usable if average.sources]
         unchecked = [a for a in usable if self._is_linear and a not in duty.failed]
         duty.collecting_since = math.inf if usable else min(duty.collecting_since, now)
         if unchecked:
             self._check(chunk, duty, unchecked[0], now)
+        elif usable and self._is_masked:
+            self._copy(chunk, duty, usable[0])
         elif usable:
             self._recompute(chunk, duty, usable[0])
         else:
@@ -189,6 +199,14 @@ class Duties:
         if not check.unanswered and self._holds_all(duty.needs, chunk):
             sums_check = ev.SumsCheck(copy, check.seed, dict(check.sums))
             duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk), sums_check)
+
+    def _copy(self, chunk: int, duty: _Duty, average: Average) -> None:
+        state = self._state
+        copy = state.copy_of(average, chunk)
+        duty.needs, duty.task, duty.check = [copy], None, _Check(average, NO_SEED)
+        if state.holds(copy, chunk) and all(update in state.registry for update in average.sources):
+            check = ev.SumsCheck(copy, NO_SEED, dict.fromkeys(average.sources, b""))
+            duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk), check)
 
     def _can_ask(self, update: UpdateId) -> bool:
         owner = self._state.registry[update].manifest.owner

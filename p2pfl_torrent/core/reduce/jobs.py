@@ -36,7 +36,12 @@ class JobResult:
 
 
 def is_linear(terms: Terms) -> bool:
-    """Whether a swarm's averages are weighted means, so that sums can check them."""
+    """Whether a swarm's averages are weighted means, so that sums can check them.
+
+    Masked updates have no such check: sums of a single update would reveal it.
+    """
+    if terms.secure_sums is not None:
+        return False
     aggregator = make_aggregator(terms.aggregator, terms.aggregation)
     return aggregator.is_weighted and aggregator.combine is None and not terms.clip_norm
 
@@ -45,7 +50,7 @@ def files_read_by(job: ev.AverageChunks) -> list[tuple[UpdateId, int]]:
     """The stored chunks that ``average_chunks`` reads for a job."""
     files = []
     for task in job.tasks:
-        updates = _updates_of(task)
+        updates = updates_of(task)
         if task.check is not None:
             updates = [task.check.average, *(u for u in updates if u not in task.check.sums)]
         files += [(update, task.chunk) for update in updates]
@@ -65,7 +70,7 @@ def average_chunks(
     for task in job.tasks:
         if task.check is not None and _passes(task, task.check, sums_for(task.check.seed), read):
             file = read(task.check.average, task.chunk)
-            result.averages[task.chunk] = AveragedChunk(file, tuple(_updates_of(task)))
+            result.averages[task.chunk] = AveragedChunk(file, tuple(updates_of(task)))
     sources = {task.chunk: task.sources for task in job.tasks if task.check is None}
     # A server optimizer takes its step later, at every peer.
     rule = replace(make_aggregator(terms.aggregator, terms.aggregation), optimizer=None)
@@ -74,14 +79,15 @@ def average_chunks(
         left_out = {each.owner for each in refused}
         counted = [u for owner, u, _ in sources[chunk] if u is not None and owner not in left_out]
         if slices is None:  # too few updates. All members must get the same bytes for that, too
-            slices, counted = _zeros(layout, chunk), []
+            slices, counted = zero_slices(layout, chunk), []
         file = encode_plain_slices(layout, chunk, slices)
         result.averages[chunk] = AveragedChunk(file, tuple(counted))
         result.refused += refused
     return result
 
 
-def _updates_of(task: ev.ChunkTask) -> list[UpdateId]:
+def updates_of(task: ev.ChunkTask) -> list[UpdateId]:
+    """The updates that a task averages."""
     return [update for _, update, _ in task.sources if update is not None]
 
 
@@ -102,7 +108,8 @@ def _passes(task: ev.ChunkTask, check: ev.SumsCheck, sums: RandomSums, read: Chu
         return False
 
 
-def _zeros(layout: Layout, chunk: int) -> list[Array]:
+def zero_slices(layout: Layout, chunk: int) -> list[Array]:
+    """The values of an average of no updates."""
     return [
         np.zeros(layout.slice_shape(part), NUMPY_DTYPES[layout.spec.tensors[part.tensor].dtype])
         for part in layout.chunks[chunk].slices

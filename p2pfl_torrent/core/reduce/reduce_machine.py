@@ -84,6 +84,7 @@ class ReduceMachine(ExchangeMachine):
             weight=self._weight,
             chunk_bytes=lambda chunk: self.layout.chunks[chunk].payload_bytes,
             is_linear=is_linear(self._agreed),
+            is_masked=self.layout.is_masked,
             secret=self._rng.randbytes(32),
         )
         self._result = RoundResult(self.state, self.layout)

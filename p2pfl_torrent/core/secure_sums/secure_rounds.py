@@ -1,0 +1,148 @@
+"""The two steps that secure sums add to a round: masking an update, and averaging masked chunks.
+
+Real and simulated peers run this code. They differ in their ``SumRuntime``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Protocol, TypeVar
+
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
+from p2pfl_torrent.core.secure_sums.masked_files import File, Masker, OpenedList, read_statement
+from p2pfl_torrent.core.secure_sums.sum_machine import RoundSums, SumMachine
+
+DEAL_SHARE = 0.25  # of the exchange time-out: how long an owner waits for a live member's deal
+READY_SHARE = 0.1  # how long it then waits until the others hold each other's deals
+OPEN_SHARE = 0.1  # how long a lead waits for signatures and shares
+
+_T = TypeVar("_T")
+MaskedFiles = list[list[File]]
+"""The parts of each chunk's file."""
+
+
+class SumRuntime(Protocol):
+    """Sends the requests of a ``SumMachine``, and draws its secrets."""
+
+    machine: SumMachine
+
+    async def wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
+        """Let the machine work until a condition holds, or for this long at most."""
+        ...
+
+    async def compute(self, function: Callable[[], _T]) -> _T:
+        """Run a function that takes long, without blocking the machine."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class OpenedAverage:
+    """The average of a chunk.
+
+    Attributes:
+        slices: its values, in the order of the layout.
+        owners: whose updates it contains.
+    """
+
+    slices: list[Array]
+    owners: frozenset[PeerId]
+
+
+class SecureRounds:
+    """Masks a peer's updates, and averages the masked chunks that it leads.
+
+    Args:
+        timeout: seconds of an exchange.
+
+    Attributes:
+        values_cut: by round, how many changes in this peer's update were beyond the range.
+    """
+
+    def __init__(self, runtime: SumRuntime, fixed_point: FixedPoint, timeout: float) -> None:
+        self.runtime = runtime
+        self.machine = runtime.machine
+        self.values_cut: Counter[int] = Counter()
+        self._fixed_point = fixed_point
+        self._timeout = timeout
+
+    async def mask(self, arrays: Arrays, start: Arrays, weight: int) -> MaskedFiles | None:
+        """Wait for partners, and mask the change from ``start`` to ``arrays``.
+
+        Returns:
+            None if this peer must sit the round out: it has too few partners, it has restarted
+            since it drew secrets for the round, or it has used them before.
+        """
+        sums = await self._find_partners()
+        if sums is None or not sums.can_mask():
+            return None
+        make_masker = sums.start_masking()
+        return await self.runtime.compute(lambda: self._mask(make_masker(), arrays, start, weight))
+
+    async def _find_partners(self) -> RoundSums | None:
+        machine = self.machine
+        machine.finish_training()
+        await self.runtime.wait_until(machine.is_paired, DEAL_SHARE * self._timeout)
+        if machine.current is not None:
+            machine.current.pairing.stop_waiting()
+            await self.runtime.wait_until(machine.is_paired, READY_SHARE * self._timeout)
+        return machine.current
+
+    def _mask(
+        self, masker: Masker, arrays: Arrays, start: Arrays, weight: int
+    ) -> MaskedFiles | None:
+        if len(masker.partners) + 1 < self.machine.group.needed:
+            return None
+        files = []
+        for chunk in range(self.machine.group.num_chunks):
+            words, num_cut = self._fixed_point.encode(chunk, arrays, start, weight)
+            files.append(masker.mask(chunk, words))
+            if num_cut:
+                self.values_cut[masker.round] += num_cut
+        return files
+
+    async def average(
+        self, round: int, files: Mapping[int, Mapping[PeerId, File]], start: Arrays
+    ) -> dict[int, OpenedAverage]:
+        """Open the sums of some chunks, and return the averages of those for which that succeeds.
+
+        Args:
+            files: by chunk and owner, those that have arrived.
+        """
+        sums, members = self.machine.sums_of(round), self.machine.group.members
+        if sums is None:
+            return {}
+        by_number = {
+            chunk: {members.index(owner): file for owner, file in found.items() if owner in members}
+            for chunk, found in files.items()
+        }
+        for chunk, found in by_number.items():
+            self._propose(sums, chunk, found)
+        await self.runtime.wait_until(
+            lambda: self.machine.current is not sums or sums.is_opened(files),
+            OPEN_SHARE * self._timeout,
+        )
+        averages = {}
+        for chunk, found in by_number.items():
+            opened = sums.opening.opened(chunk)
+            if opened is not None and opened.partners.keys() <= found.keys():
+                unmask = partial(self._unmask, chunk, opened, found, start)
+                if (slices := await self.runtime.compute(unmask)) is not None:
+                    owners = frozenset(members[owner] for owner in opened.partners)
+                    averages[chunk] = OpenedAverage(slices, owners)
+        return averages
+
+    def _propose(self, sums: RoundSums, chunk: int, files: Mapping[int, File]) -> None:
+        num_words = self._fixed_point.count_words(chunk)
+        statements = (read_statement(owner, file, num_words) for owner, file in files.items())
+        sums.opening.propose(chunk, filter(None, statements))
+
+    def _unmask(
+        self, chunk: int, opened: OpenedList, files: Mapping[int, File], start: Arrays
+    ) -> list[Array] | None:
+        total = opened.unmasked_sum(files)
+        return self._fixed_point.decode(chunk, total, start, len(opened.partners))

@@ -1,0 +1,93 @@
+"""Which settings secure sums accept, and the terms that follow from them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from p2pfl_torrent import ConfigError, PeerConfig
+from p2pfl_torrent.config import explain_differences, secure_sum_warnings
+from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.reduce.jobs import is_linear
+
+SPEC = ModelSpec((TensorSpec("w", "F32", (100,)),))
+PEERS = [f"12D3KooW{'a' * n}{'b' * (50 - n)}" for n in range(49)]
+
+
+def secure(members: int = 10, **values: Any) -> PeerConfig:
+    common = {
+        "federate__mode": "reduce",
+        "federate__secure_sums": True,
+        "federate__client_num": members,
+        "topology__type": "full",
+        "security__admission": "allowlist",
+        "security__allow": PEERS[:members],
+    }
+    return PeerConfig().with_values(**{**common, **values})
+
+
+def terms_of(config: PeerConfig) -> Terms:
+    return config.terms(SPEC, config.plan_layout(SPEC))
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"federate__mode": "swarm"}, "needs federate.mode: reduce"),
+        ({"security__admission": "open", "security__allow": []}, "admission: allowlist"),
+        ({"security__authorities": PEERS[:1]}, "without security.authorities"),
+        ({"federate__aggregator": "fedmedian"}, "with federate.aggregator: fedmedian"),
+        ({"federate__clip_norm": 3}, "with federate.clip_norm"),
+        ({"federate__importance_weighting": True}, "with federate.importance_weighting"),
+        ({"chunk__zstd_level": 3}, "chunk.zstd_level"),
+        ({"chunk__compression": "int8"}, "chunk.compression"),
+        ({"chunk__num_chunks": 2000}, "at most 1024"),
+        ({"members": 2}, "3 to 48 members"),
+        ({"members": 49}, "3 to 48 members"),
+        ({"federate__secure_absent": 5}, "make it 4 or less"),
+        ({"members": 3, "federate__secure_absent": 1}, "make it 0 or less"),
+        ({"federate__client_num": 6}, "needs 7 of the 10 members"),
+        ({"privacy__conspirators": 4}, "withstand 3"),
+        ({"federate__max_num_samples": 2**31}, "at most 429496729"),
+    ],
+)
+def test_settings_that_do_not_fit_are_refused(values: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        secure(**values)
+
+
+@pytest.mark.parametrize(("absent", "needed"), [(-1, 7), (0, 10), (4, 6)])
+def test_rounds_wait_for_as_many_members_as_a_sum_needs(absent: int, needed: int) -> None:
+    terms = terms_of(secure(federate__secure_absent=absent))
+    assert terms.secure_sums is not None
+    assert terms.secure_sums.needed == terms.rounds.min_members == needed
+    assert decode_terms(encode_terms(terms)) == terms
+
+
+def test_owners_give_no_sums_of_their_own_update() -> None:
+    assert is_linear(terms_of(secure(federate__secure_sums=False)))
+    assert not is_linear(terms_of(secure()))
+
+
+def test_noise_is_shared_among_the_fewest_honest_owners_and_is_never_cut() -> None:
+    noisy = {"privacy__clip_norm": 1, "privacy__noise_multiplier": 2, "privacy__conspirators": 3}
+    terms = terms_of(secure(**noisy))
+    assert terms.privacy is not None
+    assert terms.secure_sums is not None
+    assert (terms.privacy.noise_shares, terms.privacy.deviation) == (4, 1.0)
+    assert terms.secure_sums.range == 10.0
+    alone = terms_of(secure(**noisy, federate__secure_sums=False)).privacy
+    assert alone is not None
+    assert alone.deviation == 2.0
+
+
+def test_a_difference_names_the_key() -> None:
+    text = explain_differences(terms_of(secure()), terms_of(secure(federate__secure_range=5)))
+    assert text == "federate.secure_range is 100000.0 here and 5.0 there"
+
+
+def test_only_groups_that_two_members_can_read_get_a_warning() -> None:
+    warned = [members for members in (3, 4, 5, 7, 48) if list(secure_sum_warnings(secure(members)))]
+    assert warned == [3, 4]
