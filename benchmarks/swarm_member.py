@@ -183,6 +183,7 @@ async def _exchange(node: Node, update: dict[str, Array]) -> dict[str, object]:
         "owners": {owner.owner: owner.completeness for owner in report.owners},
         "downloaded": after.bytes_down - before.bytes_down,
         "control_down": after.bytes_control_down - before.bytes_control_down,
+        "relayed": after.bytes_relayed_down - before.bytes_relayed_down,
         "uploaded": after.bytes_up - before.bytes_up,
         "control": after.bytes_control_up - before.bytes_control_up,
         "gossip_delivered": gossip.delivered,

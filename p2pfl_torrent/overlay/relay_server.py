@@ -33,9 +33,9 @@ from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 STOP = "/libp2p/circuit/relay/0.2.0/stop"
 
-CIRCUIT_WINDOW = 768 << 10
-"""Bytes that may be sent ahead in each direction of a circuit: 7 MB/s at a round trip of 100 ms.
-With the buffer's spare room and the bytes being forwarded, that takes up to 1 MiB of memory."""
+CIRCUIT_WINDOW = 512 << 10
+"""Bytes that may be sent ahead in each direction of a circuit: 5 MB/s at a round trip of 100 ms.
+A buffer that is read at one end and filled at the other takes up to twice as much memory."""
 
 MAX_RELAY_ADDRESSES = 4  # of the relay, in a reservation
 
