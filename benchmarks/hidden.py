@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from random import Random
 from shutil import copytree
 
 from benchmarks.child_process import ChildProcess, ProcessGroup
@@ -23,7 +24,7 @@ from benchmarks.exchange import exchange
 from benchmarks.results_output import create_parser, format_table, medians, write
 from benchmarks.swarm_member import MemberSpec
 from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcesses
-from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.identity import SEED_BYTES, Identity, key_file
 from testnet.laboratory import FORWARDED_PORT, HOST_NAMES, Laboratory, laboratory, why_no_laboratory
 from testnet.sites import DEVICE, HTTPS_PORT
 
@@ -133,6 +134,14 @@ def one_round(hidden: Sequence[ChildProcess], all_open: Sequence[ChildProcess]) 
     )
 
 
+def _write_keys(directory: Path, count: int, rng: Random) -> None:
+    for place in range(count):
+        path = directory / str(place) / "identity.key"
+        path.parent.mkdir()
+        path.touch(0o600)
+        path.write_bytes(key_file(Identity(rng.randbytes(SEED_BYTES))))
+
+
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark and print its results."""
     args = create_parser(
@@ -142,6 +151,7 @@ def main(argv: Sequence[str]) -> int:
         ("--open", 2, "N", "peers that can be dialled"),
         ("--megabytes", 1.0, "M", "of an update"),
         ("--uplink", 20.0, "MBIT", "of each site"),
+        ("--seed", 1, "N", "of the keys, which decide who is whose neighbour"),
         ("--rounds", 5, "N", "that are measured"),
     ).parse_args(argv)
     if why := why_no_laboratory():
@@ -149,8 +159,7 @@ def main(argv: Sequence[str]) -> int:
         return 1
     kinds = [OPEN] * args.open + args.sites.split(",")
     with tempfile.TemporaryDirectory(prefix="p2pfl-benchmark-") as keys:
-        for place in range(len(kinds)):
-            Identity.load_or_create(Path(keys, str(place), "identity.key"))
+        _write_keys(Path(keys), len(kinds), Random(args.seed))
         settings = Settings(args.megabytes, args.uplink, args.rounds, Path(keys))
         with (
             swarm_at_sites(kinds, settings) as hidden,
