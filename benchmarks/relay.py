@@ -86,10 +86,10 @@ class Load:
     async def open_circuits(self, source: Host, target: Host, count: int) -> None:
         """Open circuits from one peer to another. They carry nothing until ``start``."""
         target.set_handler(STOP, partial(self._accept, source.peer_id))
-        await request_from_relay(target, self._relay, pb.HopMessage(type="RESERVE"))
+        await request_from_relay(target, self._relay, pb.HopMessage(type=pb.HopMessage.RESERVE))
         peer = pb.PeerId(id=ID.from_base58(target.peer_id).to_bytes())
         for _ in range(count):
-            request = pb.HopMessage(type="CONNECT", peer=peer)
+            request = pb.HopMessage(type=pb.HopMessage.CONNECT, peer=peer)
             stream, _ = await request_from_relay(source, self._relay, request)
             self._nursery.start_soon(self._use, stream, target.peer_id)
 
@@ -99,7 +99,7 @@ class Load:
 
     async def _accept(self, source: str, stream: Stream) -> None:
         await read_message(stream, pb.StopMessage)
-        await write_message(stream, pb.StopMessage(type="STATUS", status=pb.OK))
+        await write_message(stream, pb.StopMessage(type=pb.StopMessage.STATUS, status=pb.OK))
         self._nursery.start_soon(self._use, stream, source)
         await trio.sleep_forever()
 

@@ -100,6 +100,8 @@ def _snapshot_metrics(now: PeerStatistics) -> Iterator[Metric]:
         yield family
     for name, what, value in (
         ("duplicate_bytes", "Payload received more than once", now.bytes_duplicate),
+        ("relayed_received_bytes", "Bytes received through relays", now.bytes_relayed_down),
+        ("relayed_sent_bytes", "Bytes sent through relays", now.bytes_relayed_up),
         ("requests", "Blocks requested", now.requests_sent),
         ("blocks_refused", "Blocks that did not match their owner's hash", now.blocks_refused),
     ):

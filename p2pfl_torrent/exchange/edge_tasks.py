@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import trio
 
-from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.exchange.edges import Edge
 
 FIRST_RETRY = 0.05  # seconds; a process that restarts is back within tenths
@@ -59,6 +59,7 @@ class EdgeTasks:
         self._rng = rng
         self._retiring: dict[PeerId, Sequence[str]] = {}
         self._tasks: dict[PeerId, EdgeTask] = {}
+        self._has_started = False
 
     def __contains__(self, peer: PeerId) -> bool:
         return peer in self._tasks
@@ -74,12 +75,28 @@ class EdgeTasks:
             if peer not in neighbours and peer in live:
                 self._retiring[peer] = addrs
         self.neighbours = dict(neighbours)
+        if not self._has_started:
+            self._release_hidden()
         self.update()
 
     def start_round(self) -> None:
         """Close the edges to previous neighbours."""
+        self._has_started = True
+        self._release_hidden()
         self._retiring.clear()
         self.update()
+
+    def _release_hidden(self) -> None:
+        """Close the streams to previous neighbours that are hidden: a relay has few circuits.
+
+        A stream's Hello has said that the edge is wanted, which keeps the other side's stream open.
+        If that side still wants the edge, ``update`` opens a new stream that does not say so.
+        """
+        for peer, addrs in list(self._retiring.items()):
+            if is_hidden(addrs) and peer not in self.neighbours:
+                del self._retiring[peer]
+                if peer in self._tasks:
+                    self._tasks.pop(peer).scope.cancel()
 
     def remove_member(self, peer: PeerId) -> None:
         """Stop connecting to a member that is dead or has left."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
@@ -11,7 +12,9 @@ from ipaddress import (
     ip_address,
     ip_interface,
 )
+from itertools import chain
 from socket import AF_INET, AF_INET6
+from typing import Any
 
 import psutil
 
@@ -20,6 +23,8 @@ from p2pfl_torrent.overlay.route import Endpoint
 
 IpAddress = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface
+
+_entries: list[Any] = []  # the addresses that psutil has listed last
 
 
 def group_by_peer(addresses: Iterable[tuple[PeerId, str]]) -> dict[PeerId, tuple[str, ...]]:
@@ -73,11 +78,16 @@ def without_loopback(addresses: Sequence[str]) -> tuple[str, ...]:
 
 
 def local_interfaces() -> frozenset[Interface]:
-    """Return this machine's IP addresses with their subnets, except for link-local ones."""
+    """Return this machine's IP addresses with their subnets, except for link-local ones.
+
+    If the system refuses to list them, for example for lack of file descriptors, the result is that
+    of the last call: an empty one would look like a change of network.
+    """
+    with suppress(OSError):
+        _entries[:] = list(chain.from_iterable(psutil.net_if_addrs().values()))
     found = {
         ip_interface((entry.address.partition("%")[0], int(ip_address(entry.netmask)).bit_count()))
-        for entries in psutil.net_if_addrs().values()
-        for entry in entries
+        for entry in tuple(_entries)
         if entry.family in (AF_INET, AF_INET6) and entry.netmask
     }
     return frozenset(interface for interface in found if not interface.is_link_local)

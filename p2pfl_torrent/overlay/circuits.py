@@ -30,11 +30,9 @@ MIN_USEFUL_BYTES = 16 << 20
 
 UPGRADE_TIMEOUT = 15.0  # seconds that a dial over such a circuit waits for the direct connection
 
-UNUSED_TIMEOUT = 30.0
+UNUSED_TIMEOUT = 5.0
 """Seconds after which a circuit that carries only gossip is closed. A relay has few circuits for
 each peer, and they are needed for its neighbours."""
-
-REPLACED_TIMEOUT = 10.0  # the same, if there is a direct connection as well
 
 CHECK_INTERVAL = 0.5  # seconds between two checks of a circuit or a relay
 
@@ -123,6 +121,7 @@ class Circuits:
         self._host = host
         self._relays = relays
         self._nursery = nursery
+        self._unused_for: dict[SwarmConn, float] = {}  # seconds, for each circuit
         self._watched: set[YamuxConn] = set()  # connections to relays
         self._silences: Counter[str] = Counter()  # how often each configured relay was given up
 
@@ -165,9 +164,10 @@ class Circuits:
         try:
             return await request_from_relay(self._host, relay, request)
         except RelayRefusedError as refusal:
-            if refusal.status != pb.PERMISSION_DENIED or self.introduce is None:
+            if refusal.status == pb.PERMISSION_DENIED and self.introduce is not None:
+                await self.introduce(relay)
+            elif refusal.status != pb.RESOURCE_LIMIT_EXCEEDED or not await self._make_room(relay):
                 raise
-        await self.introduce(relay)
         return await request_from_relay(self._host, relay, request)
 
     async def _accept(self, stream: Stream) -> None:
@@ -197,13 +197,26 @@ class Circuits:
                 self._nursery.start_soon(self._close_when_silent, relay, muxed)
 
     async def _close_when_unused(self, conn: SwarmConn) -> None:
-        peer, unused = str(conn.muxed_conn.peer_id), 0.0
+        self._unused_for[conn] = 0.0
         while not conn.is_closed:
             await trio.sleep(CHECK_INTERVAL)
-            unused = 0.0 if _is_in_use(conn) else unused + CHECK_INTERVAL
-            best = self._host.route_to(peer)
-            if unused >= (REPLACED_TIMEOUT if best and not best.relay else UNUSED_TIMEOUT):
+            unused = 0.0 if _is_in_use(conn) else self._unused_for[conn] + CHECK_INTERVAL
+            self._unused_for[conn] = unused
+            if unused >= UNUSED_TIMEOUT:
                 await self._host.network.close_connection(conn)
+        del self._unused_for[conn]
+
+    async def _make_room(self, relay: str) -> bool:
+        """Close the unused circuits through a relay. Returns whether there were any."""
+        unused = [
+            conn
+            for conn, seconds in self._unused_for.items()
+            if seconds and route_of(conn).relay == relay and not _is_in_use(conn)
+        ]
+        async with trio.open_nursery() as nursery:
+            for conn in unused:
+                nursery.start_soon(self._host.network.close_connection, conn)
+        return bool(unused)
 
     async def _close_when_silent(self, relay: str, conn: YamuxConn) -> None:
         """Watch a relay while it carries circuits. Checks are counted, so a pause here is none."""

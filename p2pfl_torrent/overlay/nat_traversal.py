@@ -75,7 +75,7 @@ class NatTraversal:
     @property
     def relays(self) -> tuple[str, ...]:
         """The relays through which this peer can be reached."""
-        return self._reservations.relays
+        return self._reservations.relays if self.verdict.needs_relay else ()
 
     @property
     def has_result(self) -> bool:
@@ -94,7 +94,7 @@ class NatTraversal:
         own = f"/p2p/{self._host.peer_id}"
         tested = [self.verdict.address + own] if self.verdict.address else []
         direct = self._announce or without_loopback([*tested, *self._added, *self._host.addrs()])
-        circuits = self._reservations.addrs
+        circuits = self._reservations.addrs if self.verdict.needs_relay else ()
         if self.status == "hidden" and not circuits:
             circuits = (CIRCUIT + own,)
         return (*tuple(dict.fromkeys(direct))[: MAX_ADDRESSES - len(circuits)], *circuits)

@@ -22,6 +22,7 @@ from p2pfl_torrent.wording import (
     duration,
     in_rounds,
     named,
+    size,
 )
 
 MAX_SENTENCES = 5  # most peers with a sentence each; more are summarised
@@ -61,6 +62,7 @@ def highlights(run: RunSummary) -> list[str]:
         *_privacy(run),
         *_secure_sums(run),
         *_links(run, links),
+        *_relayed(run),
         *_absent(run, links),
         *_late(run),
         *_ends(run),
@@ -154,6 +156,15 @@ def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
                 f"bittorrent.timeout to {least_timeout(long):g} or more"
             )
         yield f"{text}."
+
+
+def _relayed(run: RunSummary) -> Iterator[str]:
+    """State how much of the traffic went through relays, if any did."""
+    totals = [samples[-1] for peer in run.peers.values() if (samples := list(peer.samples))]
+    relayed = sum(last.relayed_down for last in totals)
+    if relayed:
+        received = max(relayed, sum(last.bytes_down + last.control_down for last in totals))
+        yield f"{size(relayed)} went through relays, {relayed / received:.0%} of the traffic."
 
 
 def _absent(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:

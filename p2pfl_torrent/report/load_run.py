@@ -59,7 +59,15 @@ def load_run(directory: Path) -> RunSummary:
 
 def _accumulate_counts(samples: Iterable[Sample]) -> Iterator[Sample]:
     """Add up counts over restarts, as a restarted peer counts from 0 again."""
-    counts = ("bytes_down", "bytes_up", "control_down", "control_up", "cpu_seconds", "missed")
+    counts = (
+        "bytes_down",
+        "bytes_up",
+        "control_down",
+        "control_up",
+        "relayed_down",
+        "cpu_seconds",
+        "missed",
+    )
     base = dict.fromkeys(counts, 0.0)
     before: Sample | None = None
     for sample in samples:

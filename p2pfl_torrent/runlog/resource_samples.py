@@ -32,6 +32,7 @@ class Sample:
         memory: bytes of memory that the process uses; None if the system does not report it.
         gpu_memory: bytes of GPU memory that torch uses; None without a GPU.
         missed: events that are not in the log: they came too fast, or could not be written.
+        relayed_down: all bytes received through relays.
     """
 
     t: float
@@ -44,6 +45,7 @@ class Sample:
     memory: int | None = None
     gpu_memory: int | None = None
     missed: int = 0
+    relayed_down: int = 0
 
 
 class Sampler:
@@ -76,6 +78,7 @@ class Sampler:
             memory=resident_memory(),
             gpu_memory=self._gpu_memory(),
             missed=missed,
+            relayed_down=snapshot.bytes_relayed_down,
         )
 
 

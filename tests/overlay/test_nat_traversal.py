@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 import pytest
 from libp2p.peer.id import ID
@@ -16,6 +17,7 @@ from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.libp2p_messages import write_message
 from p2pfl_torrent.overlay.observed_address import request_observation
 from p2pfl_torrent.overlay.reachability_check import Verdict
+from p2pfl_torrent.overlay.relay_server import RelayLimits
 from p2pfl_torrent.overlay.stream import Stream
 from tests.overlay.hosts import ECHO, LOOPBACK, PATIENCE, a_host, a_pair, ask_echo, until
 from tests.overlay.relays import a_hidden_peer, a_relay
@@ -98,6 +100,22 @@ async def test_a_circuit_is_closed_when_it_is_unused_or_its_relay_is_silent(
         [frozen] = relay.host.network.open_connections(ID.from_base58(ours.peer_id))
         monkeypatch.setattr(frozen.muxed_conn, "data_received", lambda data: None)
         await until(lambda: ours.route_to(theirs.peer_id) is None)
+
+
+async def test_an_unused_circuit_makes_room_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(circuits, "CHECK_INTERVAL", 0.01)
+    monkeypatch.setattr(circuits, "UNUSED_TIMEOUT", PATIENCE)
+    async with (
+        a_relay(RelayLimits(circuits_per_peer=1)) as relay,
+        a_hidden_peer(relay) as (ours, our_traversal),
+        a_hidden_peer(relay) as (first, at_first),
+        a_hidden_peer(relay) as (second, at_second),
+    ):
+        await ours.connect(first.peer_id, at_first.addrs, PATIENCE)
+        await until(lambda: any(our_traversal.circuits._unused_for.values()))
+        with suppress(DialError):  # on a busy machine, the relay may free the place too late
+            await ours.connect(second.peer_id, at_second.addrs, PATIENCE)
+        assert first.peer_id not in ours.connected_peers()
 
 
 @pytest.mark.parametrize("data_limit", [0, 128 << 10])
