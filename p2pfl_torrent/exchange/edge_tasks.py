@@ -19,10 +19,16 @@ DIAL_HEADSTART = 0.3  # seconds by which the lower PeerId dials first, so that b
 
 @dataclass(slots=True)
 class EdgeTask:
-    """The task that keeps a stream to one neighbour open."""
+    """The task that keeps a stream to one neighbour open.
+
+    Attributes:
+        was_unwanted: whether its stream's Hello may have said that this peer does not want the
+            edge.
+    """
 
     addrs: Sequence[str]
     scope: trio.CancelScope
+    was_unwanted: bool = False
 
 
 class EdgeTasks:
@@ -113,7 +119,7 @@ class EdgeTasks:
             self._tasks.pop(peer).scope.cancel()
         for peer, addrs in desired.items():
             task = self._tasks.get(peer)
-            if task is not None and self._dials_in_vain(peer, task, addrs):
+            if task is not None and self._must_restart(peer, task, addrs):
                 self._tasks.pop(peer).scope.cancel()
                 task = None
             if task is not None:
@@ -121,11 +127,19 @@ class EdgeTasks:
             elif self.nursery is not None:
                 task = self._tasks[peer] = EdgeTask(addrs, trio.CancelScope())
                 self.nursery.start_soon(self._run, peer, task)
+            if task is not None and peer not in self.neighbours:
+                task.was_unwanted = True
 
-    def _dials_in_vain(self, peer: PeerId, task: EdgeTask, addrs: Sequence[str]) -> bool:
-        """Whether a task still tries to connect, although the neighbour has new addresses."""
-        is_open = peer in self._edges and self._edges[peer].open
-        return not is_open and not set(addrs) <= set(task.addrs)
+    def _must_restart(self, peer: PeerId, task: EdgeTask, addrs: Sequence[str]) -> bool:
+        """Whether a task dials outdated addresses, or its Hello has misled the neighbour.
+
+        A neighbour that computes another overlay, as older versions do with hidden members, opens
+        its stream only if this peer's Hello says that the edge is wanted.
+        """
+        edge = self._edges.get(peer)
+        if edge is None or not edge.open:
+            return not set(addrs) <= set(task.addrs)
+        return task.was_unwanted and peer in self.neighbours and edge.upload is None
 
     async def _run(self, peer: PeerId, task: EdgeTask) -> None:
         with task.scope:

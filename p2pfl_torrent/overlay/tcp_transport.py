@@ -29,7 +29,10 @@ KEEPALIVE_IDLE = 25
 """Seconds of silence before TCP probes a connection. Some routers forget one after 30 seconds."""
 
 KEEPALIVE_INTERVAL = 5  # seconds between unanswered probes
-KEEPALIVE_PROBES = 4  # unanswered probes after which the connection is closed
+
+UNACKNOWLEDGED_TIMEOUT = 60
+"""Seconds after which a connection is closed if its data or probes stay unanswered. Linux would
+repeat data for a quarter of an hour, and a hidden peer would not reconnect to its relay so long."""
 
 _sockets: WeakSet[trio.socket.SocketType] = WeakSet()
 
@@ -55,7 +58,7 @@ def keep_alive(stream: trio.SocketStream) -> None:
     with suppress(OSError):  # it is closed already, or not TCP
         stream.setsockopt(tcp, stdlib_socket.TCP_KEEPIDLE, KEEPALIVE_IDLE)
         stream.setsockopt(tcp, stdlib_socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL)
-        stream.setsockopt(tcp, stdlib_socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
+        stream.setsockopt(tcp, stdlib_socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_TIMEOUT * 1000)
         stream.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_KEEPALIVE, 1)
 
 

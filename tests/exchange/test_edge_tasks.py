@@ -57,3 +57,19 @@ async def test_the_edge_to_a_previous_hidden_neighbour_ends_with_the_round() -> 
         edge.upload = None
         tasks.update()
         assert B not in tasks
+
+
+async def test_a_neighbour_with_another_overlay_learns_that_the_edge_is_wanted() -> None:
+    edge = Edge(B, upload=RequestStream(cast(Any, None), wanted=True))
+    async with edge_to_b(edge) as (tasks, begun):
+        tasks.update()  # opens a stream whose Hello says that a does not want the edge
+        await wait_all_tasks_blocked()
+        edge.download = RequestStream(cast(Any, None))
+        tasks.set_neighbours({B: DIRECT}, {B: 1})
+        await wait_all_tasks_blocked()
+        assert begun == [()]
+        edge.upload = None  # b does not want it any more
+        for _ in range(2):
+            tasks.update()
+            await wait_all_tasks_blocked()
+        assert begun == [(), DIRECT]
