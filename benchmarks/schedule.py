@@ -169,7 +169,7 @@ class FairNetwork(SimulatedNetwork):
 
     def _go_on(self, sending: _PieceTransfer) -> None:
         node, upload = sending.node, sending.upload
-        node.swarm.uploader.finish_upload(upload.peer, upload.size, self.now)
+        node.machine.uploader.finish_upload(upload.peer, upload.size, self.now)
         self._pump(node)
 
     def _arrived(self, sending: _PieceTransfer) -> None:

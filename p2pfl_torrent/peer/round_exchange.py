@@ -61,9 +61,10 @@ class _PendingExchange:
     """The exchange of one round since its update was published; it outlives a cancelled call.
 
     Attributes:
-        began: trio's time when the user called.
-        duplicate, uploaded: the machine's bytes so far when it began.
-        method: by which the update was ranked; empty for one from before a restart.
+        began: trio's time when the user called ``exchange``.
+        duplicate, uploaded: the machine's byte counters at that time; the report has the increase.
+        method: the importance method that ranked the chunks; empty for an update from before a
+            restart.
     """
 
     began: float
@@ -73,13 +74,13 @@ class _PendingExchange:
 
 
 class _Finished(msgspec.Struct):
-    """What the report of a finished round says of its members; 0 if the round was taken over."""
+    """The number of members in a stored report; 0 if the round's model was downloaded instead."""
 
     members: int = 0
 
 
 def recent_members(store: Store) -> list[int]:
-    """Live members in each of the last rounds that were finished here."""
+    """Return the number of live members in each of the last rounds that this peer finished."""
     found = []
     for report in store.last_reports(RECENT_ROUNDS):
         with suppress(msgspec.MsgspecError):
@@ -88,7 +89,7 @@ def recent_members(store: Store) -> list[int]:
 
 
 class RoundExchange:
-    """Turns a user's trained weights into updates, and what members shared into new weights."""
+    """Publishes the user's trained weights, and merges the members' updates into new weights."""
 
     def __init__(
         self,
@@ -101,7 +102,7 @@ class RoundExchange:
         store: Store,
         checkpoints: Checkpoints,
         exchange: ExchangeDriver,
-        catch_up: StateFetcher,
+        state_fetcher: StateFetcher,
         scorer: ImportanceScorer,
         feed: EventFeed,
         residuals: Residuals | None,
@@ -118,12 +119,12 @@ class RoundExchange:
         self._state_spec = self._aggregator.state_spec(layout.spec)
         self._checkpoints = checkpoints
         self._exchange = exchange
-        self._storing = exchange.disk_writer
+        self._disk_writer = exchange.disk_writer
         self._scorer = scorer
         self._feed = feed
         initial = bytes.fromhex(genesis.initial_hash)
-        patience = FETCH_SHARE * genesis.terms.rounds.exchange_timeout
-        self.bases = BaseModels(store, checkpoints, catch_up, initial, patience)
+        fetch_timeout = FETCH_SHARE * genesis.terms.rounds.exchange_timeout
+        self.bases = BaseModels(store, checkpoints, state_fetcher, initial, fetch_timeout)
         self._controls = controls
         self._privacy = privacy
         self._publisher = UpdatePublisher(
@@ -133,8 +134,8 @@ class RoundExchange:
             layout=layout,
             store=store,
             checkpoints=checkpoints,
-            storing=exchange.disk_writer,
-            ledger=exchange.machine.registry,
+            disk_writer=exchange.disk_writer,
+            registry=exchange.machine.registry,
             bases=self.bases,
             scorer=scorer,
             residuals=residuals,
@@ -151,8 +152,8 @@ class RoundExchange:
             aggregator=self._aggregator,
             store=store,
             checkpoints=checkpoints,
-            storing=exchange.disk_writer,
-            ledger=exchange.machine.registry,
+            disk_writer=exchange.disk_writer,
+            registry=exchange.machine.registry,
             bases=self.bases,
             kept_checkpoints=kept_checkpoints(layout.compression, genesis.terms.rounds),
         )
@@ -383,7 +384,7 @@ class RoundExchange:
         )
         await self._runtime.record_merged()
         counted = [count.manifest.update for count in close.contributions]
-        await self._storing.record(
+        await self._disk_writer.record(
             partial(
                 self._store.finish_round,
                 close.round,
@@ -418,9 +419,9 @@ class RoundExchange:
             state = {**self._checkpoints.load(round - 1), **arrays}  # an optimizer's moments stay
             base_hash = await trio.to_thread.run_sync(model_hash, self._state_spec, state)
             if self._controls is not None:
-                await self._storing.run_in_thread(self._controls.save, round, arrays)
+                await self._disk_writer.run_in_thread(self._controls.save, round, arrays)
             await self._runtime.keep(round, state)
-            await self._storing.record(
+            await self._disk_writer.record(
                 partial(self._store.finish_round, round, "solo", base_hash, b"{}", ())
             )
             self.life.begin(round + 1, base_hash)

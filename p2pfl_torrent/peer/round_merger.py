@@ -54,8 +54,8 @@ class RoundMerger:
         aggregator: Aggregator,
         store: Store,
         checkpoints: Checkpoints,
-        storing: DiskWriter,
-        ledger: UpdateRegistry,
+        disk_writer: DiskWriter,
+        registry: UpdateRegistry,
         bases: BaseModels,
         kept_checkpoints: int,
     ) -> None:
@@ -66,8 +66,8 @@ class RoundMerger:
         self._aggregator = aggregator
         self._store = store
         self._checkpoints = checkpoints
-        self._storing = storing
-        self._ledger = ledger
+        self._disk_writer = disk_writer
+        self._registry = registry
         self._bases = bases
         self._kept_checkpoints = kept_checkpoints
 
@@ -82,15 +82,15 @@ class RoundMerger:
             for chunk, sources in plan.sources.items()
         }
         start = await self._common_start(close, base_hash)
-        await self._storing.wait_until_written()
-        result, new_hash = await self._storing.run_in_thread(
+        await self._disk_writer.wait_until_written()
+        result, new_hash = await self._disk_writer.run_in_thread(
             self._average, close.round, replace(plan, sources=chunks), start, bases
         )
         return MergedRound(result, new_hash, baseless)
 
     async def _common_start(self, close: ev.CloseRound, base_hash: bytes) -> Arrays:
         """The weights that most members began the round with, or this peer's own."""
-        other = start_of_most(close, self._ledger, self._layout, base_hash)
+        other = start_of_most(close, self._registry, self._layout, base_hash)
         if other is None and self._aggregator.optimizer is not None:  # which steps from the start
             other = other_start(close, base_hash)
         found = None if other is None else await self._bases.fetch_start_weights(*other)
@@ -101,7 +101,7 @@ class RoundMerger:
         updates = {update for sources in plan.sources.values() for _, update, _ in sources}
         if not self._layout.compression.needs_base:
             updates.intersection_update(plan.recycled)
-        return [self._ledger[update].manifest for update in updates if update is not None]
+        return [self._registry[update].manifest for update in updates if update is not None]
 
     def _average(
         self,
@@ -121,5 +121,5 @@ class RoundMerger:
         """This peer's update, for chunks that nobody else shared where each has its own model."""
         if self._mode.has_common_model:
             return None
-        own = self._ledger.find(self._local, round)
+        own = self._registry.find(self._local, round)
         return (self._local, own.manifest.update, 1.0) if own and own.held.complete else None

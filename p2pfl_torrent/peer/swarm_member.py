@@ -138,7 +138,7 @@ class SwarmMember:
             store=self.store,
             checkpoints=self.checkpoints,
             exchange=exchange,
-            catch_up=state_fetcher,
+            state_fetcher=state_fetcher,
             scorer=make_scorer(local, genesis, layout, method, gradients),
             feed=local.feed,
             residuals=Residuals(local.state_dir, layout) if keeps_unsent else None,

@@ -53,8 +53,8 @@ class UpdatePublisher:
         layout: Layout,
         store: Store,
         checkpoints: Checkpoints,
-        storing: DiskWriter,
-        ledger: UpdateRegistry,
+        disk_writer: DiskWriter,
+        registry: UpdateRegistry,
         bases: BaseModels,
         scorer: ImportanceScorer,
         residuals: Residuals | None,
@@ -66,8 +66,8 @@ class UpdatePublisher:
         self._layout = layout
         self._store = store
         self._checkpoints = checkpoints
-        self._storing = storing
-        self._ledger = ledger
+        self._disk_writer = disk_writer
+        self._registry = registry
         self._bases = bases
         self._scorer = scorer
         self._residuals = residuals
@@ -126,8 +126,8 @@ class UpdatePublisher:
             ranks = await trio.to_thread.run_sync(self._scorer.ranks, round, arrays, last, start)
         manifest = await self._sign_chunks(round, base_hash, encoded, num_samples, ranks)
         if self._controls is not None:
-            await self._storing.run_in_thread(self._controls.save, round, arrays)
-        await self._storing.retry(partial(self._store_chunks, manifest, encoded))
+            await self._disk_writer.run_in_thread(self._controls.save, round, arrays)
+        await self._disk_writer.retry(partial(self._store_chunks, manifest, encoded))
         return manifest
 
     async def publish_masked(self, round: int, base_hash: bytes, files: MaskedFiles) -> Manifest:
@@ -137,7 +137,7 @@ class UpdatePublisher:
             return files[index]
 
         manifest = await self._sign_chunks(round, base_hash, encoded, 1, range(len(files)))
-        await self._storing.retry(partial(self._store_chunks, manifest, encoded))
+        await self._disk_writer.retry(partial(self._store_chunks, manifest, encoded))
         return manifest
 
     async def _sign_chunks(
@@ -149,7 +149,7 @@ class UpdatePublisher:
         ranks: Sequence[int],
     ) -> Manifest:
         try:
-            sizes, hashes = await self._storing.run_in_thread(self._described, round, encoded)
+            sizes, hashes = await self._disk_writer.run_in_thread(self._described, round, encoded)
         except CompressionError as error:
             raise UpdateError(f"{error} This update was not shared.") from error
         return make_manifest(
@@ -203,7 +203,7 @@ class UpdatePublisher:
 
     def load_update(self, round: int) -> dict[str, Array] | None:
         """Load this peer's uncompressed update of a round; None if it is not stored any more."""
-        layout, known = self._layout, self._ledger.find(self._local, round)
+        layout, known = self._layout, self._registry.find(self._local, round)
         if known is None or not known.held.complete:
             return None
         arrays = {
@@ -220,7 +220,7 @@ class UpdatePublisher:
     async def _last_delivered(self, round: int) -> LastDelivered:
         """Our update of the round before, or the round's start weights where there is none."""
         layout = self._layout
-        known = self._ledger.find(self._local, round - 1)
+        known = self._registry.find(self._local, round - 1)
         if known is not None and known.held.complete:
             update, needed = known.manifest.update, layout.compression.needs_base
             base = (await self._bases.load([known.manifest]))[update] if needed else None

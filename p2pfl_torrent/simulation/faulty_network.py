@@ -99,8 +99,8 @@ class FaultyNetwork(SimulatedNetwork):
         found = [self.process(peer) for peer in self.nodes]
         return [process for process in found if not process.killed and not process.frozen]
 
-    def _node(self, peer: PeerId, swarm: ExchangeMachine) -> SimulatedNode:
-        return self._make_process(peer, swarm)
+    def _node(self, peer: PeerId, machine: ExchangeMachine) -> SimulatedNode:
+        return self._make_process(peer, machine)
 
     def overlay(self, roster: tuple[PeerId, ...], round: int) -> Neighbours:
         """Return the neighbours of each member. Peers with the same roster share the result."""

@@ -157,7 +157,7 @@ class Invariants:
 
     def offers_what_it_has(self, process: SimulatedProcess, have: Have) -> None:
         """No peer announces a chunk before it has all of it and has verified it."""
-        known = process.swarm.registry.get(UpdateId(have.update))
+        known = process.machine.registry.get(UpdateId(have.update))
         if known is None or not all(chunk in known.held for chunk in have.chunks):
             chunks = ", ".join(map(str, have.chunks))
             raise self._violation(process, f"a peer announced chunk {chunks} without having it")
@@ -170,9 +170,9 @@ class Invariants:
     def keeps_within_bounds(self, process: SimulatedProcess) -> None:
         """Queued requests and known updates stay within their limits."""
         for peer in self.network.connected.get(process.name, {}):
-            if process.swarm.uploader.num_queued(peer) > MAX_QUEUED:
+            if process.machine.uploader.num_queued(peer) > MAX_QUEUED:
                 raise self._violation(process, f"too many requests of {peer} are queued")
-        known = sum(not each.manifest.sources for each in process.swarm.registry)
+        known = sum(not each.manifest.sources for each in process.machine.registry)
         if known > MAX_ROUNDS * len(self.network.nodes):
             raise self._violation(process, f"a peer knows {known} updates, which are too many")
 
@@ -211,12 +211,12 @@ class Invariants:
 
     def takes_true_averages(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
         """No average with two signatures is wrong, unless both signers cheat."""
-        if not isinstance(process.swarm, ReduceMachine) or close.averages is None:
+        if not isinstance(process.machine, ReduceMachine) or close.averages is None:
             return
         if self.network.layout.is_masked:
             return  # ``opens_one_exact_sum`` has checked them
         for chunk, (_, copy, _) in close.averages.items():
-            averages = process.swarm.state.tally.averages(chunk)
+            averages = process.machine.state.tally.averages(chunk)
             average = next(each for each in averages if copy in each.signatures.values())
             signers = map(self.network.process, average.signatures)
             if copy and average.is_settled and not all(signer.has_lied for signer in signers):
@@ -328,7 +328,7 @@ class Invariants:
 
     def converges(self, process: SimulatedProcess, round: int) -> None:
         """After 2 + `max_staleness` rounds without faults, all peers have the same model."""
-        if not process.swarm.mode.has_common_model:
+        if not process.machine.mode.has_common_model:
             return
         is_calm = self.is_ample and self._were_calm(round, 2 + self.terms.max_staleness)
         if is_calm and len(self.models[round]) > 1:
@@ -344,7 +344,7 @@ class Invariants:
 
     def knows_everybody(self, process: SimulatedProcess, members: set[PeerId]) -> None:
         """In the end, every member knows all live members and no others."""
-        for known in (process.members.keys(), process.swarm.live.keys()):
+        for known in (process.members.keys(), process.machine.live.keys()):
             if process.is_training and known != members:
                 wrong = ", ".join(sorted(known ^ members))
                 raise self._violation(process, f"the roster is wrong about {wrong}")
@@ -353,5 +353,5 @@ class Invariants:
         """In the end, every request has been answered, or has timed out."""
         for peer in self.network.connected.get(process.name, {}):
             number = self.network.unanswered_by(process.name, peer)
-            if number or process.swarm.picker.open_requests(peer):
+            if number or process.machine.picker.open_requests(peer):
                 raise self._violation(process, f"{peer} has not answered {number} requests")

@@ -208,7 +208,7 @@ class LearningRun:
         if node.killed or not self._is_current(node) or self.rounds[peer] != round:
             return
         start = self._exchanged(self._states[peer])
-        earlier = node.swarm.registry.find(peer, round)
+        earlier = node.machine.registry.find(peer, round)
         if earlier is not None:  # from before a restart: a second update would be equivocation
             if self._overlaps:
                 trained, _ = self._training.train(peer, round, start)
@@ -244,7 +244,7 @@ class LearningRun:
             ranks=ranks,
         )
         self._training.publishes(peer, trained)
-        if node.swarm.mode.has_committees:
+        if node.machine.mode.has_committees:
             self._trained[peer] = trained
         self._delivered[peer] = {
             chunk: decode_chunk_file(layout, chunk, data, start) for chunk, data in enumerate(files)
@@ -298,7 +298,7 @@ class LearningRun:
         size = len(self.world.layout.chunks)
         for manifest in node.manifests.values():
             held = Bitfield.from_indices(size, node.complete[manifest.update])
-            known = old.swarm.registry.get(manifest.update)
+            known = old.machine.registry.get(manifest.update)
             merged_in = known.merged_in if known is not None else None
             self.world.feed(peer, ev.Restored(manifest, held, {}, merged_in))
         self._edges = {edge for edge in self._edges if peer not in edge}
@@ -382,10 +382,10 @@ class LearningRun:
     def _carry_over(self, node: SimulatedNode, state: Arrays) -> None:
         """Keep what a peer has learned if the averages lack it, as a real peer does."""
         peer, round = node.name, self.rounds[node.name]
-        trained, own = self._trained.pop(peer, None), node.swarm.registry.find(peer, round)
+        trained, own = self._trained.pop(peer, None), node.machine.registry.find(peer, round)
         if trained is None or own is None:
             return
-        counted: Collection[int] = averaged_chunks(node.swarm.registry, own)
+        counted: Collection[int] = averaged_chunks(node.machine.registry, own)
         if round in node.closed:
             counted = counted_chunks(node.closed[round], peer)
         start = self._states[peer]

@@ -32,13 +32,13 @@ def do_job(
     job: ev.Job, node: SimulatedNode, genesis: Genesis, sign: Sign
 ) -> list[ev.ExchangeEvent]:
     """Do a job with a peer's disk, and return the events for its machine."""
-    layout = node.swarm.layout
+    layout = node.machine.layout
     if isinstance(job, ev.SumChunks):
         update = UpdateId(job.request.update)
         chunks = job.request.chunks if update in node.manifests else ()
         files = {chunk: node.read(update, chunk) for chunk in chunks}
         return [ev.ChunksSummed(job.peer, sum_chunks(job, layout, files))]
-    if job.round != node.swarm.round or node.start is None:
+    if job.round != node.machine.round or node.start is None:
         return []
     if node.cheat == "omit":
         job = replace(job, tasks=tuple(ev.ChunkTask(t.chunk, t.sources[1:]) for t in job.tasks))
@@ -61,7 +61,7 @@ def sign_averages(
     """Sign the result of a job, store it on a peer's disk, and return the event for its machine."""
     manifest = make_average_manifest(
         averages,
-        layout=node.swarm.layout,
+        layout=node.machine.layout,
         swarm=genesis.swarm_id,
         round=job.round,
         signer=node.name,

@@ -137,7 +137,7 @@ class SimulatedNetwork:
         Args:
             uplink: the bytes per second that it announces; 0 for none.
         """
-        swarm = machine_class(self.genesis.terms)(
+        machine = machine_class(self.genesis.terms)(
             local=peer,
             genesis=self.genesis,
             layout=self.layout,
@@ -145,11 +145,11 @@ class SimulatedNetwork:
             verify=verify,
             rng=random.Random(f"{peer}{self.rng.random()}"),
         )
-        node = self.nodes[peer] = self._node(peer, swarm)
+        node = self.nodes[peer] = self._node(peer, machine)
         return node
 
-    def _node(self, peer: PeerId, swarm: ExchangeMachine) -> SimulatedNode:
-        return SimulatedNode(peer, swarm)
+    def _node(self, peer: PeerId, machine: ExchangeMachine) -> SimulatedNode:
+        return SimulatedNode(peer, machine)
 
     def link(self, a: PeerId, b: PeerId) -> None:
         """Connect two peers. Streams that are still open are replaced."""
@@ -195,7 +195,7 @@ class SimulatedNetwork:
     def feed(self, peer: PeerId, event: ev.ExchangeEvent) -> list[ev.ExchangeEffect]:
         """Pass an event to a peer's machine, and apply the effects that it returns."""
         node = self.nodes[peer]
-        effects = node.swarm.handle(event, self.now + node.ahead)
+        effects = node.machine.handle(event, self.now + node.ahead)
         self.fed += 1
         self._fed(node, effects)
         for effect in effects:
@@ -243,7 +243,7 @@ class SimulatedNetwork:
         action()
 
     def _plan_tick(self, node: SimulatedNode) -> None:
-        wakeup = node.swarm.next_wakeup(self.now + node.ahead) - node.ahead
+        wakeup = node.machine.next_wakeup(self.now + node.ahead) - node.ahead
         due = max(self.now + MIN_TICK, wakeup)
         if node.tick_at <= self.now or due < node.tick_at:
             node.tick_at = due
@@ -305,7 +305,7 @@ class SimulatedNetwork:
         node.events.append(effect.event)
 
     def _complete_chunk(self, node: SimulatedNode, effect: ev.StoreComplete) -> None:
-        entry = node.swarm.registry[effect.update].manifest.entries[effect.chunk]
+        entry = node.machine.registry[effect.update].manifest.entries[effect.chunk]
         signed = self.as_signed(effect.update, effect.chunk, entry, node)
         if signed is None:
             raise LocalProtocolError(
@@ -403,9 +403,11 @@ class SimulatedNetwork:
 
     def _pump(self, node: SimulatedNode) -> None:
         """Start the next upload on each stream that is free."""
-        for peer in node.swarm.uploader.ready_fetchers(self.clock(node)):
+        for peer in node.machine.uploader.ready_fetchers(self.clock(node)):
             stream = self._streams.get((peer, node.name))
-            upload = node.swarm.next_upload(peer, self.clock(node)) if stream is not None else None
+            upload = (
+                node.machine.next_upload(peer, self.clock(node)) if stream is not None else None
+            )
             if isinstance(upload, Upload):
                 data = bytes(node.blocks[upload.update, upload.chunk])
                 data = data[upload.offset : upload.offset + upload.size]
@@ -423,7 +425,7 @@ class SimulatedNetwork:
         def sent() -> None:
             if node.killed or not stream.is_open:
                 return
-            node.swarm.uploader.finish_upload(upload.peer, upload.size, self.clock(node))
+            node.machine.uploader.finish_upload(upload.peer, upload.size, self.clock(node))
             self._answer(node.name, upload.peer, Piece(upload.number, data), arrives)
             self._pump(node)
 

@@ -41,7 +41,7 @@ class SimulatedNode:
     """
 
     name: PeerId
-    swarm: ExchangeMachine
+    machine: ExchangeMachine
     manifests: dict[UpdateId, Manifest] = field(default_factory=dict)
     blocks: dict[tuple[UpdateId, int], bytes | bytearray] = field(default_factory=dict)
     complete: dict[UpdateId, set[int]] = field(default_factory=dict)

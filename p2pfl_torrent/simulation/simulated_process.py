@@ -126,7 +126,7 @@ class SimulatedProcess(SimulatedNode):
         """Record that a peer has sent something, and the round-trip time if it was measured."""
         self.membership.mark_seen(peer, self.now, round_trip)
         if round_trip is not None:
-            self.swarm.picker.record_round_trip(peer, round_trip)
+            self.machine.picker.record_round_trip(peer, round_trip)
 
     def receive_hello(self, peer: PeerId, record: bytes) -> None:
         """Handle the first message on a connection, which holds the neighbour's record."""

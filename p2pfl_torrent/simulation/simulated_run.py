@@ -180,12 +180,12 @@ class SimulatedRun:
         process.start_ticks()
         process.peer.run()
 
-    def _make_process(self, peer: PeerId, swarm: ExchangeMachine) -> SimulatedProcess:
+    def _make_process(self, peer: PeerId, machine: ExchangeMachine) -> SimulatedProcess:
         network, number = self.network, int(peer[1:])
         rng = random.Random(self._rng.random())
         process = SimulatedProcess(
             name=peer,
-            swarm=swarm,
+            machine=machine,
             network=network,
             rpc=self._rpc,
             rng=rng,

@@ -81,13 +81,13 @@ class SimulatedSums:
     async def do_job(self, job: ev.AverageChunks) -> None:
         """Open or copy the averages of a job, and pass them to the exchange machine."""
         process, network = self._process, self._network
-        if job.round != process.swarm.round or process.start is None:
+        if job.round != process.machine.round or process.start is None:
             return
         result = await average_masked_chunks(
             job, network.layout, self.rounds, process.read, process.start
         )
         network.checker.sums_opened(process, job.round, result.averages)
-        if job.round == process.swarm.round:
+        if job.round == process.machine.round:
             sign = sign_as(process.name)
             process.peer.feed(sign_averages(job, result.averages, process, network.genesis, sign))
 

@@ -68,14 +68,14 @@ def average_round(
     Returns:
         The new weights, with the state of the aggregator, and what was left out.
     """
-    layout, terms, mode = network.layout, network.genesis.terms, node.swarm.mode
+    layout, terms, mode = network.layout, network.genesis.terms, node.machine.mode
     tensors = aggregator.state_spec(layout.spec).tensors
     merged = {tensor.name: np.empty_like(start[tensor.name]) for tensor in tensors}
 
     def write_slice(part: TensorSlice, rows: Array) -> None:
         slice_of(merged[tensors[part.tensor].name], part)[...] = rows
 
-    own = None if mode.has_common_model else node.swarm.registry.find(node.name, close.round)
+    own = None if mode.has_common_model else node.machine.registry.find(node.name, close.round)
     is_usable = own is not None and own.held.complete
     fallback = (node.name, own.manifest.update, 1.0) if own is not None and is_usable else None
     plan = plan_merge(layout, close, terms, fallback)

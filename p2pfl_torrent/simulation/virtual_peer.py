@@ -121,7 +121,7 @@ class VirtualPeer:
         self.sums = SimulatedSums(process, allowlist, self.sleep) if allowlist else None
         self.life = Lifecycle(
             self,
-            process.swarm,
+            process.machine,
             process.membership,
             self._network.genesis,
             PATIENCE,
@@ -289,7 +289,7 @@ class VirtualPeer:
 
     def bytes_sent(self) -> int:
         """See ``Runtime.bytes_sent``."""
-        return self._process.swarm.uploader.bytes_uploaded + self._state_bytes_sent
+        return self._process.machine.uploader.bytes_uploaded + self._state_bytes_sent
 
     # --- the disk ----------------------------------------------------------------------------
 
@@ -318,7 +318,7 @@ class VirtualPeer:
 
     async def record_merged(self) -> None:
         """See ``Runtime.record_merged``."""
-        machine = self._process.swarm
+        machine = self._process.machine
         self.disk.merged_in.update(machine.registry.merged_before(machine.round))
 
     # --- rounds ------------------------------------------------------------------------------
@@ -417,7 +417,7 @@ class VirtualPeer:
 
         A server optimizer and secure sums need those that most members began the round with.
         """
-        registry, base_hash = self._process.swarm.registry, self.life.base_hash
+        registry, base_hash = self._process.machine.registry, self.life.base_hash
         other = start_of_most(close, registry, self._network.layout, base_hash)
         if other is None and self._aggregator.optimizer is not None:
             other = other_start(close, base_hash)

@@ -120,8 +120,8 @@ class World(simulation.SimulatedNetwork):
         """All peers, including those that were killed."""
         return [self[name] for name in self.nodes]
 
-    def _node(self, peer: PeerId, swarm: ExchangeMachine) -> Node:
-        return Node(peer, swarm)
+    def _node(self, peer: PeerId, machine: ExchangeMachine) -> Node:
+        return Node(peer, machine)
 
     def __getitem__(self, name: str) -> Node:
         node = self.nodes[PeerId(name)]
@@ -210,7 +210,7 @@ class World(simulation.SimulatedNetwork):
 
     def _fed(self, node: simulation.SimulatedNode, effects: list[ev.ExchangeEffect]) -> None:
         if self.fed % 5 == 0:  # not after every event, because it checks everything
-            node.swarm.picker.validate()
+            node.machine.picker.validate()
         self[node.name].effects.extend(effects)
 
     def tell(self, name: str, effect: ev.ExchangeEffect) -> None:
@@ -223,12 +223,14 @@ class World(simulation.SimulatedNetwork):
         """Return the chunks of an owner's update that each live peer has: "#" here, "." missing."""
         update = self[owner].updates[round]
         return {
-            node.name: _line(node.swarm, update) for node in self.nodes.values() if not node.killed
+            node.name: _line(node.machine, update)
+            for node in self.nodes.values()
+            if not node.killed
         }
 
 
-def _line(swarm: ExchangeMachine, update: UpdateId) -> str:
-    known = swarm.registry.get(update)
+def _line(machine: ExchangeMachine, update: UpdateId) -> str:
+    known = machine.registry.get(update)
     if known is None:
         return "?"
     return "".join("#" if chunk in known.held else "." for chunk in range(len(known.held)))

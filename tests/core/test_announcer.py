@@ -263,9 +263,9 @@ def test_every_chunk_is_announced_to_every_neighbour() -> None:
     world.play()
     world.run(1.0)
     for node, other in permutations(world.peers, 2):
-        for known in node.swarm.registry:
+        for known in node.machine.registry:
             if known.manifest.owner != other.name:
-                announced = node.swarm.downloader.announced_by(other.name, known.manifest.update)
+                announced = node.machine.downloader.announced_by(other.name, known.manifest.update)
                 assert announced is not None
                 assert announced.complete
 
@@ -306,7 +306,7 @@ def test_duplicates_end_again_after_a_peer_had_to_request_a_manifest() -> None:
     world = ring_of_eight()
     manifests_sent(world, 1)
     for peer in "bcgh":
-        world["a"].swarm.announcer.manifest_requested(PeerId("e"), PeerId(peer))
+        world["a"].machine.announcer.manifest_requested(PeerId("e"), PeerId(peer))
     assert manifests_sent(world, 2) > 8 * 7
     manifests_sent(world, 3)
     assert manifests_sent(world, 4) == 8 * 7

@@ -177,7 +177,7 @@ def test_a_peer_with_the_manifest_asks_only_whether_the_update_was_merged() -> N
     world = World("ab")
     world.play(1)
     update = world["b"].updates[1]
-    asked = world["a"].swarm.downloader.query_merged(update)
+    asked = world["a"].machine.downloader.query_merged(update)
     assert asked == [ev.ToHolder(PeerId("b"), GetManifest(update, is_known=True))]
     answers = world.feed("b", ev.FromFetcher(PeerId("a"), GetManifest(update, is_known=True)))
     [answer] = [effect.message for effect in answers if isinstance(effect, ev.ToFetcher)]
@@ -221,6 +221,6 @@ def test_an_update_that_arrives_after_its_round_closed_is_not_taken_as_merged() 
     world.publish("a", 2)
     assert world["a"].missed == [2]
     world.begin(3, "a", caught_up=True)
-    known = world["a"].swarm.registry.find(PeerId("x"), 1)
+    known = world["a"].machine.registry.find(PeerId("x"), 1)
     assert known is not None
     assert known.merged_in is None

@@ -43,8 +43,8 @@ def test_a_manifest_is_gossiped_if_a_neighbour_stays_silent() -> None:
     assert len(world["a"].sent(ev.PublishManifest)) == 1
     world.run(60.0)
     assert len(world["a"].sent(ev.PublishManifest)) == 1
-    assert world["a"].swarm.registry.find(world["a"].name, 1) is not None
-    assert world["c"].swarm.registry.find(world["a"].name, 1) is not None
+    assert world["a"].machine.registry.find(world["a"].name, 1) is not None
+    assert world["c"].machine.registry.find(world["a"].name, 1) is not None
 
 
 def test_a_manifest_reaches_members_without_an_edge_to_its_owner_before_its_chunks() -> None:
@@ -54,7 +54,7 @@ def test_a_manifest_reaches_members_without_an_edge_to_its_owner_before_its_chun
     world.begin(1)
     world.publish("a")
     world.run(0.041)
-    assert all(world["a"].updates[1] in node.swarm.registry for node in world.peers)
+    assert all(world["a"].updates[1] in node.machine.registry for node in world.peers)
     assert not world["a"].sent(ev.PublishManifest)
 
 

@@ -35,7 +35,7 @@ def open_request(world: World) -> tuple[int, int]:
     """Return the number and the bytes of an open request from a to b."""
     sent = [effect.message for effect in world["a"].sent(ev.ToHolder)]
     request = next(message for message in sent if isinstance(message, m.Request))
-    known = world["a"].swarm.registry[UpdateId(request.update)]
+    known = world["a"].machine.registry[UpdateId(request.update)]
     return request.number, known.manifest.block_range(
         request.chunk, request.block, request.count, world.layout.block_size
     )[1]
@@ -65,16 +65,16 @@ def test_an_invalid_answer_ends_the_connection(name: str) -> None:
     world = exchanging()
     world.run(0.1)
     request = open_request(world)
-    swarm = world["a"].swarm
-    effects = swarm.handle(ev.FromHolder(B, ANSWERS[name](*request)), world.now)
+    machine = world["a"].machine
+    effects = machine.handle(ev.FromHolder(B, ANSWERS[name](*request)), world.now)
     assert drops(effects) == [B]
     assert not any(isinstance(effect, (ev.StoreBlocks, ev.ToHolder)) for effect in effects)
-    swarm.picker.validate()
-    assert swarm.picker.open_requests(B) == 0
+    machine.picker.validate()
+    assert machine.picker.open_requests(B) == 0
     # What else it sends until its streams are closed has no effect, and costs it no more.
     for wrong in ANSWERS.values():
-        assert swarm.handle(ev.FromHolder(B, wrong(*request)), world.now) == []
-    assert swarm.handle(ev.FromFetcher(B, m.Ping(1)), world.now) == []
+        assert machine.handle(ev.FromHolder(B, wrong(*request)), world.now) == []
+    assert machine.handle(ev.FromFetcher(B, m.Ping(1)), world.now) == []
 
 
 @pytest.mark.parametrize(
@@ -94,16 +94,16 @@ def test_an_invalid_answer_ends_the_connection(name: str) -> None:
 )
 def test_an_answer_on_a_stream_for_requests_ends_the_connection(message: m.Message) -> None:
     world = exchanging()
-    assert drops(world["a"].swarm.handle(ev.FromFetcher(B, message), world.now)) == [B]
+    assert drops(world["a"].machine.handle(ev.FromFetcher(B, message), world.now)) == [B]
 
 
 def test_each_further_violation_is_banned_for_longer() -> None:
-    swarm = exchanging()["a"].swarm
+    machine = exchanging()["a"].machine
     seconds: list[float] = []
     for _ in range(4):
         now = 1.0 + sum(seconds)  # when the last ban ends
-        swarm.handle(ev.HolderOpened(B), now)
-        effects = swarm.handle(ev.FromHolder(B, m.Ping(1)), now)
+        machine.handle(ev.HolderOpened(B), now)
+        effects = machine.handle(ev.FromHolder(B, m.Ping(1)), now)
         seconds += [effect.seconds for effect in effects if isinstance(effect, ev.Drop)]
     assert seconds == [60, 120, 240, 480]
 
@@ -111,20 +111,20 @@ def test_each_further_violation_is_banned_for_longer() -> None:
 def test_chunks_announced_again_and_again_and_never_given_cost_the_connection() -> None:
     world = exchanging()
     world.run(0.1)
-    swarm, update = world["a"].swarm, world["b"].updates[1]
+    machine, update = world["a"].machine, world["b"].updates[1]
     number = open_request(world)[0]
     for refused in range(1, 33):
-        effects = swarm.handle(ev.FromHolder(B, m.Reject(number, m.REJECT_MISSING)), world.now)
+        effects = machine.handle(ev.FromHolder(B, m.Reject(number, m.REJECT_MISSING)), world.now)
         assert bool(drops(effects)) == (refused == 32)
-        effects += swarm.handle(ev.FromHolder(B, m.Have(update, tuple(range(9)))), world.now)
+        effects += machine.handle(ev.FromHolder(B, m.Have(update, tuple(range(9)))), world.now)
         number = next((message.number for message in asked(effects)), -1)
 
 
 def test_gossip_from_a_banned_peer_is_ignored() -> None:
     world = exchanging()
-    swarm = world["a"].swarm
-    assert drops(swarm.handle(ev.ManifestGossip(B, b""), 1.0)) == [B]
-    assert swarm.handle(ev.ManifestGossip(B, b""), 2.0) == []
+    machine = world["a"].machine
+    assert drops(machine.handle(ev.ManifestGossip(B, b""), 1.0)) == [B]
+    assert machine.handle(ev.ManifestGossip(B, b""), 2.0) == []
 
 
 def test_a_late_piece_of_a_cancelled_request_is_no_violation() -> None:
@@ -134,13 +134,13 @@ def test_a_late_piece_of_a_cancelled_request_is_no_violation() -> None:
     world.run(250.0)  # past its patience at the rate assumed of an unknown holder
     assert m.Cancel(number) in [effect.message for effect in world["a"].sent(ev.ToHolder)]
     update = world["b"].updates[1]
-    known = world["a"].swarm.registry[update]
+    known = world["a"].machine.registry[update]
     data = next(
         bytes(world["b"].blocks[update, chunk])[:size]
         for chunk in range(len(known.held))
         if known.manifest.entries[chunk].size == size
     )
-    effects = world["a"].swarm.handle(ev.FromHolder(B, m.Piece(number, data)), world.now)
+    effects = world["a"].machine.handle(ev.FromHolder(B, m.Piece(number, data)), world.now)
     for drop in effects:
         assert not isinstance(drop, ev.Drop) or "altered" in drop.reason
 
@@ -148,15 +148,15 @@ def test_a_late_piece_of_a_cancelled_request_is_no_violation() -> None:
 @pytest.mark.parametrize("data", [b"", b"\x00", b"\xc1" * 100, b"\x93", bytes(20_000)], ids=len)
 def test_invalid_gossip_ends_the_connection(data: bytes) -> None:
     world = exchanging()
-    assert drops(world["a"].swarm.handle(ev.ManifestGossip(B, data), world.now)) == [B]
+    assert drops(world["a"].machine.handle(ev.ManifestGossip(B, data), world.now)) == [B]
     world = exchanging()
-    assert drops(world["a"].swarm.handle(ev.AvailabilityGossip(B, data), world.now)) == [B]
+    assert drops(world["a"].machine.handle(ev.AvailabilityGossip(B, data), world.now)) == [B]
 
 
 def test_availability_gossip_from_a_peer_without_an_edge_is_ignored() -> None:
     world = exchanging()
     body = m.encode_availability_gossip(m.Availability((m.HeldChunks(UNKNOWN, 1, b"\x80\x00"),)))
-    assert world["a"].swarm.handle(ev.AvailabilityGossip(PeerId("z"), body), world.now) == []
+    assert world["a"].machine.handle(ev.AvailabilityGossip(PeerId("z"), body), world.now) == []
 
 
 def test_a_manifest_offered_and_not_given_is_soon_had_from_another() -> None:
@@ -165,7 +165,7 @@ def test_a_manifest_offered_and_not_given_is_soon_had_from_another() -> None:
     world["b"].killed = True  # its streams stay up, and say what the test makes it say
     world.members("aoc")
     world.begin(1, "aoc")
-    swarm = world["a"].swarm
+    machine = world["a"].machine
     manifest = world.update("o", 1)
     world.feed("a", ev.FromHolder(B, m.ManifestData(manifest.encode())))
     world.publish("o")  # so c gets it from both
@@ -176,7 +176,7 @@ def test_a_manifest_offered_and_not_given_is_soon_had_from_another() -> None:
     world.feed("a", ev.FromHolder(B, offer))
     world.publish("o", 2)
     world.run(HEDGE_AFTER + 0.1)
-    assert manifest.update in swarm.registry
+    assert manifest.update in machine.registry
 
 
 @pytest.mark.parametrize("claimed", [(), range(9)], ids=["nothing", "everything"])
@@ -210,7 +210,7 @@ def test_a_strangers_word_that_an_update_was_counted_is_nothing() -> None:
     for peer, counted_in in ((PeerId("stranger"), None), (B, 1)):
         world.feed("a", ev.HolderOpened(peer))
         world.feed("a", ev.FromHolder(peer, counted))
-        assert world["a"].swarm.registry[late.update].merged_in == counted_in
+        assert world["a"].machine.registry[late.update].merged_in == counted_in
 
 
 def test_an_announcement_that_an_update_was_merged_is_used_once_its_sender_is_a_member() -> None:
@@ -221,9 +221,9 @@ def test_an_announcement_that_an_update_was_merged_is_used_once_its_sender_is_a_
     world.feed("a", ev.HolderOpened(B))
     counted = m.Availability((m.HeldChunks(late.update, 1, b"\xff\x80", 1),))
     world.feed("a", ev.FromHolder(B, counted))
-    assert world["a"].swarm.registry[late.update].merged_in is None
+    assert world["a"].machine.registry[late.update].merged_in is None
     world.members("abc")
-    assert world["a"].swarm.registry[late.update].merged_in == 1
+    assert world["a"].machine.registry[late.update].merged_in == 1
 
 
 # --- floods -----------------------------------------------------------------------------------
@@ -232,13 +232,13 @@ def test_an_announcement_that_an_update_was_merged_is_used_once_its_sender_is_a_
 class Flood:
     """Announcements of updates that do not exist, from b to a, and what a stores of them."""
 
-    def __init__(self, swarm: ExchangeMachine) -> None:
-        self.swarm = swarm
+    def __init__(self, machine: ExchangeMachine) -> None:
+        self.machine = machine
         self.asked = 0
         self.rng = random.Random(1)
 
     def send(self, message: m.Message, now: float) -> None:
-        effects = self.swarm.handle(ev.FromHolder(B, message), now)
+        effects = self.machine.handle(ev.FromHolder(B, message), now)
         assert drops(effects) == []
         self.asked += sum(isinstance(effect, ev.ToHolder) for effect in effects)
 
@@ -246,7 +246,7 @@ class Flood:
 def test_offers_of_what_does_not_exist_stay_small_and_block_nobody() -> None:
     world = World("abc", edges=["ab", "ac"], gossip=False)
     world.begin(1)
-    flood = Flood(world["a"].swarm)
+    flood = Flood(world["a"].machine)
     tracemalloc.start()
     for _ in range(20_000):
         flood.send(m.Have(flood.rng.randbytes(32), (0, 8)), world.now)
@@ -266,7 +266,7 @@ def test_offers_of_what_does_not_exist_stay_small_and_block_nobody() -> None:
 
 def test_announcements_that_are_withdrawn_do_not_accumulate() -> None:
     world = exchanging()
-    flood = Flood(world["a"].swarm)
+    flood = Flood(world["a"].machine)
     tracemalloc.start()
     for _ in range(5_000):
         update = flood.rng.randbytes(32)
@@ -279,15 +279,15 @@ def test_announcements_that_are_withdrawn_do_not_accumulate() -> None:
 
 def test_strangers_manifests_do_not_add_up() -> None:
     world = exchanging()
-    swarm = world["a"].swarm
+    machine = world["a"].machine
     for number in range(3 * MAX_PARKED_MANIFESTS):
         stranger = f"z{number}"
         world.add(stranger)
         manifest = world.update(stranger, 1)
-        assert drops(swarm.handle(ev.ManifestGossip(B, manifest.encode()), world.now)) == []
-    assert len(list(swarm.registry)) <= 2
+        assert drops(machine.handle(ev.ManifestGossip(B, manifest.encode()), world.now)) == []
+    assert len(list(machine.registry)) <= 2
     world.members([f"z{number}" for number in range(3 * MAX_PARKED_MANIFESTS)])
-    assert len(list(swarm.registry)) <= 2 + MAX_PARKED_MANIFESTS
+    assert len(list(machine.registry)) <= 2 + MAX_PARKED_MANIFESTS
 
 
 def test_requests_never_answered_tie_up_neither_blocks_nor_memory() -> None:
@@ -353,15 +353,15 @@ def test_nothing_that_a_peer_sends_raises_or_is_stored(
 ) -> None:
     world = exchanging()
     world.run(0.1)
-    swarm, now = world["a"].swarm, world.now
+    machine, now = world["a"].machine, world.now
     for asks, message, pause in script:
         kind = ev.FromFetcher if asks else ev.FromHolder
-        effects = swarm.handle(kind(B, with_real_updates(world, message)), now)
+        effects = machine.handle(kind(B, with_real_updates(world, message)), now)
         if drops(effects):
-            effects += swarm.handle(ev.HolderOpened(B), now)
-            effects += swarm.handle(ev.FetcherOpened(B), now)
+            effects += machine.handle(ev.HolderOpened(B), now)
+            effects += machine.handle(ev.FetcherOpened(B), now)
         now += pause
-        effects += swarm.handle(ev.Tick(), now)
+        effects += machine.handle(ev.Tick(), now)
         assert not any(isinstance(effect, ev.StoreBlocks) for effect in effects)
-        swarm.picker.validate()
-        swarm.next_wakeup(now)
+        machine.picker.validate()
+        machine.next_wakeup(now)

@@ -30,7 +30,7 @@ def ask(
     """Return the answers of a to a request from b."""
     update = update if update is not None else world["a"].updates[1]
     request = m.Request(number, update, chunk, block, count)
-    return world["a"].swarm.handle(ev.FromFetcher(B, request), world.now)
+    return world["a"].machine.handle(ev.FromFetcher(B, request), world.now)
 
 
 def reject(number: int, reason: int) -> list[ev.ExchangeEffect]:
@@ -44,8 +44,8 @@ def drops(effects: list[ev.ExchangeEffect]) -> list[PeerId]:
 def test_a_request_is_answered_by_its_blocks() -> None:
     world = exchanging()
     assert ask(world, 5, chunk=1, block=1, count=2) == []
-    upload = world["a"].swarm.next_upload(B, world.now)
-    size = world["a"].swarm.registry[world["a"].updates[1]].manifest.entries[1].size
+    upload = world["a"].machine.next_upload(B, world.now)
+    size = world["a"].machine.registry[world["a"].updates[1]].manifest.entries[1].size
     assert upload == Upload(B, 5, world["a"].updates[1], 1, 128, size - 128)
 
 
@@ -75,37 +75,37 @@ def test_a_cancelled_request_is_rejected_unless_its_piece_is_being_sent() -> Non
     world = exchanging()
     for number in (5, 6):
         ask(world, number)
-    swarm = world["a"].swarm
-    assert isinstance(swarm.next_upload(B, world.now), Upload)
-    assert swarm.handle(ev.FromFetcher(B, m.Cancel(5)), world.now) == []
+    machine = world["a"].machine
+    assert isinstance(machine.next_upload(B, world.now), Upload)
+    assert machine.handle(ev.FromFetcher(B, m.Cancel(5)), world.now) == []
     cancel = ev.FromFetcher(B, m.Cancel(6))
-    assert swarm.handle(cancel, world.now) == reject(6, m.REJECT_CANCELLED)
-    assert swarm.handle(cancel, world.now) == []  # answered once
-    swarm.uploader.finish_upload(B, 128, world.now)
-    assert swarm.next_upload(B, world.now) is None
+    assert machine.handle(cancel, world.now) == reject(6, m.REJECT_CANCELLED)
+    assert machine.handle(cancel, world.now) == []  # answered once
+    machine.uploader.finish_upload(B, 128, world.now)
+    assert machine.next_upload(B, world.now) is None
 
 
 def test_a_request_for_an_update_that_is_deleted_meanwhile_blocks_no_slot() -> None:
     world = exchanging()
-    swarm = world["a"].swarm
-    own = swarm.registry[world["a"].updates[1]]
+    machine = world["a"].machine
+    own = machine.registry[world["a"].updates[1]]
     ask(world, 5)
-    swarm.registry.remove(own.manifest.update)
-    assert swarm.next_upload(B, world.now) == m.Reject(5, m.REJECT_GONE)
-    swarm.registry.add(own.manifest, own.held)
+    machine.registry.remove(own.manifest.update)
+    assert machine.next_upload(B, world.now) == m.Reject(5, m.REJECT_GONE)
+    machine.registry.add(own.manifest, own.held)
     ask(world, 6)
-    assert isinstance(swarm.next_upload(B, world.now), Upload)
+    assert isinstance(machine.next_upload(B, world.now), Upload)
 
 
 def test_requests_on_a_replaced_stream_are_not_answered() -> None:
     world = exchanging()
     ask(world, 5)
     ask(world, 6)
-    assert isinstance(world["a"].swarm.next_upload(B, world.now), Upload)
-    world["a"].swarm.handle(ev.FetcherOpened(B), world.now)
-    assert world["a"].swarm.next_upload(B, world.now) is None
+    assert isinstance(world["a"].machine.next_upload(B, world.now), Upload)
+    world["a"].machine.handle(ev.FetcherOpened(B), world.now)
+    assert world["a"].machine.next_upload(B, world.now) is None
     ask(world, 5)
-    assert isinstance(world["a"].swarm.next_upload(B, world.now), Upload)
+    assert isinstance(world["a"].machine.next_upload(B, world.now), Upload)
 
 
 @pytest.mark.parametrize(
@@ -180,9 +180,9 @@ def test_a_manifest_that_arrives_before_its_owner_is_a_member_is_used_later() ->
     world.add("z")
     manifest = world.update("z", 1)
     world.feed("a", ev.ManifestGossip(B, manifest.encode()))
-    assert manifest.update not in world["a"].swarm.registry
+    assert manifest.update not in world["a"].machine.registry
     world.members("abz")
-    assert manifest.update in world["a"].swarm.registry
+    assert manifest.update in world["a"].machine.registry
 
 
 def test_a_holder_announces_everything_again_once_its_disk_has_space() -> None:

@@ -303,7 +303,7 @@ def test_manifests_beyond_the_next_round_are_dropped() -> None:
     for round, known in ((2, True), (3, False), (1000, False)):
         manifest = world.update("b", round)
         world.feed("a", ev.ManifestGossip(world["b"].name, manifest.encode()))
-        assert (manifest.update in world["a"].swarm.registry) is known
+        assert (manifest.update in world["a"].machine.registry) is known
 
 
 def test_one_early_manifest_starts_no_clock() -> None:
@@ -408,17 +408,17 @@ def test_several_slow_holders_together_can_deliver_a_chunk_in_time() -> None:
     for name in "acdefghi":
         world.publish(name, 2)
     world.run(1.0)
-    clock = world["a"].swarm.clock
+    clock = world["a"].machine.clock
     assert clock is not None
     assert clock.deadline is not None
     world.run(clock.deadline - 4.0 - world.now)
     manifest = world.update("b", 2)
     for name in "cdefghi":
-        swarm = world[name].swarm
-        swarm.registry.record_header(manifest.signed)
-        known = swarm.registry.add(manifest, Bitfield.full(1))
+        machine = world[name].machine
+        machine.registry.record_header(manifest.signed)
+        known = machine.registry.add(manifest, Bitfield.full(1))
         world[name].blocks[manifest.update, 0] = world["b"].blocks[manifest.update, 0]
-        for effect in swarm.announcer.announce_update(known, with_manifest=True):
+        for effect in machine.announcer.announce_update(known, with_manifest=True):
             if isinstance(effect, ev.ToFetcher) and effect.peer == "a":
                 world.tell(name, effect)
     world.run_until(lambda: 2 in world["a"].closed)
@@ -560,8 +560,8 @@ def test_restored_blocks_are_not_requested_again() -> None:
         world.publish(name)
     world.run_until(lambda: world.picture("b")["a"].count("#") >= 4)
     before = world["a"]
-    known = before.swarm.registry[world["b"].updates[1]]
-    own = before.swarm.registry[world["a"].updates[1]]
+    known = before.machine.registry[world["b"].updates[1]]
+    own = before.machine.registry[world["a"].updates[1]]
     world.kill("a")
     reborn = world.add("a")
     reborn.blocks, reborn.updates = before.blocks, before.updates
@@ -586,7 +586,7 @@ def test_a_restarted_peer_ignores_old_updates_before_its_round_begins() -> None:
     world.publish("b", 1)
     world.feed("a", ev.FromHolder(PeerId("b"), Have(world["b"].updates[1], (0,))))
     world.run(30.0)
-    assert not list(world["a"].swarm.registry)
+    assert not list(world["a"].machine.registry)
     requests = [effect.message for effect in world["a"].sent(ToHolder)]
     assert requests == [GetManifest(world["b"].updates[1])]  # a Have does not name the round
 
@@ -610,7 +610,7 @@ def test_a_slow_link_carries_this_rounds_updates_before_the_next_ones() -> None:
     for name in "abc":
         world.publish(name, 3)
     finish(world, "s", 2)
-    received = world["s"].swarm.downloader.bytes_received
+    received = world["s"].machine.downloader.bytes_received
     ahead = [received.get(world[name].updates[3], 0) for name in "abc"]
     assert sum(ahead) < world.layout.spec.nbytes / 4  # of three updates
 
@@ -637,6 +637,6 @@ def test_updates_of_the_next_round_do_not_keep_this_one_open() -> None:
     for name in "abc":
         world.publish(name, 2)
     finish(world, "s", 1)
-    received = world["s"].swarm.downloader.bytes_received
+    received = world["s"].machine.downloader.bytes_received
     ahead = [received.get(world[name].updates[2], 0) for name in "abc"]
     assert sum(ahead) < world.layout.spec.nbytes

@@ -128,8 +128,8 @@ def make_exchange() -> tuple[World, ExchangeDriver]:
     """The exchange of peer a, which has published. Its store is not used."""
     world = exchanging()
     store = cast(UpdateStore, None)
-    swarm = world["a"].swarm
-    return world, ExchangeDriver(swarm, store, NoDialer(), AcceptingCallbacks(), random.Random(1))
+    machine = world["a"].machine
+    return world, ExchangeDriver(machine, store, NoDialer(), AcceptingCallbacks(), random.Random(1))
 
 
 async def test_requests_of_a_peer_that_does_not_read_answers_are_not_read(
@@ -258,7 +258,7 @@ async def test_non_members_are_limited_in_the_updates_they_announce(
     autojump_clock: MockClock,
 ) -> None:
     world, exchange = make_exchange()
-    chunks = bytes((len(world["a"].swarm.layout.chunks) + 7) // 8)
+    chunks = bytes((len(world["a"].machine.layout.chunks) + 7) // 8)
     names = iter(range(1, 10**6))
 
     def offers(count: int) -> Message:

@@ -77,9 +77,9 @@ class Dialer:
 
 async def test_each_part_of_a_large_message_is_a_sign_of_life(autojump_clock: MockClock) -> None:
     callbacks, channel = Listening(), Slow()
-    swarm = exchanging()["a"].swarm
+    machine = exchanging()["a"].machine
     exchange = ExchangeDriver(
-        swarm, cast(UpdateStore, None), Dialer(channel), callbacks, random.Random(1)
+        machine, cast(UpdateStore, None), Dialer(channel), callbacks, random.Random(1)
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(exchange.run)

@@ -46,11 +46,11 @@ MakeData = Callable[[Facts], bytes]
 
 
 def facts(victim: Member) -> Facts:
-    swarm = victim.exchange_driver.machine
+    machine = victim.exchange_driver.machine
     return Facts(
         victim.swarm_member.genesis.swarm_id,
-        next(iter(swarm.registry)).manifest.update,
-        len(swarm.layout.chunks),
+        next(iter(machine.registry)).manifest.update,
+        len(machine.layout.chunks),
     )
 
 

@@ -38,13 +38,13 @@ def serve_nothing_to(
     member: Member, neighbour: PeerId, until: trio.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Delay the neighbour's requests until the event is set."""
-    swarm = member.exchange_driver.machine
-    next_upload = swarm.next_upload
+    machine = member.exchange_driver.machine
+    next_upload = machine.next_upload
 
     def next_upload_later(peer: PeerId, now: float) -> Upload | Reject | None:
         return next_upload(peer, now) if peer != neighbour or until.is_set() else None
 
-    monkeypatch.setattr(swarm, next_upload.__name__, next_upload_later)
+    monkeypatch.setattr(machine, next_upload.__name__, next_upload_later)
 
 
 async def test_a_changed_block_is_refused_and_fetched_from_another_peer(

@@ -238,7 +238,7 @@ def test_each_fragment_is_averaged_over_the_peers_it_was_fetched_from() -> None:
     members = [PeerId(name) for name in "abcdef"]
     layout = run.world.layout
     for peer in members:
-        mode = make_mode(run.world.nodes[peer].swarm.mode.terms, peer, members)
+        mode = make_mode(run.world.nodes[peer].machine.mode.terms, peer, members)
         drawn = 0
         for chunk in layout.chunks:
             fetched = [mode.chunks_to_fetch(owner, 1) for owner in members]
@@ -321,7 +321,7 @@ def test_a_restarted_peer_still_has_what_it_received(mode: str) -> None:
     [outcome] = [outcome for outcome in run.outcomes if outcome.peer == "b"]
     assert outcome.completeness == 1.0
     counted = {count.manifest.owner: set(count.chunks) for count in node.closed[1].contributions}
-    fetched = {owner: set(node.swarm.mode.chunks_to_fetch(owner, 1)) for owner in run.learners}
+    fetched = {owner: set(node.machine.mode.chunks_to_fetch(owner, 1)) for owner in run.learners}
     assert counted == {owner: chunks for owner, chunks in fetched.items() if chunks}
     assert len(counted) == 4
 

@@ -29,7 +29,7 @@ def reducing(names=NAMES, rounds=1, **options):
 def busiest_lead():
     calm = reducing()
     calm.run()
-    committees = calm.world.nodes["a"].swarm._choose_committees(1)
+    committees = calm.world.nodes["a"].machine._choose_committees(1)
     return Counter(committees.of(chunk)[0] for chunk in range(6)).most_common(1)[0][0]
 
 
@@ -86,7 +86,7 @@ def test_a_lead_that_is_killed_at_any_time_is_replaced(at):
 
 def test_a_lead_that_is_alive_but_signs_nothing_is_replaced_before_the_deadline():
     lead, run = busiest_lead(), reducing()
-    run.world.nodes[lead].swarm._advance = lambda now: []
+    run.world.nodes[lead].machine._advance = lambda now: []
     run.run()
     assert values_of(run, but=[lead]) == {MEAN}
     others = [node for peer, node in run.world.nodes.items() if peer != lead]
@@ -111,7 +111,7 @@ def test_a_lead_that_cheats_is_outvoted_and_named(cheat, reason, aggregator):
 
 def test_an_owner_that_sends_wrong_sums_changes_nothing():
     run = reducing()
-    machine = run.world.nodes["c"].swarm
+    machine = run.world.nodes["c"].machine
 
     def answer_wrongly(event, now):
         event.sums.values.update(dict.fromkeys(event.sums.values, b""))
@@ -154,7 +154,7 @@ def test_a_member_cannot_make_a_peer_store_or_compute_without_limit():
     run = reducing()
     run.run()
     world, node = run.world, run.world.nodes["a"]
-    own = node.swarm.registry.find("a", 1).manifest.update
+    own = node.machine.registry.find("a", 1).manifest.update
     request = ev.FromFetcher("b", GetSums(own, bytes(16), (0,)))
     jobs = [each for _ in range(100) for each in world.feed("a", request)]
     assert sum(isinstance(each, ev.SumChunks) for each in jobs) == MAX_SUMS * 6
