@@ -84,10 +84,13 @@ class BareHost:
         assert await ask_echo(self.host, peer, DATA) == DATA
         return self.traversal.circuits.bytes.down - before < len(DATA)
 
-    async def shorten(self, keepalive_idle: int, attempts: int) -> None:
-        """Probe silent connections sooner, and punch less often."""
-        tcp_transport.KEEPALIVE_IDLE = keepalive_idle
-        hole_punching.MAX_ATTEMPTS = attempts
+    async def probe_every(self, seconds: int) -> None:
+        """Keep connections alive at a shorter interval. Linux waits for the longer of these two."""
+        tcp_transport.KEEPALIVE_IDLE = tcp_transport.KEEPALIVE_INTERVAL = seconds
+
+    async def punch_once(self) -> None:
+        """Give up hole punching after the first attempt."""
+        hole_punching.MAX_ATTEMPTS = 1
 
     async def survives_silence(self, peer: str, addrs: list[str], seconds: float) -> bool:
         """Return whether a new connection still works after some seconds without traffic."""

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 import pytest
 
 from p2pfl_torrent.cli.child_processes import ChildProcess
-from p2pfl_torrent.overlay.hole_punching import MAX_ATTEMPTS
 from p2pfl_torrent.overlay.tcp_transport import KEEPALIVE_IDLE
 from testnet import sites
 from testnet.laboratory import FORWARDED_PORT, laboratory
@@ -24,7 +23,7 @@ SITES = {
     "home": "cone", "office": "cone", "carrier": "symmetric", "phone": "phone",
     "hospital": "only443", "six": "v6", "dual": "dual", "forward": "forward",
 }  # fmt: skip
-FORGET_SECONDS = 3
+FORGET_SECONDS = 4
 SHORT_KEEPALIVE = 1  # seconds
 
 
@@ -53,13 +52,13 @@ def hosts() -> Iterator[dict[str, Bare]]:
                 process, call(process, "listen", *(f"{ip}/tcp/{port}" for ip in ips))
             )
         call(processes["pub"], "relay")
-        call(processes["phone"], "shorten", SHORT_KEEPALIVE, MAX_ATTEMPTS)
+        call(processes["phone"], "probe_every", SHORT_KEEPALIVE)
         for name in (
             "carrier",
             "hospital",
             "home",
         ):  # punching fails there, which takes 3.5 s each time
-            call(processes[name], "shorten", KEEPALIVE_IDLE, 1)
+            call(processes[name], "punch_once")
         for name in SITES:
             call(processes[name], "use_node", f"/dns/relay.lab/tcp/443/p2p/{hosts['pub'].id}")
         yield hosts
@@ -93,8 +92,8 @@ def test_a_forwarded_port_is_found_and_dialled_directly(hosts: dict[str, Bare]) 
 
 
 def test_a_connection_outlives_the_memory_of_a_carriers_router(hosts: dict[str, Bare]) -> None:
-    assert KEEPALIVE_IDLE / sites.FORGET_SECONDS < 0.5  # this test runs twenty times as fast
+    assert KEEPALIVE_IDLE / sites.FORGET_SECONDS < 0.5  # this test runs fifteen times as fast
     addrs = ["/dns4/relay2.lab/tcp/443"]
     assert call(
-        hosts["phone"].process, "survives_silence", hosts["pub2"].id, addrs, FORGET_SECONDS + 1
+        hosts["phone"].process, "survives_silence", hosts["pub2"].id, addrs, FORGET_SECONDS + 3
     )
