@@ -33,7 +33,7 @@ def _has_signed(machine: ReduceMachine) -> bool:
 
 def _is_spreading(machine: ReduceMachine) -> bool:
     averages = (each for k in _chunks_led(machine) for each in machine.state.tally.averages(k))
-    return any(average.is_settled for average in averages)
+    return any(average.is_confirmed for average in averages)
 
 
 PHASES: dict[str, Callable[[ReduceMachine], bool]] = {

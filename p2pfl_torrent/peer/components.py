@@ -211,7 +211,7 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
                 f"{manifest.round} are damaged, and are fetched again"
             )
             feed.emit(StorageChanged("damaged", detail))
-        is_own = manifest.owner == exchange.machine.local and not manifest.sources
+        is_own = manifest.owner == exchange.machine.local and not manifest.has_averages
         if is_own and manifest.update != store.published and len(recorded) < len(held):
             # A kill interrupted it before it was published, so no peer knows it. Delete it: the new
             # update for this round must be the only one, since two would look like equivocation.

@@ -172,7 +172,7 @@ class Invariants:
         for peer in self.network.connected.get(process.name, {}):
             if process.machine.uploader.num_queued(peer) > MAX_QUEUED:
                 raise self._violation(process, f"too many requests of {peer} are queued")
-        known = sum(not each.manifest.sources for each in process.machine.registry)
+        known = sum(not each.manifest.has_averages for each in process.machine.registry)
         if known > MAX_ROUNDS * len(self.network.nodes):
             raise self._violation(process, f"a peer knows {known} updates, which are too many")
 
@@ -219,7 +219,7 @@ class Invariants:
             averages = process.machine.state.tally.averages(chunk)
             average = next(each for each in averages if copy in each.signatures.values())
             signers = map(self.network.process, average.signatures)
-            if copy and average.is_settled and not all(signer.has_lied for signer in signers):
+            if copy and average.is_confirmed and not all(signer.has_lied for signer in signers):
                 truth = self._true_average(chunk, average.sources, process)
                 if truth is not None and process.read(copy, chunk) != truth:
                     raise self._violation(process, f"the average of chunk {chunk} is wrong")

@@ -74,6 +74,7 @@ def test_a_counter_and_a_mask_must_be_those_of_an_owner():
     assert not passes("I64", np.array([10], np.int64), counters)
     masks = [np.array([0.0, -np.inf], np.float32)] * 4
     assert passes("F32", masks[0], masks)
+    assert not passes("F32", masks[0], [masks[0], *[np.zeros(2, np.float32)] * 3])
     assert not passes("F32", np.array([1.0, -np.inf], np.float32), masks)
 
 

@@ -7,10 +7,12 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from p2pfl_torrent.core.model.chunking import encode_plain_slices
+from p2pfl_torrent.core.reduce.committees import Committees, rate_candidates
 from p2pfl_torrent.core.reduce.reduce_machine import MAX_SIGNATURES, MAX_SUMS
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
-from p2pfl_torrent.core.transfer.messages import GetSums, ManifestData
+from p2pfl_torrent.core.transfer.messages import GetSums, ManifestData, Request
 from p2pfl_torrent.core.user_events import AverageRejected
 from p2pfl_torrent.simulation import Link, SharedLinks
 from p2pfl_torrent.simulation.learning_run import DETECTION_DELAY
@@ -26,11 +28,12 @@ def reducing(names=NAMES, rounds=1, **options):
     return federation(names, rounds=rounds, mode="reduce", fill="renormalise", **options)
 
 
+def committees():
+    return Committees(0, 1, 6, rate_candidates(dict.fromkeys(NAMES, 1), 1, {}, ()))
+
+
 def busiest_lead():
-    calm = reducing()
-    calm.run()
-    committees = calm.world.nodes["a"].machine._choose_committees(1)
-    return Counter(committees.of(chunk)[0] for chunk in range(6)).most_common(1)[0][0]
+    return Counter(committees().of(chunk)[0] for chunk in range(6)).most_common(1)[0][0]
 
 
 def values_of(run, but=()):
@@ -109,6 +112,102 @@ def test_a_lead_that_cheats_is_outvoted_and_named(cheat, reason, aggregator):
         assert any(reason in each.reason for each in rejections(run, peer))
 
 
+def forge(run, signer, at, value, sources):
+    """Let a peer sign an average of chunk 0 at some time, in place of an honest one.
+
+    Args:
+        sources: the owners whose updates it names; a number stands for an invented update.
+    """
+    world, layout, node = run.world, run.world.layout, run.world.nodes[signer]
+
+    def update_of(owner):
+        is_invented = isinstance(owner, int)
+        return (
+            bytes([owner]) * 32
+            if is_invented
+            else node.machine.registry.find(owner, 1).manifest.update
+        )
+
+    def sign():
+        slices = [
+            np.full(layout.slice_shape(part), value, np.float32) for part in layout.chunks[0].slices
+        ]
+        average = AveragedChunk(
+            encode_plain_slices(layout, 0, slices), tuple(map(update_of, sources))
+        )
+        manifest = signed_by(signer, world, 1, average)
+        node.keep(manifest, [average.file])
+        world.feed(signer, ev.ChunksAveraged(0, manifest))
+
+    world.at(0.1, lambda: node.machine._duties.mark_signed([0]))
+    world.at(at, sign)
+
+
+def signed_by(signer, world, round, average):
+    return make_average_manifest(
+        {0: average},
+        layout=world.layout,
+        swarm=world.genesis.swarm_id,
+        round=round,
+        signer=signer,
+        base_hash=bytes(32),
+        sign=sign_as(signer),
+    )
+
+
+@pytest.mark.parametrize("aggregator", ["fedavg", "fedmedian"])
+def test_a_lead_gains_no_time_by_signing_averages_of_invented_updates(aggregator):
+    lead, run = committees().of(0)[0], reducing(aggregator=aggregator)
+    for at in (2.0, 48.0, 56.0):
+        forge(run, lead, at, 600.0 + at, range(7))
+    run.run()
+    assert values_of(run, but=[lead]) == {MEAN}
+
+
+def test_a_lead_cannot_choose_a_minority_for_a_robust_rule():
+    lead, run = committees().of(0)[0], reducing(aggregator="fedmedian")
+    forge(run, lead, 38.0, 1.0, "abc")
+    run.run()
+    assert values_of(run, but=[lead]) == {MEAN}
+
+
+@pytest.mark.parametrize("sources", ["ab", range(7)])
+def test_of_two_members_each_prefers_its_own_average_to_a_wrong_one(sources):
+    run = reducing("ab")
+    forge(run, "b", 1.5, 666.0, sources)
+    run.run()
+    assert values_of(run, but=["b"]) == {0.5}
+
+
+def test_the_signature_of_a_revoked_member_does_not_count():
+    (lead, revoked, *_), run = committees().of(0), reducing()
+    live = dict.fromkeys(set(NAMES) - {revoked}, 1)
+    roster = ev.RosterUpdated(live, frozenset(revoked), revoked=frozenset(revoked))
+    for peer in live:
+        run.world.at(0.2, lambda peer=peer: run.world.feed(peer, roster))
+    for signer in (lead, revoked):
+        forge(run, signer, 0.5, 666.0, [1])
+    run.run()
+    assert 666.0 not in values_of(run, but=[lead, revoked])
+
+
+@pytest.mark.parametrize("aggregator", ["fedavg", "fedmedian"])
+def test_an_average_that_its_lead_withholds_comes_from_the_second_signer(aggregator):
+    lead, run = committees().of(0)[0], reducing(aggregator=aggregator)
+    machine = run.world.nodes[lead].machine
+    answer, second = machine.uploader.handle_message, committees().of(0)[1]
+
+    def withhold(peer, message, now):
+        is_average = (
+            isinstance(message, Request) and machine.registry[message.update].manifest.has_averages
+        )
+        return [] if is_average and peer != second else answer(peer, message, now)
+
+    machine.uploader.handle_message = withhold
+    run.run()
+    assert values_of(run) == {MEAN}
+
+
 def test_an_owner_that_sends_wrong_sums_changes_nothing():
     run = reducing()
     machine = run.world.nodes["c"].machine
@@ -160,15 +259,7 @@ def test_a_member_cannot_make_a_peer_store_or_compute_without_limit():
     assert sum(isinstance(each, ev.SumChunks) for each in jobs) == MAX_SUMS * 6
     stored = len(node.manifests)
     for number in range(100):
-        averages = {0: AveragedChunk(node.read(own, 0), (bytes([number]) * 32,))}
-        manifest = make_average_manifest(
-            averages,
-            layout=world.layout,
-            swarm=world.genesis.swarm_id,
-            round=2,
-            signer="b",
-            base_hash=bytes(32),
-            sign=sign_as("b"),
-        )
+        average = AveragedChunk(node.read(own, 0), (bytes([number]) * 32,))
+        manifest = signed_by("b", world, 2, average)
         world.feed("a", ev.FromHolder("b", ManifestData(manifest.encode())))
     assert len(node.manifests) == stored + MAX_SIGNATURES * 6

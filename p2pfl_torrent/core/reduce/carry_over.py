@@ -24,13 +24,19 @@ def counted_chunks(close: CloseRound, owner: PeerId) -> tuple[int, ...]:
 
 
 def averaged_chunks(registry: UpdateRegistry, update: KnownUpdate) -> set[int]:
-    """The chunks of an update that are in any known average, for a round that was missed here."""
-    return {
-        chunk
-        for known in registry
-        for chunk, sources in known.manifest.sources.items()
-        if update.manifest.update in sources
-    }
+    """The chunks of an update that may be in the averages of a round that was missed here.
+
+    Those without a known average are included: better to lose a change than to count it twice.
+    """
+    known: set[int] = set()
+    counted: set[int] = set()
+    for manifest in (each.manifest for each in registry):
+        if manifest.round == update.manifest.round:
+            known.update(manifest.sources)
+            counted.update(
+                k for k, ids in manifest.sources.items() if update.manifest.update in ids
+            )
+    return set(range(len(update.held))) - (known - counted)
 
 
 def carry_over(

@@ -60,7 +60,8 @@ class RandomSums:
     ) -> bool:
         """Whether a chunk's slices are the weighted mean of the owners' values.
 
-        A slice without sums, such as a counter or a mask, must be that of one of the owners.
+        A slice of integers, such as a counter, must be that of one of the owners. A slice with
+        infinities, such as a mask, must be that of all.
 
         Args:
             owners: the weight of each, and what ``of_chunk`` returned there.
@@ -73,7 +74,8 @@ class RandomSums:
             theirs = [sums[SLICE_BYTES * index : SLICE_BYTES * (index + 1)] for _, sums in owners]
             ours = self._sums(dtype, values)
             if ours is None:
-                if _hash(values) not in theirs:
+                agree = all if dtype in FLOAT_DTYPES else any
+                if not agree(sums == _hash(values) for sums in theirs):
                     return False
                 continue
             with np.errstate(over="ignore", invalid="ignore"):

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from p2pfl_torrent.core.peers import PeerId
 
 COMMITTEE_SIZE = 4  # a lead, a second, and one more for each of them that may fail
-LEAD_CHOICES = 3  # the least loaded of so many leads: nearly as even as choosing among all
+LEAD_CHOICES = 3  # the lead is the least busy of a committee's first three members
 MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink gains nothing by it
 SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
 

@@ -25,7 +25,7 @@ from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Sums
 
-GIVE_UP_AFTER = 2  # patiences in which an average could not be checked
+GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked
 
 # Each manifest and each request for sums goes to all members. So chunks that are ready wait for
 # those that are not, for the longer of these times:
@@ -149,35 +149,32 @@ class Duties:
         if chunk in self._done or self._local not in state.committees.of(chunk):
             return False
         averages, signers = state.averages(chunk), state.next_signers(chunk)
-        if self._local not in signers or any(average.is_settled for average in averages):
+        if self._local not in signers or any(average.is_confirmed for average in averages):
             return False
         place = signers.index(self._local)
         if place == 1 and not averages:
             self._upcoming.add(chunk)
-        return place == 0 or state.is_overdue(state.tally.signed_at.get(chunk, 0.0), place, now)
+        return place == 0 or state.is_overdue(state.tally.last_signer_at(chunk), place, now)
 
     def _is_usable(self, average: Average, chunk: int, now: float) -> bool:
         """Whether an average is worth checking: it may be right, and what it needs can be had."""
         state = self._state
         if state.is_overdue(average.seen_at, GIVE_UP_AFTER, now):
             return False
-        if not all(update in state.registry for update in average.sources):
-            return True  # their manifests are probably on the way
-        manifests = [state.registry[update].manifest for update in average.sources]
-        if not all(map(self._is_valid_update, manifests)):
+        known = [update for update in average.sources if update in state.registry]
+        if not all(map(state.is_update, known)):
             return False
-        owners = {manifest.owner for manifest in manifests}
+        if len(known) < len(average.sources):
+            return True  # the other manifests are probably on the way
+        lacking = set(state.awaited()).difference(map(state.registry.owner_of, known))
         # Clocks differ a little. Before that margin, a lead had no reason to stop waiting.
-        is_early = average.seen_at < state.collect_end - state.patience
-        if is_early and not owners.issuperset(state.awaited()):
+        if lacking and average.seen_at < state.collect_end - state.grace_period:
             return False
+        if state.is_robust and known and len(lacking) >= len(known):
+            return False  # the lead may have chosen them so that dishonest owners are most
         return any(signer in state.live for signer in average.signatures) or all(
             state.can_get(update, chunk) for update in average.sources
         )
-
-    def _is_valid_update(self, manifest: Manifest) -> bool:
-        known = self._state.registry.find(manifest.owner, self._state.round)
-        return known is not None and known.manifest.update == manifest.update
 
     def _check(self, chunk: int, duty: _Duty, average: Average, now: float) -> None:
         state = self._state
@@ -191,7 +188,7 @@ class Duties:
         check = duty.check
         if not check.seed:
             return
-        if check.unanswered and state.has_passed(check.asked_at + state.patience, now):
+        if check.unanswered and state.has_passed(check.asked_at + state.grace_period, now):
             check.unanswered.clear()
         check.unanswered = {update for update in check.unanswered if self._can_ask(update)}
         # In place of an owner that does not answer, this peer sums its chunk itself.
@@ -227,7 +224,7 @@ class Duties:
         duty.task = duty.check = None
         awaited = {*state.awaited(), *(updates.keys() & state.live.keys())}
         is_complete = all(peer in updates and state.holds(updates[peer], chunk) for peer in awaited)
-        ends_at = max(state.collect_end, duty.collecting_since + state.patience)
+        ends_at = max(state.collect_end, duty.collecting_since + state.grace_period)
         if is_complete or state.has_passed(ends_at, now):
             here = [update for update in duty.needs if state.holds(update, chunk)]
             duty.task = ev.ChunkTask(chunk, self._sources(here, chunk))

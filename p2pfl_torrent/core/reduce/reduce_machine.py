@@ -36,7 +36,7 @@ from p2pfl_torrent.core.transfer.messages import Availability, GetSums, Have, Su
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
-MAX_MANIFESTS = 256  # of averages by one member in a round; batches get longer, so far fewer do
+MAX_MANIFESTS = 256  # of averages by one member in a round; a correct one needs a few dozen
 MAX_SIGNATURES = 2  # by one member in a round, times the chunks; a correct member signs each once
 MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it checks each about once
 NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
@@ -65,6 +65,7 @@ class ReduceMachine(ExchangeMachine):
         self._agreed: Terms = arguments["genesis"].terms
         self._rng = arguments["rng"]
         self._uplinks = {self.local: self._policy.uplink} if self._policy.uplink else {}
+        self._revoked: frozenset[PeerId] = frozenset()
         self._followers: list[PeerId] = []
         self._num_summed: Counter[PeerId] = Counter()
         self._signed: defaultdict[tuple[int, PeerId], list[int]] = defaultdict(list)
@@ -73,10 +74,15 @@ class ReduceMachine(ExchangeMachine):
         self._handlers[ev.ChunksSummed] = self._chunks_summed
 
     def _begin_round(self) -> None:
-        spread_seconds = (1 - self._agreed.collect_share) * self.terms.exchange_timeout
-        committees = self._choose_committees(self.round)
         self.state = RoundState(
-            self.round, self.registry, self.downloader, self.live, committees, spread_seconds
+            local=self.local,
+            round=self.round,
+            registry=self.registry,
+            downloader=self.downloader,
+            live=self.live,
+            committees=self._choose_committees(self.round),
+            spread_seconds=(1 - self._agreed.collect_share) * self.terms.exchange_timeout,
+            is_robust=not is_linear(self._agreed) and not self.layout.is_masked,
         )
         self._duties = Duties(
             self.local,
@@ -120,8 +126,7 @@ class ReduceMachine(ExchangeMachine):
             state.tally.recount(state.committees, now)
             self._review_all()
         if state.collect_end == math.inf and self.clock.deadline is not None:
-            spread_share = 1 - self._agreed.collect_share
-            state.collect_end = self.clock.deadline - spread_share * self.terms.exchange_timeout
+            state.collect_end = self.clock.deadline - state.spread_seconds
             self._review_all()
         if now >= state.review_at:
             state.review_at = math.inf
@@ -180,7 +185,7 @@ class ReduceMachine(ExchangeMachine):
     def _members_now(self, event: ev.RosterUpdated, now: float) -> list[TransferEffect]:
         if self.live.keys() - event.live.keys():
             self.announcer.reannounce_all()  # others may need from here what a dead member had
-        self._are_committees_stale = True
+        self._are_committees_stale, self._revoked = True, event.revoked
         # If all announced everything to all, that would grow with the square of their number.
         in_a_circle = sorted(event.live, key=lambda peer: (peer <= self.local, peer))
         self._followers = [peer for peer in in_a_circle[:NUM_FOLLOWERS] if peer != self.local]
@@ -200,7 +205,7 @@ class ReduceMachine(ExchangeMachine):
             del self._signed[key]
         self._begin_round()
         for known in self.registry:
-            if known.manifest.sources and known.manifest.round == self.round:
+            if known.manifest.has_averages and known.manifest.round == self.round:
                 self._count_signatures(known.manifest, now)
         self._review_all()
         return effects
@@ -211,12 +216,12 @@ class ReduceMachine(ExchangeMachine):
     # --- manifests ---------------------------------------------------------------------------
 
     def _add_manifest(self, manifest: Manifest, via: PeerId, now: float) -> list[TransferEffect]:
-        if not manifest.sources:
+        if not manifest.has_averages:
             self._review_all()
             return super()._add_manifest(manifest, via, now)
         signed = self._signed[manifest.round, manifest.owner]
         is_too_much = sum(signed) + len(manifest.sources) > MAX_SIGNATURES * len(manifest.entries)
-        if is_too_much or len(signed) >= MAX_MANIFESTS:
+        if is_too_much or len(signed) >= MAX_MANIFESTS or manifest.owner in self._revoked:
             self.downloader.drop_manifest(manifest.update)
             return []
         known = self._add_averages(manifest, (), now)
@@ -245,7 +250,7 @@ class ReduceMachine(ExchangeMachine):
 
     def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:
         manifest = event.manifest
-        if not manifest.sources:
+        if not manifest.has_averages:
             self._review_all()
             return super()._restored(event, now)
         self._add_averages(manifest, (k for k in event.held if k in manifest.sources), now)
@@ -280,7 +285,9 @@ class ReduceMachine(ExchangeMachine):
         self._to_review.add(chunk)
         candidate = self.state.committees.candidates.get(self.local)
         has_slow_uplink = candidate is not None and candidate.tier == SLOW
-        if known.manifest.sources and not (has_slow_uplink and known.manifest.owner in self.live):
+        if known.manifest.has_averages and not (
+            has_slow_uplink and known.manifest.owner in self.live
+        ):
             followers = self._followers if known.manifest.owner in self.live else self.live
             self.announcer.add_chunks_for(followers, known.manifest.update, chunk)
 
@@ -338,7 +345,11 @@ class ReduceMachine(ExchangeMachine):
 
     def _close_decision(self, clock: RoundClock, now: float) -> str | None:
         if self._result.is_complete:
-            return "deadline" if self.progress().waiting_for else "complete"
+            if not self.progress().waiting_for:
+                return "complete"
+            return (
+                "deadline" if now >= self.state.collect_end - self.state.grace_period else "settled"
+            )
         if not clock.is_over(now):
             return None
         extends = should_extend(self.progress(), self._window(now), self.terms.min_completion_ratio)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection
 
@@ -15,6 +16,8 @@ from p2pfl_torrent.core.rounds.round_closing import RoundProgress
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.user_events import AverageRejected
+
+STALLED_AFTER = 0.5  # grace periods in which no average has arrived
 
 
 def punctual_members(registry: UpdateRegistry, round: int) -> set[PeerId]:
@@ -42,13 +45,17 @@ class RoundResult:
         self.waiting_for_holder: set[int] = set()
         self._state = state
         self._layout = layout
+        self._progress_at = -math.inf  # when an average was last chosen, or arrived
         self._missing: set[int] = set()  # chunks whose chosen average is not here yet
         self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
-        self._final: set[int] = set()  # those of them for which no other signature is awaited
+        self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
+        self._final: set[int] = (
+            set()
+        )  # chunks that are here, and for which no other signature is awaited
 
     def review(self, chunk: int, now: float) -> list[UpdateId]:
-        """Choose a chunk's average again. Returns the manifest by which to fetch it, if any."""
-        state = self._state
+        """Choose a chunk's average again. Returns the manifests by which to fetch it."""
+        state, was_missing = self._state, chunk in self._missing
         self._here.pop(chunk, None)
         self._missing.discard(chunk)
         self._final.discard(chunk)
@@ -61,13 +68,19 @@ class RoundResult:
         if average is None:
             return []
         copy = state.copy_of(average, chunk)
-        if state.holds(copy, chunk) or not average.sources:  # an average of nothing is not read
+        is_here = state.holds(copy, chunk) or not average.sources  # nobody reads that of nothing
+        if was_missing == is_here:
+            self._progress_at = now
+        if is_here:
             self._here[chunk] = average, copy
             if state.is_final(average, chunk):
                 self._final.add(chunk)
-        else:
-            self._missing.add(chunk)
-        return [copy] if average.sources else []
+            return []
+        self._missing.add(chunk)
+        # A signer may be alive and still not send its copy.
+        if state.has_passed(self._progress_at + STALLED_AFTER * state.grace_period, now):
+            self._stalled.add(chunk)
+        return list(average.signatures.values()) if chunk in self._stalled else [copy]
 
     @property
     def is_complete(self) -> bool:
@@ -134,14 +147,14 @@ class RoundResult:
 
     def num_unconfirmed(self) -> int:
         """The number of averages that are used although only one member has signed them."""
-        return sum(bool(each.sources) and not each.is_settled for each, _ in self._here.values())
+        return sum(bool(each.sources) and not each.is_confirmed for each, _ in self._here.values())
 
     def rejections(self) -> list[AverageRejected]:
         """One event for each member that was outvoted, and each reason."""
         outvoted = Counter(
             found
             for chunk, (average, _) in self._here.items()
-            if average.is_settled
+            if average.is_confirmed
             for found in self._state.tally.outvoted(chunk, average)
         )
         return [

@@ -6,10 +6,10 @@ The exchange window of a round is divided like this::
     ---------------------  --------------------------------------------------------------
     the window opens       leads collect updates
     collecting ends        leads average what they have
-    1 patience later       the next member acts in place of a silent one
-    2 patiences later      a checker gives up an average that it cannot check, and leads
-    3 patiences later      averages with one signature are fetched, to have at the deadline
-    5 patiences later      the deadline
+    1 grace period later   the next member acts in place of a silent one
+    2 grace periods later  a checker gives up an average that it cannot check, and leads
+    3 grace periods later  averages with one signature are fetched, to have at the deadline
+    5 grace periods later  the deadline
 
 If all members are on time, nobody waits for any of these times.
 """
@@ -26,8 +26,8 @@ from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 
-PATIENCES_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
-UNCONFIRMED_AFTER = 3  # patiences after collecting
+GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
+UNCONFIRMED_AFTER = 3  # grace periods after collecting
 
 
 class RoundState:
@@ -35,23 +35,30 @@ class RoundState:
 
     Args:
         spread_seconds: the part of the exchange window after collecting.
+        is_robust: whether the swarm's rule limits what one member can change.
 
     Attributes:
         live: the live members, each with the round from which it takes part.
         collect_end: when leads stop waiting for updates; infinite until the window has opened.
-        patience: seconds for which a member that is alive but silent is waited for.
+        grace_period: seconds for which a member that is alive but silent is waited for.
         review_at: the next time at which ``has_passed`` will give another answer.
     """
 
     def __init__(
         self,
+        *,
+        local: PeerId,
         round: int,
         registry: UpdateRegistry,
         downloader: Downloader,
         live: Mapping[PeerId, int],
         committees: Committees,
         spread_seconds: float,
+        is_robust: bool,
     ) -> None:
+        self.local = local
+        self.is_robust = is_robust
+        self.spread_seconds = spread_seconds
         self.round = round
         self.registry = registry
         self.downloader = downloader
@@ -59,7 +66,7 @@ class RoundState:
         self.committees = committees
         self.tally = Tally()
         self.collect_end = math.inf
-        self.patience = spread_seconds / PATIENCES_AFTER_COLLECTING
+        self.grace_period = spread_seconds / GRACE_PERIODS_AFTER_COLLECTING
         self.review_at = math.inf
 
     def has_passed(self, time: float, now: float) -> bool:
@@ -68,9 +75,12 @@ class RoundState:
             self.review_at = min(self.review_at, time)
         return now >= time
 
-    def is_overdue(self, since: float, patiences: int, now: float) -> bool:
-        """Whether so many patiences have passed since a time, and since the end of collecting."""
-        return self.has_passed(max(since, self.collect_end) + patiences * self.patience, now)
+    def is_overdue(self, since: float, periods: int, now: float) -> bool:
+        """Whether so many grace periods have passed since a time, and since the end of collecting.
+
+        Like ``has_passed``, it plans a review.
+        """
+        return self.has_passed(max(since, self.collect_end) + periods * self.grace_period, now)
 
     # --- updates -----------------------------------------------------------------------------
 
@@ -81,6 +91,12 @@ class RoundState:
             for peer, joined_round in self.live.items()
             if joined_round <= self.round and not self.registry.has_equivocated(peer, self.round)
         ]
+
+    def is_update(self, update: UpdateId) -> bool:
+        """Whether an id is known to be that of a member's only update of this round."""
+        owner = self.registry.owner_of(update)
+        known = None if owner is None else self.registry.find(owner, self.round)
+        return known is not None and known.manifest.update == update
 
     def holds(self, update: UpdateId, chunk: int) -> bool:
         """Whether a chunk of an update, or of a manifest of averages, is here."""
@@ -131,13 +147,25 @@ class RoundState:
         Peers that know the same signatures choose the same one.
         """
         averages = self.averages(chunk)
-        if not averages:
-            return None
-        best = min(averages, key=lambda a: (not a.is_settled, -len(a.sources), a.blocks))
-        if self.is_final(best, chunk) or self.is_overdue(self.collect_end, UNCONFIRMED_AFTER, now):
-            return best
-        return None
+        eligible = [average for average in averages if average.is_confirmed]
+        if averages and not eligible and self._may_take_unconfirmed(chunk, now):
+            eligible = [average for average in averages if self._is_credible(average, chunk)]
+        return min(eligible, key=lambda a: (-len(a.sources), a.blocks), default=None)
+
+    def _may_take_unconfirmed(self, chunk: int, now: float) -> bool:
+        if not self.next_signers(chunk):
+            return True
+        return not self.is_robust and self.is_overdue(self.collect_end, UNCONFIRMED_AFTER, now)
+
+    def _is_credible(self, average: Average, chunk: int) -> bool:
+        """Whether nothing that this peer knows speaks against an average with one signature."""
+        for other in self.tally.averages(chunk):
+            is_refuted = self.local in other.signatures and other.sources == average.sources
+            has_same_signer = not other.signatures.keys().isdisjoint(average.signatures)
+            if other is not average and (is_refuted or has_same_signer):
+                return False
+        return all(map(self.is_update, average.sources))
 
     def is_final(self, average: Average, chunk: int) -> bool:
         """Whether there is no reason to wait for another signature."""
-        return average.is_settled or not self.next_signers(chunk)
+        return average.is_confirmed or not self.next_signers(chunk)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -20,7 +21,8 @@ class Average:
     Attributes:
         blocks: the hashes of its file.
         sources: the updates that it was computed from.
-        seen_at: when its first signature arrived.
+        seen_at: when its first signer's first average of the chunk arrived. So a member gains no
+            time by signing one after another.
         signatures: the members whose signatures count, each with its manifest, the earliest first.
     """
 
@@ -30,20 +32,16 @@ class Average:
     signatures: dict[PeerId, UpdateId] = field(default_factory=dict)
 
     @property
-    def is_settled(self) -> bool:
+    def is_confirmed(self) -> bool:
         """Whether enough members have signed it."""
         return len(self.signatures) >= SIGNATURES_NEEDED
 
 
 class Tally:
-    """The averages of each chunk, and who has signed them.
-
-    Attributes:
-        signed_at: for each chunk with an average, when its last signature arrived.
-    """
+    """The averages of each chunk, and who has signed them."""
 
     def __init__(self) -> None:
-        self.signed_at: dict[int, float] = {}
+        self._first_at: defaultdict[int, dict[PeerId, float]] = defaultdict(dict)  # by signer
         self._averages: defaultdict[int, list[Average]] = defaultdict(list)
         self._uncounted: list[tuple[int, Manifest]] = []  # signers outside the chunk's committee
 
@@ -67,11 +65,10 @@ class Tally:
         blocks, sources = manifest.entries[chunk].blocks, manifest.sources[chunk]
         averages = self._averages[chunk]
         average = next((a for a in averages if (a.blocks, a.sources) == (blocks, sources)), None)
+        first_at = self._first_at[chunk].setdefault(manifest.owner, now)
         if average is None:
-            average = Average(blocks, sources, now)
+            average = Average(blocks, sources, first_at)
             averages.append(average)
-        if manifest.owner not in self.signers(chunk):  # else one member could delay all others
-            self.signed_at[chunk] = now
         average.signatures.setdefault(manifest.owner, manifest.update)
 
     def averages(self, chunk: int) -> list[Average]:
@@ -80,17 +77,21 @@ class Tally:
 
     def signers(self, chunk: int) -> set[PeerId]:
         """The members that have signed an average of a chunk."""
-        return {peer for average in self._averages[chunk] for peer in average.signatures}
+        return set(self._first_at[chunk])
 
-    def outvoted(self, chunk: int, settled: Average) -> Iterator[tuple[PeerId, str]]:
-        """Yield the members that have signed a worse average than the settled one, and why."""
-        seen = set(settled.signatures)
+    def last_signer_at(self, chunk: int) -> float:
+        """When the last of a chunk's signers signed for the first time."""
+        return max(self._first_at[chunk].values(), default=-math.inf)
+
+    def outvoted(self, chunk: int, confirmed: Average) -> Iterator[tuple[PeerId, str]]:
+        """Yield the members that have signed a worse average than the confirmed one, and why."""
+        seen = set(confirmed.signatures)
         for average in self._averages[chunk]:
-            for peer in average.signatures if average is not settled else ():
+            for peer in average.signatures if average is not confirmed else ():
                 if peer in seen:
                     yield peer, "it signed two different averages"
-                elif average.sources == settled.sources:
+                elif average.sources == confirmed.sources:
                     yield peer, "two other members got another result from the same updates"
-                elif set(average.sources) < set(settled.sources):
+                elif set(average.sources) < set(confirmed.sources):
                     yield peer, "it left out an update that two other members counted"
                 seen.add(peer)

@@ -79,7 +79,7 @@ class ChunkOrder:
         for place, chunk in enumerate(order):
             priority[chunk] = place / max(1, len(entries) - 1)
         tie_breaks = self._draw_tie_breaks(len(entries))
-        if self._policy.in_order and not manifest.sources:
+        if self._policy.in_order and not manifest.has_averages:
             tie_breaks.sort(reverse=True)
         self._scores[manifest.update] = _Scores(priority, tie_breaks)
 

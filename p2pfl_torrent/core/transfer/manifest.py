@@ -163,6 +163,11 @@ class Manifest:
         """The importance rank of each chunk; 0 is the least important."""
         return tuple(entry.rank for entry in self.entries)
 
+    @property
+    def has_averages(self) -> bool:
+        """Whether this is a manifest of averages, not of an update."""
+        return bool(self.sources)
+
     def encode(self) -> bytes:
         """The encoding on the wire: header, signature and table."""
         return self.wire

@@ -187,7 +187,7 @@ class UpdateRegistry:
                 for known in self._updates.values()
                 if known.merged_in is None
                 and known.wanted.count
-                and not known.manifest.sources
+                and not known.manifest.has_averages
                 and round - max_staleness <= known.manifest.round <= round
                 and not self.has_equivocated(known.manifest.owner, known.manifest.round)
             ),
