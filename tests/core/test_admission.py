@@ -97,7 +97,7 @@ def test_a_revocation_voids_older_invitations_of_all_authorities() -> None:
         ShareRevocations,
         AccessRevoked,
     ]
-    assert "was revoked on 1970-01-12 13:46:40 UTC by authority b: ask there." in (
+    assert "was revoked on 1970-01-12 13:46:40 UTC by authority b: ask that authority" in (
         admission.refusal_reason(peer) or ""
     )
     admission.receive_revocations(message)

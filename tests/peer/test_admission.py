@@ -372,7 +372,7 @@ async def test_a_revoked_peer_is_disconnected_by_all_members_and_refused_by_new_
         home = tmp_path / "revoked" / "1"
         (home / "revocations.msgpack").unlink()  # else it would not even try to join
         message = await join(home, late.member.peer.addrs, closed(invitation(revoked.id)))
-        assert "refused: What let" in message
+        assert "refused: The access of" in message
         assert "was revoked on" in message
         late.leave.set()
         await late.left.wait()

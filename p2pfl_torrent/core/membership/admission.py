@@ -117,9 +117,9 @@ class Admission:
         revoked = self._revoked.get(peer)
         if revoked is not None and credential.issued <= revoked.revocation.issued:
             return (
-                f"What let {peer} into the swarm {self.swarm!r} was revoked on "
+                f"The access of {peer} to the swarm {self.swarm!r} was revoked on "
                 f"{_format_date(revoked.revocation.issued)} by {revoked.revocation.authority}: "
-                "ask there."
+                "ask that authority for a new invitation."
             )
         if self._now > credential.until + CLOCK_TOLERANCE:
             return (
