@@ -37,13 +37,14 @@ class Connector:
     Attributes:
         dial_circuit: connects to a peer at circuit addresses with one relay, or raises
             :class:`DialError`. None if this host does not use relays.
+        websockets: dials the addresses of WebSockets.
     """
 
     def __init__(self, network: BoundedSwarm, connect_over: ConnectOver) -> None:
         self.dial_circuit: Callable[[str, Sequence[str]], Awaitable[None]] | None = None
         self._network = network
         self._name_lookup = NameLookup()
-        self._websockets = WebSocketDialer(self._name_lookup, connect_over)
+        self.websockets = WebSocketDialer(self._name_lookup, connect_over)
 
     async def connect(self, peer_id: str, addrs: Sequence[str]) -> None:
         """Connect to a peer, unless it is connected already.
@@ -97,7 +98,7 @@ class Connector:
         full_address = address if maddr.get_peer_id() else f"{address}/p2p/{peer}"
         try:
             if (websocket := WebSocketAddress.parse(maddr)) is not None:
-                await self._websockets.dial(str(peer), maddr, websocket)
+                await self.websockets.dial(str(peer), maddr, websocket)
                 return
             targets = await self._name_lookup.resolve(maddr)
         except DialError as error:

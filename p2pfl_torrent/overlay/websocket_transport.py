@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -87,6 +87,11 @@ class WebSocketDialer:
     def __init__(self, name_lookup: NameLookup, connect_over: ConnectOver) -> None:
         self._name_lookup = name_lookup
         self._connect_over = connect_over
+        self._proxied: set[str] | None = None  # None for all addresses
+
+    def limit_proxy_to(self, addresses: Iterable[str]) -> None:
+        """Use the proxy only for these addresses, so that other peers cannot choose its targets."""
+        self._proxied = {_without_peer(Multiaddr(address)) for address in addresses}
 
     async def dial(self, peer_id: str, maddr: Multiaddr, target: WebSocketAddress) -> None:
         """Connect to a peer at ``maddr``, which ``target`` was read from.
@@ -94,7 +99,8 @@ class WebSocketDialer:
         Raises:
             DialError: it cannot be reached there.
         """
-        proxy = proxy_for(target.host, target.port) if target.uses_tls else None
+        is_proxied = self._proxied is None or _without_peer(maddr) in self._proxied
+        proxy = proxy_for(target.host, target.port) if target.uses_tls and is_proxied else None
         if proxy is not None:  # it looks the name up, which this network may not allow
             await self._dial_at(peer_id, target, proxy, proxy.host, proxy.port)
             return
@@ -117,6 +123,10 @@ class WebSocketDialer:
         except BaseException:
             await trio.aclose_forcefully(tcp)
             raise
+
+
+def _without_peer(address: Multiaddr) -> str:
+    return str(address).partition("/p2p/")[0]
 
 
 async def _open_websocket(

@@ -77,6 +77,9 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
         admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays)
         announced = with_peer_id(config.network.announce, local)
         rng = random.Random(f"{config.swarm.seed}/{os.urandom(8).hex()}")
+        configured = [
+            each for addrs in (*bootstrap_nodes.values(), *relays.values()) for each in addrs
+        ]
         async with (
             open_host(identity, _listen_addresses(config), access_policy=admission) as host,
             open_gossip(host) as gossip,
@@ -84,6 +87,7 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
             _open_lan(config, host, feed, rng) as lan,
             _open_router_port(config, host, traversal) as mapped,
         ):
+            host.connector.websockets.limit_proxy_to(configured)
             admission.attach(host, gossip)
             serve_autonat(host)
             yield LocalPeer(

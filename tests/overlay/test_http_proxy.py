@@ -77,6 +77,18 @@ async def test_the_proxy_gets_the_name_and_the_login(monkeypatch: pytest.MonkeyP
     ]
 
 
+async def test_only_configured_addresses_go_through_the_proxy(monkeypatch) -> None:
+    async with a_proxy() as proxy, a_host() as ours:
+        monkeypatch.setenv("HTTPS_PROXY", proxy.authority)
+        peer = proxy.host.peer_id
+        ours.connector.websockets.limit_proxy_to([f"{ADDRESS}/p2p/{peer}"])
+        with pytest.raises(DialError):
+            await ours.connect(peer, ["/dns4/other.example.org/tcp/22/tls/ws"], PATIENCE)
+        assert not proxy.requests
+        await ours.connect(peer, [ADDRESS], PATIENCE)
+        assert len(proxy.requests) == 1
+
+
 @pytest.mark.parametrize(
     ("host", "suffix"),
     [(f"/dns4/{NAME}", ""), (f"/dns4/{NAME}", "/ws"), ("/ip4/127.0.0.1", "/wss")],
