@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from ipaddress import ip_interface
 
 import pytest
 from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 
 from p2pfl_torrent.core.peers import is_hidden
-from p2pfl_torrent.overlay import circuits, relay_server
+from p2pfl_torrent.overlay import circuits, nat_traversal, relay_reservations, relay_server
 from p2pfl_torrent.overlay.autonat import MAX_TESTS_PER_MINUTE, AutonatClient, serve_autonat
 from p2pfl_torrent.overlay.circuits import RelayRefusedError
 from p2pfl_torrent.overlay.dialing import DialError
@@ -48,6 +49,20 @@ async def test_hidden_peers_talk_through_a_relay_and_then_through_the_other() ->
         await ours.connect(theirs.peer_id, addrs, PATIENCE)
         assert ours.relay_of(theirs.peer_id) == spare.host.peer_id
         assert await ask_echo(ours, theirs.peer_id, b"again") == b"again"
+
+
+async def test_a_peer_reserves_again_when_its_address_is_gone(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    interfaces = {ip_interface("127.0.0.1/8")}
+    monkeypatch.setattr(nat_traversal, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(nat_traversal, "local_interfaces", lambda: frozenset(interfaces))
+    monkeypatch.setattr(relay_reservations, "FIRST_RETRY", 0.01)
+    async with a_relay() as relay, a_hidden_peer(relay) as (host, traversal):
+        before = host.route_to(relay.host.peer_id)
+        interfaces.clear()
+        await until(lambda: host.route_to(relay.host.peer_id) not in (None, before))
+        await until(lambda: traversal.relays == (relay.host.peer_id,))
 
 
 async def test_a_peer_without_a_relay_announces_that_it_is_hidden() -> None:
