@@ -3,7 +3,7 @@
     python -m benchmarks relay
 
 The relay is a process with the default limits. Peers in this process open all circuits that it
-allows, some peers eight and some one, and both ends of each circuit send as fast as they can. So
+allows, some peers sixteen and some one, and both ends of each circuit send as fast as they can. So
 the relay always holds as much as it lets them send ahead.
 """
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
@@ -33,6 +34,8 @@ UPGRADE_TIMEOUT = 15.0  # seconds that a dial over such a circuit waits for the 
 UNUSED_TIMEOUT = 5.0
 """Seconds after which a circuit that carries only gossip is closed. A relay has few circuits for
 each peer, and they are needed for its neighbours."""
+
+CROSSING_TIMEOUT = 2.0  # seconds to wait for a circuit that the other peer is opening to this one
 
 CHECK_INTERVAL = 0.5  # seconds between two checks of a circuit or a relay
 
@@ -121,6 +124,8 @@ class Circuits:
         self._host = host
         self._relays = relays
         self._nursery = nursery
+        self._outbound: list[str] = []  # peers to which circuits are being opened
+        self._inbound: list[str] = []  # peers whose circuits were accepted, and are not closed
         self._unused_for: dict[SwarmConn, float] = {}  # seconds, for each circuit
         self._watched: set[YamuxConn] = set()  # connections to relays
         self._silences: Counter[str] = Counter()  # how often each configured relay was given up
@@ -144,18 +149,28 @@ class Circuits:
         try:
             relay_addrs = self._relays.get(relay) or [address for _, address in parsed]
             await self._host.connect(relay, relay_addrs, DIAL_TIMEOUT)
+            if peer in self._inbound:  # its handshake is under way
+                await trio.sleep(CROSSING_TIMEOUT)
+            if self._host.route_to(peer) is None:
+                await self._open(relay, peer)
+        except DialError as error:
+            if isinstance(error, RelayRefusedError) and error.status == pb.CONNECTION_FAILED:
+                # It may prefer its own circuit. The dial's callers go on as soon as that is open.
+                await trio.sleep(CROSSING_TIMEOUT)
+            raise DialError(f"through {relay}: {error}") from error
+
+    async def _open(self, relay: str, peer: str) -> None:
+        with _listed(peer, self._outbound):
             stream, answer = await self._request_circuit(relay, peer)
             route = Route(relay=relay, is_limited=is_too_limited(answer.limit))
             conn = await self._host.connect_over(_CircuitStream(stream, self.bytes), peer, route)
-        except DialError as error:
-            raise DialError(f"through {relay}: {error}") from error
         if route.is_limited:
             with trio.move_on_after(UPGRADE_TIMEOUT):
                 await cast(YamuxConn, conn.muxed_conn).event_closed.wait()
             if self._host.route_to(peer) is None:
                 raise DialError(
-                    f"through {relay}: the relay carries only {answer.limit.data:,} bytes, and no "
-                    "direct connection could be made"
+                    f"the relay carries only {answer.limit.data:,} bytes, and no direct connection "
+                    "could be made"
                 )
 
     async def _request_circuit(self, relay: str, peer: str) -> tuple[Stream, pb.HopMessage]:
@@ -178,11 +193,15 @@ class Circuits:
             status = pb.PERMISSION_DENIED
         elif offer.type != pb.StopMessage.CONNECT or not source:
             status = pb.MALFORMED_MESSAGE
-        await write_message(stream, pb.StopMessage(type=pb.StopMessage.STATUS, status=status))
-        if status == pb.OK:
-            route = Route(
-                relay=stream.remote, source=source, is_limited=is_too_limited(offer.limit)
-            )
+        elif source in self._outbound and self._host.peer_id < source:
+            status = pb.CONNECTION_FAILED  # both dial at once, and one circuit is enough
+        answer = pb.StopMessage(type=pb.StopMessage.STATUS, status=status)
+        if status != pb.OK:
+            await write_message(stream, answer)
+            return
+        route = Route(relay=stream.remote, source=source, is_limited=is_too_limited(offer.limit))
+        with _listed(source, self._inbound):
+            await write_message(stream, answer)
             await self._host.accept_over(_CircuitStream(stream, self.bytes), route)
 
     def _on_connection(self, conn: SwarmConn) -> None:
@@ -233,6 +252,15 @@ class Circuits:
                 if relay in self._relays and patience < MAX_RELAY_SILENCE:
                     self._silences[relay] += 1
         self._watched.remove(conn)
+
+
+@contextmanager
+def _listed(peer: str, peers: list[str]) -> Iterator[None]:
+    peers.append(peer)
+    try:
+        yield
+    finally:
+        peers.remove(peer)
 
 
 def _is_in_use(conn: SwarmConn) -> bool:

@@ -61,7 +61,7 @@ class RelayLimits:
     reservations: int = 256
     reservation_seconds: int = 3600
     circuits: int = 128
-    circuits_per_peer: int = 8
+    circuits_per_peer: int = 16
     idle_seconds: float = 300.0
 
 

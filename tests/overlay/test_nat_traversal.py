@@ -7,6 +7,7 @@ from contextlib import suppress
 from ipaddress import ip_interface
 
 import pytest
+import trio
 from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 
@@ -63,6 +64,22 @@ async def test_a_peer_reserves_again_when_its_address_is_gone(
         interfaces.clear()
         await until(lambda: host.route_to(relay.host.peer_id) not in (None, before))
         await until(lambda: traversal.relays == (relay.host.peer_id,))
+
+
+async def test_peers_that_dial_each_other_at_once_share_one_circuit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(circuits, "CROSSING_TIMEOUT", PATIENCE)
+    async with (
+        a_relay() as relay,
+        a_hidden_peer(relay) as (ours, our_traversal),
+        a_hidden_peer(relay) as (theirs, their_traversal),
+    ):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ours.connect, theirs.peer_id, their_traversal.addrs, PATIENCE)
+            nursery.start_soon(theirs.connect, ours.peer_id, our_traversal.addrs, PATIENCE)
+        assert await ask_echo(ours, theirs.peer_id, b"once") == b"once"
+        assert len(our_traversal.circuits._inbound + their_traversal.circuits._inbound) == 1
 
 
 async def test_a_peer_without_a_relay_announces_that_it_is_hidden() -> None:
