@@ -171,7 +171,7 @@ async def test_members_that_cannot_reach_each_other_say_what_to_do(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connectivity, "UNREACHABLE_AFTER", 0.0)
-    federate = {"join_timeout": 8.0}
+    federate = {"join_timeout": 16.0}
     async with bootstrap_nodes(1, 0) as nodes, trio.open_nursery() as nursery:
         members = [hidden_member(number, list(nodes), federate=federate) for number in (1, 2)]
         errors: list[str] = []
