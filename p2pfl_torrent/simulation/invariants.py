@@ -309,17 +309,28 @@ class Invariants:
     def merges_nothing_twice(
         self, process: SimulatedProcess, close: ev.CloseRound, model: bytes
     ) -> None:
-        """No late update is merged into a model that has it, unless no other peer can be asked."""
+        """No late update is merged into a model that has it, unless no neighbour's model has it."""
         start = process.peer.life.base_hash
         contained = self.merged_updates.get(start, frozenset())
         for contribution in close.contributions:
-            if contribution.manifest.update in contained and self._reachable_rounds(process):
+            update = contribution.manifest.update
+            if update in contained and self._has_neighbour_with(process, update, close.round - 1):
                 owner, round = contribution.manifest.owner, contribution.manifest.round
                 raise self._violation(
                     process, f"the model already contained {owner}'s update of round {round}"
                 )
         merged = {contribution.manifest.update for contribution in close.contributions}
         self.merged_updates.setdefault(model, contained | merged)
+
+    def _has_neighbour_with(self, process: SimulatedProcess, update: UpdateId, round: int) -> bool:
+        """Whether an update is in the model with which a running neighbour has ended a round."""
+        neighbours = self.network.connected.get(process.name, {})
+        ends = (
+            each.peer.disk.finished.get(round)
+            for each in self.network.running()
+            if each.name in neighbours
+        )
+        return any(end and update in self.merged_updates.get(end[1], ()) for end in ends)
 
     def waits_before_it_ends_alone(self, process: SimulatedProcess, seconds: float) -> None:
         """No peer finishes the run alone before it has waited for the others."""

@@ -35,6 +35,11 @@ def test_no_scenario_breaks_an_invariant_in_mode_reduce(scenario: str) -> None:
         assert not result.violation, f"seed {seed}: {result.violation}"
 
 
+@pytest.mark.parametrize("seed", [28, 283, 310])
+def test_a_peer_that_took_over_weights_learns_which_updates_they_contain(seed: int) -> None:
+    assert not run(Case("churn", peers=12, rounds=4, seed=seed)).violation
+
+
 @pytest.mark.parametrize("mode", ["neighbour", "fragment"])
 def test_churn_breaks_no_invariant_where_each_peer_has_its_own_model(mode: str) -> None:
     for seed in range(SEEDS):

@@ -312,7 +312,8 @@ class ExchangeMachine:
 
     def _fetcher_opened(self, event: ev.FetcherOpened, now: float) -> list[TransferEffect]:
         self.uploader.add_fetcher(event.peer)
-        return self.announcer.add_fetcher(event.peer, self._oldest_round())
+        # The fetcher may be a round behind, and needs to know which of its updates were merged.
+        return self.announcer.add_fetcher(event.peer, self._oldest_round() - 1)
 
     def _fetcher_closed(self, event: ev.FetcherClosed, now: float) -> list[TransferEffect]:
         self.uploader.remove_fetcher(event.peer)
@@ -417,20 +418,24 @@ class ExchangeMachine:
             return []
         self.registry.mark_merged(update, known.held, merged_in)
         self._may_close = True
+        # Neighbours that took the same weights may have no other peer to learn this from.
+        self.announcer.add_chunks_for(self.live, update)
         return self.downloader.stop_update(update)
 
     def _skip_if_in_time(self, known: KnownUpdate, last_round: int) -> list[TransferEffect]:
         """Do not merge an update that arrived in time in a round up to ``last_round``.
 
-        The weights taken from other members contain it. About updates of later rounds, in which
-        this peer had no part, ask the holders whether they merged them.
+        The weights taken from other members contain it. About updates that were late here, or of
+        rounds in which this peer had no part, ask the holders whether they merged them.
         """
         update, round = known.manifest.update, known.manifest.round
-        if known.merged_in is not None or round >= self.round or known.arrived_late:
+        if known.merged_in is not None or round >= self.round:
             return []
-        if round > last_round and round >= self._oldest_round():
+        if (known.arrived_late or round > last_round) and round >= self._oldest_round():
             return self.downloader.query_merged(update)
-        self.registry.mark_merged(update, known.held, self.round - 1)
+        if not known.arrived_late:
+            self.registry.mark_merged(update, known.held, self.round - 1)
+            self.announcer.add_chunks_for(self.live, update)
         return []
 
     def _answer(self, peer: PeerId, message: Message, now: float) -> list[TransferEffect]:
@@ -940,6 +945,9 @@ class ExchangeMachine:
         dropped = {(known.manifest.owner, known.manifest.round) for known in expired}
         present = {each.manifest.owner for each in contributions if each.status != "late"}
         missing = tuple(member for member in progress.waiting_for if member not in present)
+        behind = self.uploader.fetchers - present  # they may take this round's weights from others
+        for contribution in contributions if self.terms.max_staleness else ():
+            self.announcer.add_chunks_for(behind, contribution.manifest.update)
         dropped.update(
             self._missed_updates.close_round(
                 self.round, missing, self.live.keys(), self.dead, contributions

@@ -304,7 +304,7 @@ class Announcer:
         updates = [known for update in pending if (known := self._registry.get(update)) is not None]
         if len(updates) == 1:
             update = updates[0].manifest.update
-            if 0 < pending[update].count <= MAX_HAVE:
+            if 0 < pending[update].count <= MAX_HAVE and updates[0].merged_in is None:
                 return [Have(update, tuple(pending[update]))]
         return _announcements(updates)
 
