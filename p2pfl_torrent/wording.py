@@ -51,6 +51,7 @@ def in_rounds(numbers: Iterable[int]) -> str:
 
 ALONE = "{who} {was} alone {when}: no other update was merged"
 VALUES_CUT = "Changes of {who} were cut {when}: raise federate.secure_range"
+ROUNDED_TO_ZERO = "Most changes of {who} were rounded to 0 {when}: lower federate.secure_range"
 LATE = "{who} {was} too late {when} and caught up with the others"
 """Sentences for ``describe_rounds``."""
 
@@ -137,6 +138,6 @@ def describe_privacy_loss(updates: int, epsilon: float, record_epsilon: float, d
 def describe_unsummed(names: Sequence[str]) -> str:
     """Warn that some members were missing from secure sums."""
     return (
-        f"sums lacked {named(sorted(names))}, and comparing sums with and without a member tells "
-        "about its update"
+        f"sums lacked {named(sorted(names))}, and comparing sums with and without a member can "
+        "reveal its update"
     )

@@ -119,6 +119,7 @@ def _peer(
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".* fall behind plain averaging")  # run() printed it
         warnings.filterwarnings("ignore", "federate.secure_sums hides")  # likewise
+        warnings.filterwarnings("ignore", "The privacy account is lost")  # likewise
         return Peer(
             config.with_values(
                 federate__on_merge="keep"

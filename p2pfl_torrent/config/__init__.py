@@ -14,7 +14,7 @@ key_texts         describes the keys, for docs/reference and in a new configurat
 from p2pfl_torrent.config.config_schema import ChunkSection, TaskSection
 from p2pfl_torrent.config.key_texts import KeyReference, annotated_yaml, list_keys
 from p2pfl_torrent.config.peer_config import PeerConfig, learning_warnings
-from p2pfl_torrent.config.privacy_settings import secure_sum_warnings
+from p2pfl_torrent.config.privacy_settings import privacy_warnings
 from p2pfl_torrent.config.term_differences import explain_differences, tensor_order_in_swarm
 from p2pfl_torrent.config.text_file import read_text
 from p2pfl_torrent.config.value_conversion import coerce
@@ -29,7 +29,7 @@ __all__ = [
     "coerce",
     "explain_differences",
     "learning_warnings",
-    "secure_sum_warnings",
+    "privacy_warnings",
     "tensor_order_in_swarm",
     "read_text",
     "read_yaml",

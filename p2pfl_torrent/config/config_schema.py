@@ -286,7 +286,7 @@ class FederateSection:
         -1,
         "for `secure_sums`: how many members of the allowlist may be missing from a sum; -1: "
         "fewer than a third",
-        "as in the paper; with fewer, more members must conspire to read an update",
+        "as in the paper; only 0, or noise, keeps a cheating member from reading an update",
         Bounds(-1, MAX_MEMBERS),
     )
     secure_range: float = shared_key(

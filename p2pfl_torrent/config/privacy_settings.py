@@ -113,8 +113,13 @@ def _members_and_needed(config: PeerConfig) -> tuple[int, int]:
     return members, default_needed(members) if absent < 0 else members - absent
 
 
-def secure_sum_warnings(config: PeerConfig) -> Iterator[str]:
-    """Yield a sentence if secure sums protect against single members only."""
+def privacy_warnings(config: PeerConfig) -> Iterator[str]:
+    """Yield a warning for each setting that protects less than a user may expect."""
+    if config.privacy.noise_multiplier and not config.storage.state_dir:
+        yield (
+            "The privacy account is lost when this peer stops, so after a restart the reported "
+            "epsilon would be too low: set storage.state_dir."
+        )
     if config.federate.secure_sums and max_conspirators(*_members_and_needed(config)) == 1:
         yield (
             "federate.secure_sums hides an update from any single member, but here two members "

@@ -135,10 +135,12 @@ class RoundReport:
         unconfirmed: in the mode ``reduce``, the number of chunks whose average no second member
             has checked.
         unsummed: with secure sums, the members that were missing from the sum of any chunk, as far
-            as this peer has seen. Comparing rounds with and without a member tells about its
-            update.
+            as this peer has seen. Comparing rounds with and without a member can reveal its
+            update. A peer also names itself if it received no list of owners for some chunk.
         values_cut: with secure sums, how many of this peer's changes were cut to
             ``federate.secure_range``.
+        rounded_to_zero: with secure sums, whether most of this peer's changes were rounded to 0,
+            because ``federate.secure_range`` is too large for them.
     """
 
     round: int
@@ -174,6 +176,7 @@ class RoundReport:
     unconfirmed: int = 0
     unsummed: tuple[PeerId, ...] = ()
     values_cut: int = 0
+    rounded_to_zero: bool = False
 
     @property
     def counted(self) -> tuple[PeerId, ...]:

@@ -42,9 +42,9 @@ class DifferentialPrivacy:
         self._account = load_account(state_dir)
 
     async def privatize(
-        self, arrays: Arrays, start: Arrays, *, exact: bool = False
+        self, arrays: Arrays, start: Arrays, *, as_change: bool = False
     ) -> dict[str, Array]:
-        """Return the weights to share; see ``private_change.privatize``.
+        """Return the weights or changes to share; see ``private_change.privatize``.
 
         The update is on the stored account before it exists, so a crash cannot hide it.
 
@@ -60,8 +60,9 @@ class DifferentialPrivacy:
             )
         if self._terms.noise_multiplier:
             await self._disk_writer.run_in_thread(self._count_update)
+        add_noise = partial(privatize, as_change=as_change)
         return await trio.to_thread.run_sync(
-            partial(privatize, self._spec, arrays, start, self._terms, os.urandom, exact=exact)
+            add_noise, self._spec, arrays, start, self._terms, os.urandom
         )
 
     def _count_update(self) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from p2pfl_torrent.config import ChunkSection, PeerConfig, learning_warnings, secure_sum_warnings
+from p2pfl_torrent.config import ChunkSection, PeerConfig, learning_warnings, privacy_warnings
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
@@ -69,7 +69,7 @@ class LocalModel:
             raise ConfigError(
                 "chunk.norm_policy is recalibrate: give the Peer batches, as calibration=..."
             )
-        for warning in (*learning_warnings(config), *secure_sum_warnings(config)):
+        for warning in (*learning_warnings(config), *privacy_warnings(config)):
             warnings.warn(warning, stacklevel=3)  # attributed to the line that creates the Peer
         self.model = model
         self.spec, self.architecture = _describe(config.chunk, model)

@@ -268,12 +268,12 @@ class RoundExchange:
         """
         round, sums, start = self.round, self.life.sums, self._checkpoints.load(self.round - 1)
         if self._privacy is not None:
-            arrays = await self._privacy.privatize(arrays, start, exact=sums is not None)
+            arrays = await self._privacy.privatize(arrays, start, as_change=sums is not None)
             num_samples = 1
         if sums is None:
             ranks = range(len(self._layout.chunks))
             return await self._publisher.publish(round, self.base_hash, arrays, 1, ranks)
-        files = await sums.mask(arrays, start, num_samples)
+        files = await sums.mask(arrays, start if self._privacy is None else None, num_samples)
         if files is None:
             return None
         return await self._publisher.publish_masked(round, self.base_hash, files)

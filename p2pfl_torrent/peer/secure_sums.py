@@ -81,7 +81,7 @@ class SecureSums:
             self._local.host.remove_handler(PROTOCOL_ID)
 
     def add_warnings(self, report: RoundReport) -> RoundReport:
-        """Add ``unsummed`` and ``values_cut`` to the report of the round that has just ended."""
+        """Add the warnings of secure sums to the report of the round that has just ended."""
         if report.solo:
             return report
         # A lead can omit a member from the sums it opens, and still name it in its averages.
@@ -90,7 +90,10 @@ class SecureSums:
         most = max(chunks.values(), default=0)
         missing.update(peer for peer in self._group.members if chunks.get(peer, 0) < most)
         values_cut = self.rounds.values_cut.pop(report.round, 0)
-        return replace(report, unsummed=tuple(sorted(missing)), values_cut=values_cut)
+        is_rounded = report.round in self.rounds.rounded_to_zero
+        self.rounds.rounded_to_zero.discard(report.round)
+        unsummed = tuple(sorted(missing))
+        return replace(report, unsummed=unsummed, values_cut=values_cut, rounded_to_zero=is_rounded)
 
     async def _ask(self, peer: PeerId, request: SumRequest) -> SumResponse:
         if self._connection.exchange.banned_for(peer):

@@ -9,6 +9,7 @@ from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
+    ROUNDED_TO_ZERO,
     VALUES_CUT,
     describe_counted_updates,
     describe_rounds,
@@ -136,6 +137,8 @@ class EventNarrator:
             lines.append(f"warning: in round {report.round}, {describe_unsummed(names)}")
         if report.values_cut:
             lines.append(describe_rounds(VALUES_CUT, [label], [report.round]))
+        if report.rounded_to_zero:
+            lines.append(describe_rounds(ROUNDED_TO_ZERO, [label], [report.round]))
         total = len(self._run.peers)
         done = sum(1 for peer in self._run.peers.values() if report.round in peer.reports)
         if total > MAX_ANNOUNCED and done == (total + 1) // 2:

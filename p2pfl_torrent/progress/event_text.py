@@ -151,6 +151,8 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
         parts.append(describe_unsummed([name_of(peer) for peer in report.unsummed]))
     if report.values_cut:
         parts.append(f"{counted(report.values_cut, 'value')} cut to federate.secure_range")
+    if report.rounded_to_zero:
+        parts.append("most changes rounded to 0: lower federate.secure_range")
     if report.privacy is not None:
         parts.append(f"epsilon {rounded_up(report.privacy.epsilon)} so far")
     parts.append(f"{size(report.bytes_payload)} in {report.seconds:.1f} s")

@@ -14,6 +14,7 @@ from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
+    ROUNDED_TO_ZERO,
     VALUES_CUT,
     counted,
     describe_privacy_loss,
@@ -120,18 +121,21 @@ def _privacy(run: RunSummary) -> Iterator[str]:
 
 
 def _secure_sums(run: RunSummary) -> Iterator[str]:
-    """Warn of members that were missing from sums, and of changes that were cut."""
-    unsummed, cut = _RoundsByPeer(), _RoundsByPeer()
+    """Warn of members that were missing from sums, and of changes that were cut or lost."""
+    unsummed, cut, rounded = _RoundsByPeer(), _RoundsByPeer(), _RoundsByPeer()
     for peer in run.peers.values():
         for number, done in peer.rounds.items():
             for member in done.report.unsummed:
                 unsummed.add(member, number)
             if done.report.values_cut:
                 cut.add(peer.peer, number)
+            if done.report.rounded_to_zero:
+                rounded.add(peer.peer, number)
     if unsummed:
         when = in_rounds({number for rounds in unsummed.values() for number in rounds})
         yield f"Warning: {when}, {describe_unsummed([run.name_of(peer) for peer in unsummed])}."
     yield from _describe_rounds(run, cut, VALUES_CUT, "beyond federate.secure_range")
+    yield from _describe_rounds(run, rounded, ROUNDED_TO_ZERO, "with most changes rounded to 0")
 
 
 def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig
-from p2pfl_torrent.config import explain_differences, secure_sum_warnings
+from p2pfl_torrent.config import explain_differences, privacy_warnings
 from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.reduce.jobs import is_linear
@@ -89,5 +89,13 @@ def test_a_difference_names_the_key() -> None:
 
 
 def test_only_groups_that_two_members_can_read_get_a_warning() -> None:
-    warned = [members for members in (3, 4, 5, 7, 48) if list(secure_sum_warnings(secure(members)))]
+    warned = [members for members in (3, 4, 5, 7, 48) if list(privacy_warnings(secure(members)))]
     assert warned == [3, 4]
+
+
+def test_noise_without_a_state_directory_gets_a_warning() -> None:
+    clipped = PeerConfig().with_values(privacy__clip_norm=1)
+    noisy = clipped.with_values(privacy__noise_multiplier=1)
+    assert ["set storage.state_dir" in text for text in privacy_warnings(noisy)] == [True]
+    assert not list(privacy_warnings(noisy.with_values(storage__state_dir="state")))
+    assert not list(privacy_warnings(clipped))

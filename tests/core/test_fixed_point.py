@@ -17,6 +17,7 @@ from p2pfl_torrent.core.secure_sums.masked_files import HEADER
 from p2pfl_torrent.core.secure_sums.masks import TILE_WORDS, WORD, apply_mask
 from p2pfl_torrent.core.secure_sums.secret_sharing import (
     FIELD,
+    MAX_ROUND_SUBSETS,
     SecretFinder,
     combine_shares,
     split_secret,
@@ -131,3 +132,28 @@ def test_false_shares_are_searched_for_once() -> None:
         shares = dict(enumerate(split_secret(5, 22, 32, Random(seed).randrange)))
         assert finder.find(shares | {0: 0, 1: 0, 8: 0}, is_five) == 5
     assert tried == [5]
+
+
+def test_secrets_that_no_shares_give_have_one_budget_of_subsets() -> None:
+    finder, tried = SecretFinder(4), []
+
+    def is_five(secret: int) -> bool:
+        tried.append(secret)
+        return secret == 5
+
+    false_deal = dict(enumerate(split_secret(6, 4, 48, Random(0).randrange)))
+    holders = range(4, 49)
+    for count in holders:
+        assert finder.find({member: false_deal[member] for member in range(count)}, is_five) is None
+    assert len(tried) <= MAX_ROUND_SUBSETS + len(holders)
+    true_deal = dict(enumerate(split_secret(5, 4, 48, Random(0).randrange)))
+    assert finder.find(true_deal, is_five) == 5
+
+
+def test_false_shares_of_many_chunks_do_not_use_up_the_budget() -> None:
+    finder = SecretFinder(11)
+    shares = dict(enumerate(split_secret(5, 11, 14, Random(0).randrange))) | {0: 0, 1: 0, 2: 0}
+    too_few = {member: shares[member] for member in range(13)}
+    for _ in range(40):  # 78 subsets each
+        assert finder.find(too_few, lambda secret: secret == 5) is None
+    assert finder.find(shares, lambda secret: secret == 5) == 5

@@ -8,6 +8,7 @@ from random import Random
 import numpy as np
 import pytest
 
+from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.tiles import TILE, widened
 from p2pfl_torrent.core.privacy.private_change import (
@@ -17,6 +18,7 @@ from p2pfl_torrent.core.privacy.private_change import (
     privatize,
     standard_normal,
 )
+from p2pfl_torrent.core.secure_sums.fixed_point import TRAILING_WORDS, FixedPoint
 
 SIZE = TILE + 7
 SPEC = ModelSpec(
@@ -48,8 +50,8 @@ def trained() -> dict[str, Array]:
     return model(weight=weight, scale=np.array(BF16_FIVE, np.uint16))
 
 
-def shared(arrays: Arrays, terms: PrivacyTerms, *, exact: bool = False) -> dict[str, Array]:
-    return privatize(SPEC, arrays, model(), terms, Random(0).randbytes, exact=exact)
+def shared(arrays: Arrays, terms: PrivacyTerms, *, as_change: bool = False) -> dict[str, Array]:
+    return privatize(SPEC, arrays, model(), terms, Random(0).randbytes, as_change=as_change)
 
 
 @pytest.mark.parametrize(("clip_norm", "factor"), [(2.5, 0.5), (5.0, 1.0), (100.0, 1.0)])
@@ -68,10 +70,20 @@ def test_the_noise_is_this_members_share(shares: int, deviation: float) -> None:
     assert len(np.unique(noise)) > 0.98 * SIZE  # no tile repeats another's noise
 
 
-def test_a_small_share_of_noise_survives_in_exact_weights() -> None:
+def test_a_small_share_of_noise_survives_in_a_change() -> None:
     terms = PrivacyTerms(1.0, 1e-4, 1)
     assert widened(shared(model(), terms)["scale"]) == 1.0
-    assert 0 < abs(shared(model(), terms, exact=True)["scale"].item() - 1.0) < 1e-3
+    assert 0 < abs(shared(model(), terms, as_change=True)["scale"].item()) < 1e-3
+
+
+def test_huge_start_weights_cannot_round_the_noise_away() -> None:
+    start, terms = model(weight=np.full(SIZE, 1.5 * 2**53, np.float32)), PrivacyTerms(1.0, 1.34, 32)
+    change = privatize(SPEC, start, start, terms, Random(0).randbytes, as_change=True)
+    assert widened(change["weight"]).std() == pytest.approx(terms.deviation, rel=0.01)
+    fixed = FixedPoint(cut_model(SPEC, num_chunks=1, block_size=1024), 48, terms.largest_change)
+    steps = fixed.encode(0, change, None, 1).words.view("<i4")[:-TRAILING_WORDS]
+    assert steps.std() * fixed.step == pytest.approx(terms.deviation, rel=0.01)
+    assert not any(change[buffer].any() for buffer in SPEC.buffers)
 
 
 def test_buffers_keep_their_start_values() -> None:

@@ -114,6 +114,25 @@ def test_a_file_that_did_not_arrive_is_left_out_and_every_member_reports_it() ->
     assert {member.machine.missing_before for member in world.members} == {()}
 
 
+@pytest.mark.parametrize(("absent", "is_warned"), [(1, True), (0, False)])
+def test_a_member_that_is_shown_no_list_reports_itself(absent: int, is_warned: bool) -> None:
+    world = SumWorld(5, absent)
+    world.mask()
+    world.steps_left[4] = 0  # the lead sends it nothing more
+    assert (world.average(owners=range(4)) is not None) == is_warned
+    assert world.sums(4).missing_owners() == ((world.peers[4],) if is_warned else ())
+
+
+@pytest.mark.parametrize(("num_tiny", "is_reported"), [(0, False), (1, False), (2, True)])
+def test_an_owner_reports_if_most_changes_round_to_zero(num_tiny: int, is_reported: bool) -> None:
+    world = SumWorld(3)
+    world.trained[0] = world.start["w"] + [*[1e-9] * num_tiny, *[1.0] * (3 - num_tiny), 0.0]
+    world.trained[1] = world.start["w"]
+    world.mask()
+    reported = [world.round in member.rounded_to_zero for member in world.members]
+    assert reported == [is_reported, False, False]
+
+
 def test_where_nobody_may_be_absent_a_sum_has_everybody() -> None:
     world = SumWorld(5, absent=0)
     world.mask()

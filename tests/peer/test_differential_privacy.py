@@ -18,6 +18,8 @@ from p2pfl_torrent.store import StoreError, load_account
 from tests.peer.swarms import Member, all_done, swarm
 from tests.peer.test_modes import Flat, flat
 
+pytestmark = pytest.mark.filterwarnings("ignore:The privacy account is lost")
+
 
 def start_of(member: Member) -> Flat:
     """The weights that a member's round started from, as one vector."""

@@ -131,6 +131,16 @@ async def test_reports_warn_of_a_missing_member_and_of_cut_values(tmp_path: Path
     assert "cut to federate.secure_range" in text
 
 
+@pytest.mark.slow
+async def test_reports_warn_of_a_range_that_is_too_large(tmp_path: Path) -> None:
+    training, sections = Training(), settings(tmp_path, 3, secure_range=1e15)
+    async with swarm(3, before_exchange=training, state_dirs=tmp_path, **sections) as members:
+        await all_done(members)
+    assert_average(flat(members[0]), training.starts[1])
+    assert all(member.reports[0].rounded_to_zero for member in members)
+    assert "most changes rounded to 0" in describe_round(members[0].reports[0], str)
+
+
 async def test_the_noise_is_shared_among_the_members(tmp_path: Path) -> None:
     training, privacy = Training(), {"clip_norm": 2.0, "noise_multiplier": 0.01}
     async with swarm(

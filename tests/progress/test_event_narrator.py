@@ -146,3 +146,9 @@ def test_a_member_that_secure_sums_lacked_is_named_once() -> None:
     lines = apply_to_all(swarm, RoundFinished(replace(report(1), unsummed=(PeerId("id-2"),))))
     (warning,) = [line for line in lines if line.startswith("warning")]
     assert warning.startswith("warning: in round 1, sums lacked peer-3, and comparing")
+
+
+def test_changes_that_secure_sums_rounded_to_zero_are_reported() -> None:
+    swarm, _ = joined(3)
+    lines = apply_to_all(swarm, RoundFinished(replace(report(1), rounded_to_zero=True)))
+    assert sum("rounded to 0 in round 1: lower" in line for line in lines) == 3

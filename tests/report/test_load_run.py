@@ -278,12 +278,14 @@ def test_the_privacy_loss_and_incomplete_secure_sums_are_stated(tmp_path: Path) 
     for number in (2, 3):
         done, loss = first.rounds[number], PrivacyLoss(1.231, 2.5, 1e-5, number)
         report = replace(done.report, privacy=loss, unsummed=(second.peer,), values_cut=number - 2)
+        report = replace(report, rounded_to_zero=number == 2)
         first.handle_event(RoundFinished(report))
         first.rounds[number] = replace(done, report=report)
     assert highlights(run)[2:] == [
         "Privacy loss after 3 updates: epsilon 1.24 for a site's contribution, 2.50 for any change "
         "of its records, with delta 1e-05.",
         "Warning: in rounds 2-3, sums lacked peer-2, and comparing sums with and without a member "
-        "tells about its update.",
+        "can reveal its update.",
         "Changes of peer-1 were cut in round 3: raise federate.secure_range.",
+        "Most changes of peer-1 were rounded to 0 in round 2: lower federate.secure_range.",
     ]

@@ -74,30 +74,33 @@ def privatize(
     terms: PrivacyTerms,
     random_bytes: RandomBytes,
     *,
-    exact: bool = False,
+    as_change: bool = False,
 ) -> dict[str, Array]:
     """Return ``start`` plus the clipped change of all parameters, plus noise.
 
     Other tensors have the values of ``start``.
 
     Args:
-        exact: return parameters as float64. A member's share of the noise may be too small to
-            survive rounding to their own dtype.
+        as_change: return only the changes, as float64; those of other tensors are 0. Adding
+            ``start``, which a dishonest lead can make huge, could round a share of the noise away.
     """
     names = [tensor.name for tensor in spec.tensors if spec.is_trained(tensor)]
     changes = (change for name in names for _, change in _changes(arrays[name], start[name]))
     with np.errstate(over="ignore"):  # an infinite norm gives the factor 0
         norm = math.sqrt(sum(float(np.square(change).sum()) for change in changes))
     factor = terms.clip_norm / max(norm, terms.clip_norm)
-    result = {tensor.name: start[tensor.name] for tensor in spec.tensors}
+    result: dict[str, Array] = {
+        tensor.name: np.zeros(tensor.shape) if as_change else start[tensor.name]
+        for tensor in spec.tensors
+    }
     for name in names:
         before = start[name]
-        result[name] = np.empty(before.shape, np.float64 if exact else before.dtype)
+        result[name] = np.empty(before.shape, result[name].dtype)
         for tile, change in _changes(arrays[name], before):
             change *= factor
             if terms.noise_multiplier:
                 change += terms.deviation * standard_normal(len(change), random_bytes)
-            values = widened(before.reshape(-1)[tile]) + change
+            values = change if as_change else widened(before.reshape(-1)[tile]) + change
             with np.errstate(over="ignore"):
                 write_rounded(result[name].reshape(-1)[tile], values)
     return result

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
@@ -19,6 +21,21 @@ from p2pfl_torrent.core.model.tiles import float64_change, widened, write_rounde
 from p2pfl_torrent.core.secure_sums.masks import TILE_WORDS, WORD, Words
 
 TRAILING_WORDS = 2
+
+
+class EncodedChunk(NamedTuple):
+    """An owner's chunk as words.
+
+    Attributes:
+        num_cut: how many changes were cut to the range.
+        num_changed: how many changes were not 0.
+        num_kept: how many of those were not rounded to 0.
+    """
+
+    words: Words
+    num_cut: int
+    num_changed: int
+    num_kept: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,13 +65,13 @@ class FixedPoint:
         """Return the number of words of a chunk."""
         return self.layout.count_values(chunk) + TRAILING_WORDS
 
-    def encode(self, chunk: int, arrays: Arrays, start: Arrays, weight: int) -> tuple[Words, int]:
-        """Return the words of an owner's chunk, and how many values were cut to the range."""
+    def encode(self, chunk: int, arrays: Arrays, start: Arrays | None, weight: int) -> EncodedChunk:
+        """Return the words of an owner's chunk. Without ``start``, ``arrays`` are the changes."""
         words = np.empty(self.count_words(chunk), WORD)
         words[-TRAILING_WORDS:] = weight, 1
-        offset = num_cut = 0
-        for tensor, values, before in self._tiles(chunk, arrays, start):
-            steps = float64_change(values, before)
+        offset = num_cut = num_changed = 0
+        for tensor, steps in self._changes(chunk, arrays, start):
+            num_changed += int(np.count_nonzero(steps != 0))  # faster than counting floats
             if tensor.is_float:
                 with np.errstate(over="ignore"):  # infinity is cut like any other large value
                     steps *= weight / self.step
@@ -64,7 +81,8 @@ class FixedPoint:
                 np.clip(steps, -self.max_steps, self.max_steps, out=steps)
             words.view("<i4")[offset : offset + len(steps)] = steps
             offset += len(steps)
-        return words, num_cut
+        num_kept = int(np.count_nonzero(words[:-TRAILING_WORDS]))
+        return EncodedChunk(words, num_cut, num_changed, num_kept)
 
     def decode(self, chunk: int, total: Words, start: Arrays, owners: int) -> list[Array] | None:
         """Return the slices of a chunk's average; None if ``total`` is no sum of so many owners."""
@@ -89,14 +107,22 @@ class FixedPoint:
             tensor = self.layout.spec.tensors[part.tensor]
             yield tensor, slice_of(np.asarray(arrays[tensor.name]), part)
 
-    def _tiles(
-        self, chunk: int, arrays: Arrays, start: Arrays
-    ) -> Iterator[tuple[TensorSpec, Array, Array]]:
-        pairs = zip(self._slices(chunk, arrays), self._slices(chunk, start), strict=True)
+    def _changes(
+        self, chunk: int, arrays: Arrays, start: Arrays | None
+    ) -> Iterator[tuple[TensorSpec, npt.NDArray[np.float64]]]:
+        if start is None:
+            for tensor, changes in self._tiles(chunk, arrays):
+                yield tensor, widened(changes)
+            return
+        pairs = zip(self._tiles(chunk, arrays), self._tiles(chunk, start), strict=True)
         for (tensor, values), (_, before) in pairs:
-            for begin in range(0, values.size, TILE_WORDS):
-                tile = slice(begin, begin + TILE_WORDS)
-                yield tensor, values.reshape(-1)[tile], before.reshape(-1)[tile]
+            yield tensor, float64_change(values, before)
+
+    def _tiles(self, chunk: int, arrays: Arrays) -> Iterator[tuple[TensorSpec, Array]]:
+        for tensor, values in self._slices(chunk, arrays):
+            flat = values.reshape(-1)
+            for begin in range(0, flat.size, TILE_WORDS):
+                yield tensor, flat[begin : begin + TILE_WORDS]
 
 
 def _add_integers(before: Array, change: Array) -> Array:

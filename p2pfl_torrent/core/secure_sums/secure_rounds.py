@@ -61,17 +61,21 @@ class SecureRounds:
 
     Attributes:
         values_cut: by round, how many changes in this peer's update were beyond the range.
+        rounded_to_zero: the rounds in which most of its changes were below half a step.
     """
 
     def __init__(self, runtime: SumRuntime, fixed_point: FixedPoint, timeout: float) -> None:
         self.runtime = runtime
         self.machine = runtime.machine
         self.values_cut: Counter[int] = Counter()
+        self.rounded_to_zero: set[int] = set()
         self._fixed_point = fixed_point
         self._timeout = timeout
 
-    async def mask(self, arrays: Arrays, start: Arrays, weight: int) -> MaskedFiles | None:
+    async def mask(self, arrays: Arrays, start: Arrays | None, weight: int) -> MaskedFiles | None:
         """Wait for partners, and mask the change from ``start`` to ``arrays``.
+
+        Without ``start``, ``arrays`` are the changes.
 
         Returns:
             None if this peer must sit the round out: it has too few partners, it has restarted
@@ -93,16 +97,21 @@ class SecureRounds:
         return machine.current
 
     def _mask(
-        self, masker: Masker, arrays: Arrays, start: Arrays, weight: int
+        self, masker: Masker, arrays: Arrays, start: Arrays | None, weight: int
     ) -> MaskedFiles | None:
         if len(masker.partners) + 1 < self.machine.group.needed:
             return None
         files = []
+        num_changed = num_kept = 0
         for chunk in range(self.machine.group.num_chunks):
-            words, num_cut = self._fixed_point.encode(chunk, arrays, start, weight)
-            files.append(masker.mask(chunk, words))
-            if num_cut:
-                self.values_cut[masker.round] += num_cut
+            encoded = self._fixed_point.encode(chunk, arrays, start, weight)
+            files.append(masker.mask(chunk, encoded.words))
+            num_changed += encoded.num_changed
+            num_kept += encoded.num_kept
+            if encoded.num_cut:
+                self.values_cut[masker.round] += encoded.num_cut
+        if 2 * num_kept < num_changed:
+            self.rounded_to_zero.add(masker.round)
         return files
 
     async def average(

@@ -70,13 +70,17 @@ class RoundSums:
         return all(self.opening.is_finished(chunk, present) for chunk in chunks)
 
     def missing_owners(self) -> tuple[PeerId, ...]:
-        """Return the members that are missing from any list that this one has signed."""
-        lists = self.member.signed_lists.values()
-        return tuple(
-            peer
-            for number, peer in enumerate(self._group.members)
-            if any(number not in owners for owners in lists)
-        )
+        """Return the members that are missing from any list that this one has signed.
+
+        This member is among them if it has an update and signed no list for some chunk, because
+        the others may have opened that chunk without it.
+        """
+        group, member = self._group, self.member
+        everybody, lists = set(range(len(group.members))), member.signed_lists.values()
+        missing = {number for owners in lists for number in everybody - owners}
+        if member.has_masked and len(lists) < group.num_chunks and group.needed < len(everybody):
+            missing.add(member.number)
+        return tuple(group.members[number] for number in sorted(missing))
 
     def next_request(self, other: int) -> SumRequest | None:
         """Return what to request from a member now, if anything."""
