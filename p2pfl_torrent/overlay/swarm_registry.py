@@ -35,6 +35,9 @@ MAX_CREDENTIALS = 4096  # credentials kept, one per peer; each has some 200 byte
 CONTACT_TIMEOUT = 60.0
 """Seconds without contact from a member after which a swarm is considered over and its name free.
 In a running swarm each member makes contact about every 25 s."""
+RELAY_CONTACT_TIMEOUT = 600.0
+"""Seconds without contact after which a swarm's members are strangers to the relay. It is longer,
+since the members of a small swarm may choose other bootstrap nodes for minutes."""
 
 
 @dataclass(slots=True)
@@ -81,10 +84,12 @@ class SwarmRegistry:
         return None if swarm is None else swarm.admission
 
     def are_in_one_swarm(self, *peers: str) -> bool:
-        """Whether there is a swarm of which all these peers are admitted members."""
+        """Whether there is a running swarm of which all these peers are admitted members."""
+        earliest = self._clock() - RELAY_CONTACT_TIMEOUT
         return any(
             all(self._is_member(swarm, PeerId(peer)) for peer in peers)
             for swarm in self._swarms.values()
+            if swarm.last_contact >= earliest
         )
 
     def _is_member(self, swarm: _Swarm, peer: PeerId) -> bool:

@@ -79,6 +79,21 @@ def test_first_proposed_genesis_is_returned_to_later_peers(registry: SwarmRegist
     assert registry.swarms() == {"swarm": 1}, "a record in the refused swarm says nothing"
 
 
+def test_members_of_an_ended_swarm_are_strangers_to_the_relay(
+    registry: SwarmRegistry, clock: Clock
+) -> None:
+    swarm = genesis()
+    join(registry, swarm, A)
+    join(registry, swarm, B)
+    clock.now += 2 * CONTACT_TIMEOUT  # its members may have contacted other bootstrap nodes
+    assert registry.are_in_one_swarm(A, B)
+    clock.now += 10 * CONTACT_TIMEOUT
+    assert not registry.are_in_one_swarm(A, B)
+    assert not registry.are_in_one_swarm(A)
+    join(registry, swarm, A)
+    assert registry.are_in_one_swarm(A, B)
+
+
 def test_swarm_needs_a_proposed_genesis(registry: SwarmRegistry) -> None:
     assert isinstance(join(registry, genesis(), propose=False), Refused)
     join(registry, genesis("one"))
