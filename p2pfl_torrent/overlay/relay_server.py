@@ -38,6 +38,7 @@ CIRCUIT_WINDOW = 512 << 10
 A buffer that is read at one end and filled at the other takes up to twice as much memory."""
 
 MAX_RELAY_ADDRESSES = 4  # of the relay, in a reservation
+MEMBER_CHECK_INTERVAL = 5.0  # seconds between two checks that the peers of a circuit are members
 
 MayConnect = Callable[[str, str], bool]
 """Whether two peers are members of one swarm. For the same peer twice: whether it is a member."""
@@ -167,8 +168,21 @@ class RelayServer:
                 return
             await _send_status(source, pb.OK)
             async with resetting(source), trio.open_nursery() as nursery:
-                nursery.start_soon(self._forward, source, target, nursery.cancel_scope)
-                nursery.start_soon(self._forward, target, source, nursery.cancel_scope)
+                circuit = trio.CancelScope()
+                nursery.start_soon(self._cancel_unless_members, source.remote, target_id, circuit)
+                with circuit:
+                    async with trio.open_nursery() as directions:
+                        directions.start_soon(self._forward, source, target, circuit)
+                        directions.start_soon(self._forward, target, source, circuit)
+                nursery.cancel_scope.cancel()
+
+    async def _cancel_unless_members(
+        self, source: str, target: str, circuit: trio.CancelScope
+    ) -> None:
+        """End a circuit once one of its peers is revoked or has left, or their swarm has ended."""
+        while self._may_connect(source, target):  # noqa: ASYNC110 - expiry has no event
+            await trio.sleep(MEMBER_CHECK_INTERVAL)
+        circuit.cancel()
 
     async def _forward(self, source: Stream, sink: Stream, circuit: trio.CancelScope) -> None:
         source.fix_window(CIRCUIT_WINDOW)

@@ -8,6 +8,7 @@ from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 from libp2p.utils import encode_varint_prefixed
 from trio.testing import MockClock
 
+from p2pfl_torrent.overlay import relay_server
 from p2pfl_torrent.overlay.circuits import RelayRefusedError
 from p2pfl_torrent.overlay.fair_rate import FairRate
 from p2pfl_torrent.overlay.libp2p_messages import MAX_MESSAGE, read_message, write_message
@@ -62,6 +63,33 @@ async def test_an_idle_circuit_ends() -> None:
         stream = await relay.circuit(await relay.client(), target)
         with pytest.raises(StreamBroken, match="reset"):
             await stream.read_exactly(1, PATIENCE)
+
+
+@pytest.mark.parametrize("is_source_removed", [True, False])
+async def test_a_circuit_ends_when_one_of_its_peers_is_no_longer_a_member(
+    monkeypatch: pytest.MonkeyPatch, is_source_removed: bool
+) -> None:
+    monkeypatch.setattr(relay_server, "MEMBER_CHECK_INTERVAL", 0.01)
+    async with a_relay() as relay:
+        (target, _), (other, arrivals) = await relay.target(), await relay.target()
+        source = await relay.client()
+        stream = await relay.circuit(source, target)
+        kept = await relay.circuit(await relay.client(), other)
+        relay.members.remove((source if is_source_removed else target).peer_id)
+        with pytest.raises(StreamBroken, match="reset"):
+            await stream.read_exactly(1, PATIENCE)
+        await until(lambda: relay.server.num_circuits == 1)
+        await kept.write(b"x")
+        assert await (await arrivals.receive()).read_exactly(1, PATIENCE) == b"x"
+
+
+async def test_a_circuit_ends_when_both_peers_have_closed_it() -> None:
+    async with a_relay() as relay:
+        target, arrivals = await relay.target()
+        stream = await relay.circuit(await relay.client(), target)
+        await stream.close()
+        await (await arrivals.receive()).close()
+        await until(lambda: relay.server.num_circuits == 0)
 
 
 async def test_a_relay_holds_only_a_window_of_what_is_not_read() -> None:
