@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address, ip_network
 from typing import TYPE_CHECKING
 
 import trio
@@ -19,7 +19,15 @@ from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
-from p2pfl_torrent.overlay.addresses import endpoint_of, is_loopback, local_interfaces, tcp_address
+from p2pfl_torrent.overlay.addresses import (
+    Interface,
+    IpAddress,
+    endpoint_of,
+    is_in_subnet,
+    is_loopback,
+    local_interfaces,
+    tcp_address,
+)
 from p2pfl_torrent.overlay.bounded_swarm import route_of
 from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, open_host
@@ -51,8 +59,12 @@ MAX_ENDPOINTS = 6  # addresses that are offered, and that are dialled, in one at
 MAX_REMEMBERED = 2048  # peers whose attempts are counted
 
 OBSERVE_TIMEOUT = 3.0  # seconds to learn the public address of a port
-LONGEST_WAY = 0.5  # seconds to the other side; if the circuit takes longer, its data is queued
+MAX_ONE_WAY_DELAY = 0.5  # seconds; if the circuit takes longer, its data is queued
 PUNCH_SECONDS = 3.5  # of dialling, in which TCP tries three times
+
+MIN_PORT = 1024  # a fresh port is never lower, but those of most services are
+TEST_NETWORKS = (ip_network("198.18.0.0/15"), ip_network("2001:2::/48"))
+"""Reserved for benchmarks (RFC 2544, RFC 5180). They count as public if the relay is in one."""
 
 
 class _Attempt:
@@ -118,10 +130,27 @@ class _Attempt:
         """Return the other side's addresses that this side will dial."""
         if offer.type != HolePunch.CONNECT:
             raise MalformedMessageError("addresses were expected for a direct connection")
-        addrs = decode_addresses(offer.ObsAddrs)
-        usable = (one for one in addrs if is_loopback(one) == self._is_on_loopback)
-        found = filter(None, map(endpoint_of, usable))
-        return [one for one in found if not ip_address(one[0]).is_unspecified][:MAX_ENDPOINTS]
+        found = filter(None, map(endpoint_of, decode_addresses(offer.ObsAddrs)))
+        interfaces = local_interfaces()
+        return [one for one in found if self._may_dial(one, interfaces)][:MAX_ENDPOINTS]
+
+    def _may_dial(self, endpoint: Endpoint, interfaces: frozenset[Interface]) -> bool:
+        """Whether an endpoint is a high port at a public address or in a subnet of this machine.
+
+        The other side chooses it, and must not make this peer dial services all over its site.
+        """
+        ip = ip_address(endpoint[0])
+        if endpoint[1] < MIN_PORT:
+            return False
+        if ip.is_loopback or self._is_on_loopback:
+            return ip.is_loopback and self._is_on_loopback
+        if ip.is_link_local or ip.is_multicast or ip.is_unspecified or ip.is_reserved:
+            return False
+        if is_in_subnet(ip, interfaces):
+            return True
+        if _is_in_test_network(ip):
+            return _is_in_test_network(ip_address(self._relay_at[0]))
+        return ip.is_global and not (isinstance(ip, IPv6Address) and ip.is_site_local)
 
     async def punch(
         self,
@@ -209,7 +238,7 @@ class HolePuncher:
                 await write_message(stream, offer)
                 remotes = attempt.endpoints_in(await read_message(stream, HolePunch))
                 await write_message(stream, HolePunch(type=HolePunch.SYNC))
-                await trio.sleep(min(LONGEST_WAY, round_trip / 2))
+                await trio.sleep(min(MAX_ONE_WAY_DELAY, round_trip / 2))
                 # Chunks in the circuit can delay the signal as much as they did the answer.
                 seconds = PUNCH_SECONDS + min(MESSAGE_TIMEOUT, trio.current_time() - began)
                 serve = partial(self._nursery.start_soon, self._host.accept_over)
@@ -240,6 +269,10 @@ class HolePuncher:
                 if sockets:
                     with trio.move_on_after(MESSAGE_TIMEOUT), suppress(DialError):
                         await self._host.connect_over(sockets.pop(0), stream.remote)
+
+
+def _is_in_test_network(ip: IpAddress) -> bool:
+    return any(ip in network for network in TEST_NETWORKS)
 
 
 def _close_all(sockets: Sequence[trio.SocketStream]) -> None:
