@@ -238,7 +238,10 @@ class Circuits:
         return bool(unused)
 
     async def _close_when_silent(self, relay: str, conn: YamuxConn) -> None:
-        """Watch a relay while it carries circuits. Checks are counted, so a pause here is none."""
+        """Close the connection to a relay that falls silent while it carries circuits.
+
+        Counts checks instead of time, so that a pause of this process is not taken for silence.
+        """
         patience = min(MAX_RELAY_SILENCE, RELAY_SILENCE * 2 ** self._silences[relay])
         received, silence = conn.num_received, 0.0
         while not conn.is_closed and relay in self._host.relays_in_use():

@@ -65,7 +65,7 @@ class RelayReservations:
 
     @property
     def has_settled(self) -> bool:
-        """Whether waiting is of no use: a relay is found or none is left, and none is answering."""
+        """Whether the first attempts have ended, with a reservation or with no relay left."""
         if self._attempting - self._tried:
             return False
         return bool(self._held) or len(self._tried) == len(self._relays)
