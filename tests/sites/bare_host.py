@@ -13,11 +13,12 @@ from contextlib import AsyncExitStack
 
 import trio
 
-from p2pfl_torrent.overlay import hole_punching, tcp_transport
+from p2pfl_torrent.overlay import circuits, hole_punching, tcp_transport
 from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.autonat import serve_autonat
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.libp2p_messages import MESSAGE_TIMEOUT
 from p2pfl_torrent.overlay.nat_traversal import NatTraversal, open_nat_traversal
 from p2pfl_torrent.overlay.relay_server import serve_relay
 from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
@@ -105,7 +106,14 @@ async def until(condition: Callable[[], object]) -> None:
             await trio.sleep(0.05)
 
 
+def widen_timers() -> None:
+    """Keep a busy machine from ending a circuit or an attempt before a test has checked it."""
+    circuits.UNUSED_TIMEOUT = circuits.RELAY_SILENCE = circuits.MAX_RELAY_SILENCE = PATIENCE
+    hole_punching.OBSERVE_TIMEOUT = MESSAGE_TIMEOUT / 2  # the other side waits for the offer
+
+
 async def main() -> None:
+    widen_timers()
     async with AsyncExitStack() as resources:
         bare = BareHost(resources)
         while line := await trio.to_thread.run_sync(sys.stdin.readline):

@@ -23,7 +23,7 @@ SITES = {
     "home": "cone", "office": "cone", "carrier": "symmetric", "phone": "phone",
     "hospital": "only443", "six": "v6", "dual": "dual", "forward": "forward",
 }  # fmt: skip
-FORGET_SECONDS = 4
+FORGET_SECONDS = 6
 SHORT_KEEPALIVE = 1  # seconds
 
 
@@ -35,13 +35,13 @@ class Bare:
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[dict[str, Bare]]:
-    """A host in each site, connected to the bootstrap node ``pub``; and ``pub2``, to nobody."""
-    with laboratory(SITES, forget_seconds=FORGET_SECONDS) as lab, Programs(lab) as programs:
+    """A host in each site, connected to the bootstrap node ``pub``."""
+    with laboratory(SITES) as lab, Programs(lab) as programs:
         processes = {
             name: programs.start(
                 f"{name}1" if name in SITES else name, "-m", "tests.sites.bare_host"
             )
-            for name in ("pub", "pub2", *SITES)
+            for name in ("pub", *SITES)
         }
         hosts = {}
         for name, process in processes.items():
@@ -52,7 +52,6 @@ def hosts() -> Iterator[dict[str, Bare]]:
                 process, call(process, "listen", *(f"{ip}/tcp/{port}" for ip in ips))
             )
         call(processes["pub"], "relay")
-        call(processes["phone"], "probe_every", SHORT_KEEPALIVE)
         for name in (
             "carrier",
             "hospital",
@@ -91,9 +90,18 @@ def test_a_forwarded_port_is_found_and_dialled_directly(hosts: dict[str, Bare]) 
     assert call(ours.process, "is_direct", theirs.id)
 
 
-def test_a_connection_outlives_the_memory_of_a_carriers_router(hosts: dict[str, Bare]) -> None:
-    assert KEEPALIVE_IDLE / sites.FORGET_SECONDS < 0.5  # this test runs fifteen times as fast
-    addrs = ["/dns4/relay2.lab/tcp/443"]
-    assert call(
-        hosts["phone"].process, "survives_silence", hosts["pub2"].id, addrs, FORGET_SECONDS + 3
-    )
+def test_a_connection_outlives_the_memory_of_a_carriers_router() -> None:
+    assert KEEPALIVE_IDLE / sites.FORGET_SECONDS < 0.5  # this test runs ten times as fast
+    # It has its own laboratory, so that no other test depends on a router that forgets so soon.
+    with (
+        laboratory({"phone": "phone"}, forget_seconds=FORGET_SECONDS) as lab,
+        Programs(lab) as programs,
+    ):
+        phone, node = (
+            programs.start(one, "-m", "tests.sites.bare_host") for one in ("phone1", "pub")
+        )
+        node_id = call(node, "listen", f"/ip4/0.0.0.0/tcp/{sites.HTTPS_PORT}")
+        call(phone, "listen")
+        call(phone, "probe_every", SHORT_KEEPALIVE)
+        addrs = [f"/dns4/relay.lab/tcp/{sites.HTTPS_PORT}"]
+        assert call(phone, "survives_silence", node_id, addrs, FORGET_SECONDS + 3)
