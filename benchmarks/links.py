@@ -62,7 +62,7 @@ PATIENCE = 10.0  # times the best possible time: a deadline that the first round
 
 
 def devices_of(scenario: str, count: int) -> list[Device]:
-    """Return so many devices in the mix of those that must complete a round, the best first."""
+    """Return ``count`` devices in the mix of those that must complete a round, the best first."""
     mix, _ = SCENARIOS[scenario]
     return [mix[index * len(mix) // count] for index in range(count)]
 
@@ -349,7 +349,7 @@ def run(scenario: str, seconds: float, topology: dict[str, object], run_dir: str
 
 
 def run_averages(scenario: str, seconds: float, count: int, run_dir: str) -> dict[str, Any]:
-    """Run the mode ``reduce`` and a FedAvg server with so many devices; return the JSON result.
+    """Run the mode ``reduce`` and a FedAvg server with ``count`` devices; return the result.
 
     Raises:
         NetworkError: no namespaces can be created here.
@@ -391,7 +391,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--topology", default="full", help="full, ring, star, tree or mesh")
     parser.add_argument("--connections", type=int, default=4, metavar="N", help="of a mesh")
     parser.add_argument("--run-dir", default="", metavar="DIR", help="keep the peers' logs")
-    only = "run only the mode reduce and the FedAvg server, with so many devices"
+    only = "run only the mode reduce and the FedAvg server, with N devices"
     parser.add_argument("--devices", type=int, metavar="N", help=only)
     add_json(parser)
     args = parser.parse_args(argv)

@@ -116,7 +116,7 @@ class Load:
 
 
 async def measure(relay: ChildProcess, seconds: float) -> RelayResult:
-    """Fill the relay, and measure it for so many seconds."""
+    """Fill the relay, and measure it for the given time."""
 
     async def state() -> dict[str, float]:
         relay.send_line("state")

@@ -127,7 +127,7 @@ def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
 
 
 def choose_mode(peers: int, uplink: float) -> tuple[str, str]:
-    """Return the mode for so many peers with uplinks of so many Mbit/s, and the reason."""
+    """Return the mode for a number of peers and their uplink in Mbit/s, and the reason."""
     if peers <= FEW_PEERS or (peers <= FEW_PEERS_ON_FAST_LINKS and uplink >= FAST_UPLINK):
         return "swarm", f"since {peers} peers on such links can each receive every update"
     if peers <= MOST_PEERS_OF_REDUCE:

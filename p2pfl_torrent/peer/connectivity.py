@@ -18,7 +18,7 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
 
 CHECK_INTERVAL = 0.5  # seconds between two looks at the edges
-UNREACHABLE_AFTER = 5.0  # seconds without a connection to a hidden member before the user is told
+UNREACHABLE_AFTER = 5.0  # seconds without a connection to a hidden member before that is reported
 
 NO_RELAY = (
     "neither side can dial the other: name a bootstrap node that relays (network.bootstrap), or "

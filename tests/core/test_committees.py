@@ -1,4 +1,4 @@
-"""Who is responsible for each chunk in the mode ``reduce``."""
+"""The members that are responsible for each chunk in the mode ``reduce``."""
 
 from __future__ import annotations
 

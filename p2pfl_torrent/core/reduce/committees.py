@@ -42,7 +42,7 @@ class Candidate(NamedTuple):
 
 
 def chunks_to_share_out(members: int) -> int:
-    """Into at least how many chunks of equal size the model is cut for so many members."""
+    """Into at least how many chunks of equal size the model is cut for this many members."""
     return min(CHUNKS_PER_MEMBER * members, ENOUGH_CHUNKS)
 
 

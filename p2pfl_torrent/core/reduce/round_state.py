@@ -76,7 +76,7 @@ class RoundState:
         return now >= time
 
     def is_overdue(self, since: float, periods: int, now: float) -> bool:
-        """Whether so many grace periods have passed since a time, and since the end of collecting.
+        """Whether some grace periods have passed since a time, and since the end of collecting.
 
         Like ``has_passed``, it plans a review.
         """
