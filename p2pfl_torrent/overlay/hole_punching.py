@@ -158,7 +158,7 @@ class _Attempt:
         on_socket: Callable[[trio.SocketStream], None],
         seconds: float,
     ) -> None:
-        """Dial and listen for so many seconds."""
+        """Dial and listen for this many seconds."""
         with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
                 for port in self._ports.values():

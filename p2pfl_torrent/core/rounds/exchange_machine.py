@@ -931,6 +931,8 @@ class ExchangeMachine:
         assert self.clock is not None
         self.phase = "closed"
         progress, contributions = self.progress(), self._contributions()
+        present = {each.manifest.owner for each in contributions if each.status != "late"}
+        behind = self.uploader.fetchers - present  # they may take this round's weights from others
         effects: list[ExchangeEffect] = []
         for contribution in contributions:
             update = contribution.manifest.update
@@ -939,15 +941,13 @@ class ExchangeMachine:
                 effects.extend(
                     self.announcer.announce_update(self.registry[update], with_manifest=False)
                 )
+            elif self.terms.max_staleness:
+                self.announcer.add_chunks_for(behind, update)
         expired = expired_updates(self.registry, self.round, self.terms.max_staleness)
         for known in expired:
             known.reported_dropped = True
         dropped = {(known.manifest.owner, known.manifest.round) for known in expired}
-        present = {each.manifest.owner for each in contributions if each.status != "late"}
         missing = tuple(member for member in progress.waiting_for if member not in present)
-        behind = self.uploader.fetchers - present  # they may take this round's weights from others
-        for contribution in contributions if self.terms.max_staleness else ():
-            self.announcer.add_chunks_for(behind, contribution.manifest.update)
         dropped.update(
             self._missed_updates.close_round(
                 self.round, missing, self.live.keys(), self.dead, contributions
