@@ -143,6 +143,8 @@ class Invariants:
 
     def waits_no_longer(self, process: SimulatedProcess) -> None:
         """No peer waits longer than its deadline with the extension."""
+        if process.thawed_at == self.network.now:
+            return  # its own timers are among the events that have waited
         limit = self.exchange_limits.get(process.name)
         if limit is not None and process.now > limit:
             raise self._violation(process, "a peer waits past its deadline and the extension")

@@ -40,6 +40,10 @@ def test_a_peer_that_took_over_weights_learns_which_updates_they_contain(seed: i
     assert not run(Case("churn", peers=12, rounds=4, seed=seed)).violation
 
 
+def test_a_deadline_that_passes_while_a_peer_is_frozen_is_no_violation() -> None:
+    assert not run(Case("churn", peers=12, rounds=4, seed=802)).violation
+
+
 @pytest.mark.parametrize("mode", ["neighbour", "fragment"])
 def test_churn_breaks_no_invariant_where_each_peer_has_its_own_model(mode: str) -> None:
     for seed in range(SEEDS):
