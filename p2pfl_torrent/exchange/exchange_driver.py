@@ -14,6 +14,7 @@ from typing import Protocol
 import trio
 
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
+from p2pfl_torrent.core.membership.failure_detector import ping_interval
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
@@ -41,7 +42,6 @@ from p2pfl_torrent.exchange.interfaces import (
     UpdateStore,
 )
 
-PING_INTERVAL = 1.0  # seconds without bytes from a holder before it is sent a Ping
 HELLO_TIMEOUT = 30.0  # seconds; enough for a process that starts on a tenth of a CPU
 MIN_TIMER = 0.005  # seconds; a lower limit, so that a wrong timer cannot use all CPU time
 SMALL_PIECE = 4 << 10  # bytes; pieces up to this size share a write
@@ -339,13 +339,14 @@ class ExchangeDriver:
     async def _ping(self, edge: Edge, stream: RequestStream, pings: dict[int, float]) -> None:
         number = begun = 0
         while True:
-            await trio.sleep(PING_INTERVAL)
+            interval = ping_interval(len(self.neighbours))
+            await trio.sleep(interval)
             now = trio.current_time()
             if stream.channel.partial_bytes != begun:  # part of a large message arrived
                 begun = stream.channel.partial_bytes
                 self._mark_seen(edge, now)
             # Send no second Ping while one is unanswered, and none while other bytes arrive.
-            if not pings and (now - edge.seen_at >= PING_INTERVAL or edge.round_trip is None):
+            if not pings and (now - edge.seen_at >= interval or edge.round_trip is None):
                 number = (number + 1) & 0xFFFFFFFF
                 pings[number] = now
                 stream.queue.put(Ping(number))

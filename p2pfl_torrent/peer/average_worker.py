@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
@@ -22,6 +23,8 @@ from p2pfl_torrent.peer.owner_reports import refused_updates
 from p2pfl_torrent.store import Checkpoints, Store
 
 _Files = Mapping[tuple[UpdateId, int], memoryview]
+
+SMALL_SUM_BYTES = 1 << 20  # summing these takes no longer than passing the job to a thread
 
 
 class AverageWorker:
@@ -58,10 +61,25 @@ class AverageWorker:
 
     async def _sum(self, job: ev.SumChunks) -> None:
         update = UpdateId(job.request.update)
-        files = await self._map((update, chunk) for chunk in job.request.chunks)
-        by_chunk = {chunk: file for (_, chunk), file in (files or {}).items()}
-        sums = await trio.to_thread.run_sync(sum_chunks, job, self._layout, by_chunk)
+        chunks = job.request.chunks
+        if sum(self._layout.chunks[chunk].payload_bytes for chunk in chunks) <= SMALL_SUM_BYTES:
+            await self._exchange.disk_writer.wait_until_written()
+            sums = sum_chunks(job, self._layout, self._read(update, chunks))
+        else:
+            files = await self._map((update, chunk) for chunk in chunks)
+            by_chunk = {chunk: file for (_, chunk), file in (files or {}).items()}
+            sums = await trio.to_thread.run_sync(sum_chunks, job, self._layout, by_chunk)
         self._exchange.feed(ev.ChunksSummed(job.peer, sums))
+
+    def _read(self, update: UpdateId, chunks: Iterable[int]) -> dict[int, memoryview]:
+        """Read stored chunks, which for small ones is faster than to map them."""
+        known = self._exchange.machine.registry.get(update)
+        if known is None:
+            return {}
+        files = {k: memoryview(bytearray(known.manifest.entries[k].size)) for k in chunks}
+        for chunk, file in files.items():
+            self._store.read(update, chunk, 0, file)
+        return files
 
     async def _average(self, job: ev.AverageChunks) -> None:
         files = await self._map(files_read_by(job))
@@ -99,10 +117,16 @@ class AverageWorker:
     async def _map(self, chunks: Iterable[tuple[UpdateId, int]]) -> _Files | None:
         """Map stored chunks, so that they stay readable; None if one was deleted already."""
         await self._exchange.disk_writer.wait_until_written()
-        wanted = list(chunks)
-        if not all(update in self._exchange.machine.registry for update, _ in wanted):
+        wanted = defaultdict(list)
+        for update, chunk in chunks:
+            wanted[update].append(chunk)
+        if not all(update in self._exchange.machine.registry for update in wanted):
             return None
-        return {key: self._store.chunk(*key) for key in wanted}
+        return {
+            (update, chunk): file
+            for update in wanted
+            for chunk, file in self._store.chunks(update, wanted[update]).items()
+        }
 
     async def _save(self, manifest: Manifest, averages: Mapping[int, AveragedChunk]) -> None:
         """Store signed averages. It does not wait, so no new round can delete them meanwhile."""

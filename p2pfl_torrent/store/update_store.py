@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -184,9 +184,14 @@ class Store:
     # --- manifests ---------------------------------------------------------------------------
 
     def put_manifest(self, manifest: Manifest) -> None:
-        """Store a manifest durably. This must precede all other calls for the update."""
+        """Store a manifest. This must precede all other calls for the update.
+
+        That of an update is on disk when this returns. A round has hundreds of manifests of
+        averages, with a few chunks each: they are written with the next transaction.
+        """
         self._add_manifest(manifest)
-        self.flush()
+        if not manifest.has_averages:
+            self.flush()
 
     def publish(self, manifest: Manifest) -> None:
         """Store this peer's own manifest before it is published, separately from the database.
@@ -254,17 +259,21 @@ class Store:
 
     def chunk(self, update: UpdateId, chunk: int) -> memoryview:
         """Return a complete chunk as a read-only view of the memory-mapped file."""
-        offset = self._offsets[update][chunk]
-        size = self._manifests[update].entries[chunk].size
+        return self.chunks(update, (chunk,))[chunk]
+
+    def chunks(self, update: UpdateId, chunks: Collection[int]) -> dict[int, memoryview]:
+        """Return one or more complete chunks as ``chunk`` does, but with one mapping for all."""
+        offsets = self._offsets[update]
+        start = offsets[min(chunks)]
         try:
-            view = map_file(self._path(update), offset, size)
+            view = map_file(self._path(update), start, offsets[max(chunks) + 1] - start)
         except (OSError, ValueError) as error:
             raise StoreError(
                 f"{self._path(update)} cannot be read ({error}): start the peer again, and it "
                 "downloads what is missing."
             ) from error
         self._mappings[update].append(weakref.ref(view.obj))
-        return view
+        return {k: view[offsets[k] - start : offsets[k + 1] - start] for k in chunks}
 
     def verified_blocks(self, update: UpdateId, chunk: int) -> Bitfield:
         """Hash the blocks of a chunk again, correct the index, and return the undamaged blocks.

@@ -21,7 +21,7 @@ class FailureDetectorPolicy:
 
     Attributes:
         probe_after: silence after which a neighbour is probed. Pings come every second, so two are
-            missing by then.
+            missing by then. This and ``suspect_after`` grow with a longer ``ping_interval``.
         first_contact: replaces ``probe_after`` and ``suspect_after`` for a new neighbour from which
             nothing was received yet. It is still being dialled, and a failed dial is reported as a
             lost edge.
@@ -61,6 +61,18 @@ class FailureDetectorPolicy:
 
 
 MAX_PATIENCE = 8.0  # factor on the allowed silence, for a peer that only other members can reach
+
+PING_INTERVAL = 1.0  # seconds without bytes from a neighbour before it is sent a Ping
+MAX_PING_INTERVAL = 4.0
+PINGS_PER_SECOND = 10  # to all neighbours together, up to MAX_PING_INTERVAL
+
+
+def ping_interval(neighbours: int) -> float:
+    """Seconds between two pings to a silent neighbour; more for a peer with many neighbours.
+
+    A failure is then noticed only a little later, since one of many neighbours is enough for that.
+    """
+    return min(MAX_PING_INTERVAL, max(PING_INTERVAL, neighbours / PINGS_PER_SECOND))
 
 
 @dataclass(slots=True)
@@ -238,5 +250,7 @@ class FailureDetector:
 
     def _allowed_silence(self, usual: float, peer: PeerId, watched: _Watched) -> float:
         """Return how long a peer may be silent, where ``usual`` seconds are allowed to others."""
+        # A neighbour that is alive can be silent for almost two intervals.
+        usual += 2 * (ping_interval(len(self._watched)) - PING_INTERVAL)
         seconds = usual if watched.was_seen else self._policy.first_contact
         return watched.patience * self.peer_timeout(seconds, peer)

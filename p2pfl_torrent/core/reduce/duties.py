@@ -28,8 +28,9 @@ from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Sums
 GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked
 
 # Each manifest and each request for sums goes to all members. So chunks that are ready wait for
-# those that are not, for the longer of these times:
+# those that are not, for the longest of these times:
 MIN_BATCH_SECONDS = 0.5
+BATCH_SECONDS_PER_MEMBER = 0.125  # up to half a grace period
 BATCH_SHARE = 1 / 16  # of the time since the round's first update
 MAX_JOB_BYTES = 64 << 20  # of averages in one job, which holds them in memory
 NO_SEED = bytes(SEED_BYTES)  # of a copy, for which no owner is asked
@@ -307,8 +308,9 @@ class Duties:
 
     def _batch_due(self, due: float, now: float) -> float:
         """Return when a batch stops waiting: ``due``, or a new time if the batch begins now."""
-        elapsed = max(0.0, now - self._began_at)
-        return min(due, now + max(MIN_BATCH_SECONDS, BATCH_SHARE * elapsed))
+        state, elapsed = self._state, max(0.0, now - self._began_at)
+        for_members = min(BATCH_SECONDS_PER_MEMBER * len(state.live), state.grace_period / 2)
+        return min(due, now + max(MIN_BATCH_SECONDS, for_members, BATCH_SHARE * elapsed))
 
     def finish_job(self) -> list[int]:
         """Record that the job is over, and return the chunks to ``review`` again.

@@ -291,6 +291,9 @@ class ReduceMachine(ExchangeMachine):
             followers = self._followers if known.manifest.owner in self.live else self.live
             self.announcer.add_chunks_for(followers, known.manifest.update, chunk)
 
+    def _streams_work(self, since: float) -> bool:
+        return self.live.keys() - {self.local} <= self.uploader.fetchers  # most request nothing
+
     def _fetcher_view(self, peer: PeerId, known: KnownUpdate) -> tuple[Bitfield | None, Bitfield]:
         announced = self.downloader.announced_by(peer, known.manifest.update)
         return announced, known.held if known.manifest.round == self.round else known.wanted

@@ -6,7 +6,6 @@ import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
@@ -764,9 +763,12 @@ class ExchangeMachine:
             self.announcer.timer_was_late(event.late)
         expired = self.downloader.expire(now)
         requests = self._request_all(now)
-        all_active_since = partial(self.announcer.all_active_since, members=self.live.keys())
-        gossip = self._gossip.take_due(now, self.registry, all_active_since, self._is_everywhere)
+        gossip = self._gossip.take_due(now, self.registry, self._streams_work, self._is_everywhere)
         return expired + requests + gossip
+
+    def _streams_work(self, since: float) -> bool:
+        """Whether the streams have reached all neighbours since a time, so gossip is not needed."""
+        return self.announcer.all_active_since(since, self.live.keys())
 
     def _predicted_miss(self, now: float) -> float:
         """Share of the missing bytes that will not arrive by the deadline."""
