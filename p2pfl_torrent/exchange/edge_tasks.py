@@ -81,28 +81,26 @@ class EdgeTasks:
             if peer not in neighbours and peer in live:
                 self._retiring[peer] = addrs
         self.neighbours = dict(neighbours)
-        if not self._has_started:
-            self._release_hidden()
+        if not self._has_started:  # a relay has few circuits
+            self._release([peer for peer, addrs in self._retiring.items() if is_hidden(addrs)])
         self.update()
 
     def start_round(self) -> None:
         """Close the edges to previous neighbours."""
         self._has_started = True
-        self._release_hidden()
-        self._retiring.clear()
+        self._release(list(self._retiring))
         self.update()
 
-    def _release_hidden(self) -> None:
-        """Close the streams to previous neighbours that are hidden: a relay has few circuits.
+    def _release(self, previous: Sequence[PeerId]) -> None:
+        """Close the streams to previous neighbours.
 
         A stream's Hello has said that the edge is wanted, which keeps the other side's stream open.
         If that side still wants the edge, ``update`` opens a new stream that does not say so.
         """
-        for peer, addrs in list(self._retiring.items()):
-            if is_hidden(addrs) and peer not in self.neighbours:
-                del self._retiring[peer]
-                if peer in self._tasks:
-                    self._tasks.pop(peer).scope.cancel()
+        for peer in previous:
+            del self._retiring[peer]
+            if peer not in self.neighbours and peer in self._tasks:
+                self._tasks.pop(peer).scope.cancel()
 
     def remove_member(self, peer: PeerId) -> None:
         """Stop connecting to a member that is dead or has left."""

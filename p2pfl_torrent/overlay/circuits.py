@@ -21,6 +21,7 @@ from p2pfl_torrent.overlay.relay_server import CIRCUIT_WINDOW, HOP, STOP
 from p2pfl_torrent.overlay.route import Route
 from p2pfl_torrent.overlay.socket_bridge import COPY_BYTES
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken
+from p2pfl_torrent.overlay.unused_connections import is_in_use
 from p2pfl_torrent.overlay.yamux import YamuxConn
 
 if TYPE_CHECKING:
@@ -45,8 +46,6 @@ circuits move to another relay before the members behind them are suspected. It 
 up to MAX_RELAY_SILENCE, since the relay may only be slow."""
 
 MAX_RELAY_SILENCE = 24.0
-
-_GOSSIP = ("/meshsub/", "/floodsub/")
 
 _REFUSALS: Mapping[int, str] = {
     pb.RESERVATION_REFUSED: "it has no place left",
@@ -219,7 +218,7 @@ class Circuits:
         self._unused_for[conn] = 0.0
         while not conn.is_closed:
             await trio.sleep(CHECK_INTERVAL)
-            unused = 0.0 if _is_in_use(conn) else self._unused_for[conn] + CHECK_INTERVAL
+            unused = 0.0 if is_in_use(conn) else self._unused_for[conn] + CHECK_INTERVAL
             self._unused_for[conn] = unused
             if unused >= UNUSED_TIMEOUT:
                 await self._host.network.close_connection(conn)
@@ -230,7 +229,7 @@ class Circuits:
         unused = [
             conn
             for conn, seconds in self._unused_for.items()
-            if seconds and route_of(conn).relay == relay and not _is_in_use(conn)
+            if seconds and route_of(conn).relay == relay and not is_in_use(conn)
         ]
         async with trio.open_nursery() as nursery:
             for conn in unused:
@@ -264,16 +263,6 @@ def _listed(peer: str, peers: list[str]) -> Iterator[None]:
         yield
     finally:
         peers.remove(peer)
-
-
-def _is_in_use(conn: SwarmConn) -> bool:
-    """Whether a connection has an open stream for something other than gossip."""
-    open_streams = cast(YamuxConn, conn.muxed_conn).streams.values()
-    return any(
-        stream.muxed_stream in open_streams
-        and not (stream.get_protocol() or "").startswith(_GOSSIP)
-        for stream in conn.get_streams()
-    )
 
 
 class _CircuitStream(trio.abc.Stream):

@@ -1,4 +1,4 @@
-"""Announces a member's new addresses, moves its edges off relays, and reports both."""
+"""Announces a member's new addresses, moves its edges off relays, and closes unused connections."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.relay_server import HOP, serve_relay
+from p2pfl_torrent.overlay.unused_connections import ConnectionTrimmer
 from p2pfl_torrent.peer.adapters import HostDialer
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
 
 CHECK_INTERVAL = 0.5  # seconds between two looks at the edges
+TRIM_INTERVAL = 5.0  # seconds between two looks for unused connections
 UNREACHABLE_AFTER = 5.0  # seconds without a connection to a hidden member before that is reported
 
 NO_RELAY = (
@@ -74,6 +76,16 @@ class Connectivity:
         finally:
             self._traversal.on_change = self._traversal.circuits.introduce = None
             self._local.host.remove_handler(HOP)
+
+    async def close_unused(self) -> None:
+        """Close unused connections to members that are no neighbours, until cancelled."""
+        if self._local.config.network.relay:
+            return  # hidden members keep such connections in order to be dialled
+        trimmer = ConnectionTrimmer(self._local.host)
+        while True:
+            await trio.sleep(TRIM_INTERVAL)
+            needed = {*self._exchange.neighbours, *self._nodes, *self._traversal.relays}
+            await trimmer.trim(self._exchange.machine.live.keys() - needed)
 
     def via(self, peer: PeerId) -> str:
         """The address of the relay that carries this peer's stream to a neighbour, if any."""

@@ -103,6 +103,7 @@ class SwarmConnection:
         self._nursery.start_soon(self._local.admission.run, self)
         self._nursery.start_soon(self.neighbourhood.run)
         self._nursery.start_soon(self.connectivity.run)
+        self._nursery.start_soon(self.connectivity.close_unused)
         self._nursery.start_soon(self._topics.run_publisher)
         self._nursery.start_soon(self._topics.run_subscriptions, self.exchange, self.membership)
         await self._nursery.start(self.exchange.run)  # type: ignore[arg-type]  # trio's protocol

@@ -8,6 +8,7 @@ from p2pfl_torrent.core.membership.failure_detector import (
     MAX_PATIENCE,
     FailureDetector,
     FailureDetectorPolicy,
+    ping_interval,
 )
 from p2pfl_torrent.core.membership.local_health import MAX_MULTIPLIER
 from p2pfl_torrent.core.peers import PeerId
@@ -134,3 +135,12 @@ def test_a_pause_of_this_process_does_not_count_as_silence() -> None:
     assert detector.silence(A, 61.5) == pytest.approx(0.5)
     detector.process_paused(60.0, 62.0)
     assert detector.silence(A, 62.0) == 0.0
+
+
+def test_one_of_many_neighbours_is_not_probed_between_two_pings() -> None:
+    detector, peers = FailureDetector(POLICY), [A, *(PeerId(f"p{k}") for k in range(39))]
+    detector.watch(peers, 0.0)
+    detector.mark_seen(A, 0.0)
+    assert ping_interval(len(peers)) > POLICY.probe_after
+    assert not is_probe_due(detector, 2 * ping_interval(len(peers)))
+    assert is_probe_due(detector, 2 * ping_interval(len(peers)) + 1)

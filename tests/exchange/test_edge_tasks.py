@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, cast
 
+import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
@@ -42,18 +43,19 @@ async def test_a_dial_that_hangs_is_given_up_for_new_addresses() -> None:
         assert begun == [DIRECT, DIRECT + CIRCUIT]
 
 
-async def test_the_edge_to_a_previous_hidden_neighbour_ends_with_the_round() -> None:
+@pytest.mark.parametrize("addrs", [DIRECT, CIRCUIT])
+async def test_the_edge_to_a_previous_neighbour_ends_with_the_round(addrs) -> None:
     edge = Edge(B, upload=RequestStream(cast(Any, None), wanted=True))
     async with edge_to_b(edge) as (tasks, begun):
         tasks.start_round()
-        tasks.set_neighbours({B: CIRCUIT}, {B: 1})
+        tasks.set_neighbours({B: addrs}, {B: 1})
         await wait_all_tasks_blocked()
         tasks.set_neighbours({}, {B: 1})
         await wait_all_tasks_blocked()
-        assert begun == [CIRCUIT]
+        assert begun == [addrs]
         tasks.start_round()
         await wait_all_tasks_blocked()
-        assert begun == [CIRCUIT, ()]  # a new stream, only because b still wants the edge
+        assert begun == [addrs, ()]  # a new stream, only because b still wants the edge
         edge.upload = None
         tasks.update()
         assert B not in tasks

@@ -10,11 +10,11 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from p2pfl_torrent.core.membership.failure_detector import PING_INTERVAL
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.messages import Message
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
-from p2pfl_torrent.core.membership.failure_detector import PING_INTERVAL
 from p2pfl_torrent.exchange.interfaces import MessageStream, UpdateStore
 from tests.core.swarm_world import exchanging
 from tests.exchange.test_bounds import HELLO, AcceptingCallbacks, FakeChannel
