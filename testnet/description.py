@@ -44,7 +44,7 @@ KEYS = (
     "deadline", "network_simulation", "tolerance", "congestion", "swarm", "task", "faults",
 )  # fmt: skip
 BACKENDS = ("netns", "docker", "process", "ray")
-TOPOLOGIES = ("mesh", "star", "ring", "tree", "full", "custom")
+TOPOLOGIES = ("mesh", "star", "ring", "tree", "full", "groups", "custom")
 SECTIONS = ("federate", "topology", "bittorrent", "chunk", "security", "storage")
 """Sections of the peers' configuration that may appear under ``[swarm]``."""
 

@@ -78,6 +78,7 @@ def test_missing_keys_have_their_defaults(tmp_path: Path, text: str) -> None:
     assert load(tmp_path, text) == PeerConfig()
 
 
+GROUPS = "{{federate: {{mode: reduce, client_num: 99, {}}}, topology: {{type: groups}}}}"
 MEDIAN = "{{federate: {{mode: {}, aggregator: fedmedian, client_num: 9}}, topology: {{type: {}}}}}"
 KRUM = MEDIAN.replace("fedmedian", "krum")
 
@@ -121,6 +122,9 @@ KRUM = MEDIAN.replace("fedmedian", "krum")
          "does not work with federate.aggregator: krum"),
         ("{federate: {mode: reduce}, topology: {type: full}, chunk: {compression: int8}}",
          "does not work with chunk.compression: int8"),
+        ("topology: {type: groups}", "does not work with federate.mode: swarm: change that"),
+        (GROUPS.format("aggregator: fedmedian"), "not work with federate.aggregator: fedmedian"),
+        (GROUPS.format("clip_norm: 3"), "not work with federate.clip_norm"),
         ("{federate: {mode: fragment}, bittorrent: {fill: recycle}}", "recycle needs the same wei"),
         ("federate: {aggregator: krum, client_num: 4}", "needs federate.client_num of at least 5,"),
         (MEDIAN.format("neighbour", "star"), "a peer with 1 neighbour gets 2, its own included:"),
@@ -312,7 +316,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
     # only `join` reads.
     untried = set(scopes) - set(other)
     assert {path for path in untried if not path.startswith("task.")} == {
-        "federate.collect_share",
+        "federate.collect_share", "topology.group_size",
         "federate.fragment_share", "topology.custom_graph", "topology.members",
         "chunk.importance_config.l2_norm.depth_boost",
         "chunk.importance_config.l2_norm.normalize_by_size",

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.user_input import parse_float, parse_int
 from p2pfl_torrent.learning.recipes import RECIPES
 
-TOPOLOGIES = ("star", "ring", "mesh", "tree", "full", "custom")
+TOPOLOGIES = ("star", "ring", "mesh", "tree", "full", "groups", "custom")
 MAX_MEMBERS = 1024  # of a swarm; as in core.membership, whose imports would slow down --help
 MAX_SIMULATED = 1000
 MAX_DEMO_PEERS = 500  # processes of a demo; `simulate` handles more
@@ -334,6 +334,8 @@ def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
     add("--rounds", type=_whole_number(1), default=4, metavar="R", help="number of rounds (4)")
     add("--mode", choices=_exchange_modes() if scenarios else None, default="swarm",
         metavar="MODE", help="exchange mode, as federate.mode (swarm)")  # fmt: skip
+    add("--group-size", type=_whole_number(2), default=0, metavar="N",
+        help="with --mode reduce: average in groups, as topology.group_size")  # fmt: skip
     add("--secure-sums", action="store_true",
         help="with --mode reduce: mask updates, as federate.secure_sums")  # fmt: skip
     add("--seed", type=_whole_number(0), metavar="S",

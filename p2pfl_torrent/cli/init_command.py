@@ -49,7 +49,7 @@ FEW_PEERS = (
 )
 FEW_PEERS_ON_FAST_LINKS = 10
 FAST_UPLINK = 1000.0  # Mbit/s
-MOST_PEERS_OF_REDUCE = 64
+MOST_PEERS_WITHOUT_GROUPS = 64
 
 DAY = 86400.0
 OTHER_DEFAULTS = {"federate.join_timeout": DAY}
@@ -79,7 +79,7 @@ def run(arguments: Namespace) -> int:
         if question.option == "topology":
             config = _with_mode(config, arguments)
             if config.federate.mode == "reduce":
-                continue  # it has only one topology
+                continue  # the number of peers decides its topology
         if is_interactive and getattr(arguments, question.option) is None:
             config = _ask(config, question)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
@@ -122,17 +122,17 @@ def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
         print(f"Chose federate.mode: {mode}, {reason}.", file=sys.stderr)
     if mode is None:
         return config
-    topology = arguments.topology or ("full" if mode == "reduce" else config.topology.type)
-    return config.with_values(federate__mode=mode, topology__type=topology)
+    topology = config.topology.type
+    if mode == "reduce":
+        topology = "groups" if config.federate.client_num > MOST_PEERS_WITHOUT_GROUPS else "full"
+    return config.with_values(federate__mode=mode, topology__type=arguments.topology or topology)
 
 
 def choose_mode(peers: int, uplink: float) -> tuple[str, str]:
     """Return the mode for a number of peers and their uplink in Mbit/s, and the reason."""
     if peers <= FEW_PEERS or (peers <= FEW_PEERS_ON_FAST_LINKS and uplink >= FAST_UPLINK):
         return "swarm", f"since {peers} peers on such links can each receive every update"
-    if peers <= MOST_PEERS_OF_REDUCE:
-        return "reduce", f"in which a peer receives two models each round instead of {peers - 1}"
-    return "neighbour", f"since {peers} peers are too many to be all connected with each other"
+    return "reduce", f"in which a peer receives two models each round instead of {peers - 1}"
 
 
 def _write_for_sites(

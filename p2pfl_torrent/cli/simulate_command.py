@@ -26,7 +26,7 @@ def run(arguments: Namespace) -> int:
     seeds = arguments.seeds or (DEFAULT_SEEDS if arguments.seed is None else 1)
     sizes = arguments.scenario, arguments.peers, arguments.rounds
     cases = [
-        Case(*sizes, seed, faults, arguments.mode, arguments.secure_sums)
+        Case(*sizes, seed, faults, arguments.mode, arguments.secure_sums, arguments.group_size)
         for seed in range(first, first + seeds)
     ]
     output, failed_cases = progress_stream(arguments.json), []
@@ -62,6 +62,8 @@ def repeat_command(case: Case) -> str:
     words += ["--rounds", str(case.rounds), "--seed", str(case.seed)]
     if case.mode != DEFAULT_MODE:
         words += ["--mode", case.mode]
+    if case.group_size:
+        words += ["--group-size", str(case.group_size)]
     if case.secure_sums:
         words.append("--secure-sums")
     for fault in case.faults or ():

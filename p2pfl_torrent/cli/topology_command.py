@@ -77,8 +77,8 @@ def run(arguments: Namespace) -> int:
 def build_overlay(config: PeerConfig, round: int) -> OverlayGraph:
     """Return the overlay of a round with ``client_num`` peers.
 
-    Meshes, rings and trees depend on the PeerIds. Unless ``topology.members`` lists them, numbers
-    are used instead, so each peer's position is only an example.
+    Meshes, rings, trees and groups depend on the PeerIds. Unless ``topology.members`` lists them,
+    numbers are used instead, so each peer's position is only an example.
     """
     terms = config.topology_terms()
     members = terms.members or [str(n + 1) for n in range(config.federate.client_num)]
@@ -104,7 +104,7 @@ def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Itera
     )
     if overlay.exchange is not None:
         yield str(overlay.exchange)
-    if config.topology.type in ("mesh", "ring", "tree") and config.topology.use:
+    if config.topology.type in ("mesh", "ring", "tree", "groups") and config.topology.use:
         yield "In a real run, the PeerIds determine each peer's position."
     yield (
         f"In the mode {config.federate.mode}, a round costs each peer up to "

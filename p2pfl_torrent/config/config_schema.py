@@ -308,7 +308,7 @@ class TopologySection:
     """Which members are neighbours."""
 
     use: bool = shared_key(True, "false: everybody is everybody's neighbour", "fewer connections")
-    type: Literal["star", "ring", "mesh", "tree", "full", "custom"] = shared_key(
+    type: Literal["star", "ring", "mesh", "tree", "full", "groups", "custom"] = shared_key(
         "mesh", "who is whose neighbour; docs/how-to/network.md compares them", "spreads the load"
     )
     connections: int = shared_key(
@@ -316,6 +316,12 @@ class TopologySection:
     )
     arity: int = shared_key(
         2, "for a tree: children of each node", "a binary tree", Bounds(1, MAX_COUNT)
+    )
+    group_size: int = shared_key(
+        32,
+        "for `groups`: the swarm has `federate.client_num` divided by this many groups, rounded up",
+        "the fewest connections for 1,000 peers",
+        Bounds(2, MAX_MEMBERS),
     )
     custom_graph: dict[int, list[int]] = shared_key(
         {},

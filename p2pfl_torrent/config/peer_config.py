@@ -41,6 +41,7 @@ from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.genesis import RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
+from p2pfl_torrent.core.membership.groups import count_groups
 from p2pfl_torrent.core.membership.overlay_topology import min_neighbours
 from p2pfl_torrent.core.membership.overlay_topology import validate_topology as validate_topology
 from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
@@ -253,7 +254,7 @@ class PeerConfig:
             "chunk.delta": self.chunk.delta,
             f"chunk.compression: {self.chunk.compression}": self.chunk.compression != "none",
             "federate.overlap": self.federate.overlap,
-            f"topology.type: {self.topology.type}": self.topology.type != "full",
+            f"topology.type: {self.topology.type}": self.topology.type not in ("full", "groups"),
         }
         _refuse(
             refused,
@@ -311,13 +312,33 @@ class PeerConfig:
                 f"topology.{unread} is given, but topology.type is {topology.type}: make the type "
                 "custom, or remove it."
             )
+        if topology.use and topology.type == "groups":
+            self._check_groups()
         validate_topology(self.topology_terms(), self.federate.client_num)
+
+    def _check_groups(self) -> None:
+        federate = self.federate
+        aggregator = make_aggregator(federate.aggregator, self._aggregation())
+        refused = {
+            f"federate.mode: {federate.mode}": not MODES[federate.mode].has_committees,
+            f"federate.aggregator: {aggregator.name}": aggregator.combine is not None,
+            "federate.clip_norm": federate.clip_norm > 0,
+            "federate.secure_sums": federate.secure_sums,
+            "topology.redraw": self.topology.redraw > 0,
+        }
+        _refuse(
+            refused,
+            "topology.type: groups is for weighted means in the mode reduce, and does not work "
+            "with {}: change that, or choose type: full.",
+        )
 
     # --- terms and layout, as other packages need them -----------------------------------------
 
     def topology_terms(self) -> TopologyTerms:
         """Return the genesis's terms about the overlay."""
-        topology = self.topology
+        topology, groups, sections = self.topology, 1, 1
+        if topology.use and topology.type == "groups":
+            groups, sections = count_groups(self.federate.client_num, topology.group_size)
         return TopologyTerms(
             type=topology.type if topology.use else "full",
             connections=topology.connections,
@@ -328,6 +349,8 @@ class PeerConfig:
             ),
             members=tuple(topology.members),
             redraw=topology.redraw,
+            groups=groups,
+            sections=sections,
         )
 
     def admission_terms(self) -> AdmissionTerms:

@@ -34,7 +34,7 @@ class TopologyTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """The overlay: which members are neighbours.
 
     Attributes:
-        type: star, ring, mesh, tree, full or custom.
+        type: star, ring, mesh, tree, full, groups or custom.
         connections: neighbours per peer of a mesh.
         arity: children per node of a tree.
         custom_graph: pairs of a member's number and its neighbours' numbers, sorted. Numbers count
@@ -43,6 +43,8 @@ class TopologyTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         redraw: rounds after which the overlay changes; 0 for never, which is not encoded.
         graph: hex hash of ``custom_graph`` and ``members`` if they are too long for a genesis; both
             are then empty, and all peers read them from their configurations.
+        groups, sections: their numbers for the type groups, see ``membership.groups``; 1 is not
+            encoded.
     """
 
     type: str
@@ -52,6 +54,8 @@ class TopologyTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     members: tuple[str, ...]
     redraw: Annotated[int, msgspec.Meta(ge=0, le=1 << 31)] = 0
     graph: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    groups: Count = 1
+    sections: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
 
     def hashed(self) -> TopologyTerms:
         """Return a copy that contains a hash instead of the graph."""

@@ -141,6 +141,8 @@ class RoundReport:
             ``federate.secure_range``.
         rounded_to_zero: with secure sums, whether most of this peer's changes were rounded to 0,
             because ``federate.secure_range`` is too large for them.
+        group: the number of this peer's group, if the swarm has groups; None otherwise. ``owners``
+            and ``expected`` are then about that group alone.
     """
 
     round: int
@@ -177,6 +179,7 @@ class RoundReport:
     unsummed: tuple[PeerId, ...] = ()
     values_cut: int = 0
     rounded_to_zero: bool = False
+    group: int | None = None
 
     @property
     def counted(self) -> tuple[PeerId, ...]:
@@ -612,12 +615,14 @@ class AverageRejected:
         round: the round of the averages.
         chunks: the number of chunks.
         reason: what was wrong with them.
+        used: whether they went into the model nevertheless, as a delegate's wrong copies do.
     """
 
     member: PeerId
     round: int
     chunks: int
     reason: str
+    used: bool = False
 
 
 @dataclass(frozen=True, slots=True)

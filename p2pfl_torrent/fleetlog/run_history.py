@@ -58,7 +58,7 @@ class PeerHistory:
     def was_alone(self, round: int) -> bool:
         """Whether no other peer's update was merged, even if parts of some had arrived."""
         report = self.reports[round]
-        return report.alone or report.counted == (self.peer,)
+        return report.alone or (report.counted == (self.peer,) and report.group is None)
 
 
 @cache
@@ -184,14 +184,21 @@ class RunHistory(Generic[P]):
                 alike[frozenset(report.counted)].append(report)
         if not alike:
             return None
-        counted, closed = max(alike.items(), key=lambda each: (len(each[1]), len(each[0])))
+        by_frequency = sorted(
+            alike.values(), key=lambda each: (len(each), len(each[0].counted)), reverse=True
+        )
+        of_group = {each[0].group: each for each in reversed(by_frequency)}  # the most frequent
+        closed = [report for each in of_group.values() for report in each]
+        counted: frozenset[str] = frozenset(
+            peer for each in of_group.values() for peer in each[0].counted
+        )
         lacking: dict[str, str] = {
             own.owner: "late" if own.owner in late else own.status
             for report in closed
             for own in report.owners
             if own.trained_round == round and own.owner not in counted
         }
-        expected = max(report.expected for report in closed)
+        expected = sum(max(report.expected for report in each) for each in of_group.values())
         if not expected:
             if len(counted) + len(lacking) < closed[0].members:
                 # Each peer merges only its neighbours' updates, so take all that were merged.

@@ -100,10 +100,11 @@ class AverageWorker:
                 signer=self._exchange.machine.local,
                 base_hash=base_hash,
                 sign=self._sign,
+                level=job.level,
             )
             manifest = await trio.to_thread.run_sync(make_manifest)
             await self._exchange.disk_writer.retry(partial(self._save, manifest, result.averages))
-        self._exchange.feed(ev.ChunksAveraged(job.round, manifest))
+        self._exchange.feed(ev.ChunksAveraged(job.round, manifest, job.level))
 
     async def _compute(self, job: ev.AverageChunks, files: _Files, start: Arrays) -> JobResult:
         def read(update: UpdateId, chunk: int) -> memoryview:

@@ -380,6 +380,7 @@ class RoundExchange:
             expected=close.absentees.expected,
             never_joined=close.absentees.never_joined,
             unconfirmed=close.unconfirmed,
+            group=machine.group_number,
             late=self._has_missed_averages(close),
         )
         await self._runtime.record_merged()

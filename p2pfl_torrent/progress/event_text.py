@@ -89,7 +89,8 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             )
         case events.AverageRejected():
             return (
-                f"did not use {name_of(event.member)}'s average of "
+                f"{'could not reject' if event.used else 'did not use'} "
+                f"{name_of(event.member)}'s average of "
                 f"{counted(event.chunks, 'chunk')} in round {event.round}: {event.reason}"
             )
         case events.PeerDropped():

@@ -15,6 +15,7 @@ from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
 from p2pfl_torrent.core.model.chunking import encode_plain_slices
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.group_machine import GroupMachine
 from p2pfl_torrent.core.reduce.jobs import average_chunks
 from p2pfl_torrent.core.reduce.reduce_machine import ReduceMachine
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -153,8 +154,9 @@ class Invariants:
         """No exchange window opens early before a quorum of the members has published."""
         if event.why != "quorum":
             return
-        number = len(self.published.get(event.round, set()) & process.members.keys())
-        if number < quorum(self.terms, len(process.members)):
+        members = process.machine.group.keys()
+        number = len(self.published.get(event.round, set()) & members)
+        if number < quorum(self.terms, len(members)):
             raise self._violation(process, f"a window opened when {number} had published")
 
     def offers_what_it_has(self, process: SimulatedProcess, have: Have) -> None:
@@ -217,8 +219,10 @@ class Invariants:
             return
         if self.network.layout.is_masked:
             return  # ``opens_one_exact_sum`` has checked them
+        machine = process.machine
+        state = machine.totals if isinstance(machine, GroupMachine) else machine.state
         for chunk, (_, copy, _) in close.averages.items():
-            averages = process.machine.state.tally.averages(chunk)
+            averages = state.tally.averages(chunk)
             average = next(each for each in averages if copy in each.signatures.values())
             signers = map(self.network.process, average.signatures)
             if copy and average.is_confirmed and not all(signer.has_lied for signer in signers):
@@ -240,8 +244,10 @@ class Invariants:
             }
             if len(holders) < len(updates) or process.start is None:
                 return None
-            headers = ((update, holders[update].manifests[update].header) for update in updates)
-            sources = sorted((PeerId(h.owner), u, float(h.num_samples)) for u, h in headers)
+            sources = sorted(
+                (each.owner, each.update, each.weights.get(chunk, float(each.header.num_samples)))
+                for each in (holders[update].manifests[update] for update in updates)
+            )
             result = average_chunks(
                 ev.AverageChunks(process.round, (ev.ChunkTask(chunk, tuple(sources)),)),
                 network.layout,

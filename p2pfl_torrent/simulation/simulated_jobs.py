@@ -19,7 +19,7 @@ from p2pfl_torrent.core.peers import Sign
 from p2pfl_torrent.core.reduce.jobs import average_chunks, sum_chunks
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
-from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, UpdateId
+from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Level, UpdateId
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 
 CHEATS = ("shift", "omit", "double")
@@ -40,11 +40,11 @@ def do_job(
         return [ev.ChunksSummed(job.peer, sum_chunks(job, layout, files))]
     if job.round != node.machine.round or node.start is None:
         return []
-    if node.cheat == "omit":
+    if node.cheat == "omit" and job.level is not Level.COPY:
         job = replace(job, tasks=tuple(ev.ChunkTask(t.chunk, t.sources[1:]) for t in job.tasks))
     averages = average_chunks(job, layout, genesis.terms, node.read, node.start).averages
     if not averages:
-        return [ev.ChunksAveraged(job.round, None)]
+        return [ev.ChunksAveraged(job.round, None, job.level)]
     versions = [averages] if node.cheat != "shift" else []
     if node.cheat in ("shift", "double"):
         versions.insert(0, shifted(averages, layout, node.start))
@@ -67,9 +67,10 @@ def sign_averages(
         signer=node.name,
         base_hash=bytes(HASH_BYTES),
         sign=sign,
+        level=job.level,
     )
     node.keep(manifest, [bytes(averages[chunk].file) for chunk in manifest.sources])
-    return ev.ChunksAveraged(job.round, manifest)
+    return ev.ChunksAveraged(job.round, manifest, job.level)
 
 
 def shifted(
@@ -77,10 +78,10 @@ def shifted(
 ) -> dict[int, AveragedChunk]:
     """Return averages of float tensors that are further from the start by ``SHIFT``."""
     result = {}
-    for chunk, (file, sources) in averages.items():
+    for chunk, (file, sources, weight) in averages.items():
         parts, slices = layout.chunks[chunk].slices, decode_plain_chunk(layout, chunk, file)
         for place, part in enumerate(parts):
             before = slice_of(start[layout.spec.tensors[part.tensor].name], part)
             slices[place] = np.add(slices[place], SHIFT * np.subtract(slices[place], before))
-        result[chunk] = AveragedChunk(encode_plain_slices(layout, chunk, slices), sources)
+        result[chunk] = AveragedChunk(encode_plain_slices(layout, chunk, slices), sources, weight)
     return result

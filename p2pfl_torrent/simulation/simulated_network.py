@@ -20,7 +20,7 @@ from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Sign
-from p2pfl_torrent.core.reduce.reduce_machine import machine_class
+from p2pfl_torrent.core.reduce.group_machine import machine_class
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes

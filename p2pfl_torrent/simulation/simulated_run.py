@@ -11,6 +11,7 @@ import numpy as np
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
+from p2pfl_torrent.core.membership.groups import count_groups
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -62,8 +63,9 @@ class Case:
         scenario: a key of ``SCENARIOS``.
         peers: their number at the start.
         faults: what happens; None for the faults that the seed draws.
-        mode: as ``federate.mode``. In ``reduce``, all peers are connected with each other.
+        mode: as ``federate.mode``. In ``reduce`` without groups, all peers are neighbours.
         secure_sums: as ``federate.secure_sums``; the first peers are the allowlist.
+        group_size: as ``topology.group_size`` in the mode ``reduce``; 0 for no groups.
     """
 
     scenario: str
@@ -73,6 +75,7 @@ class Case:
     faults: tuple[Fault, ...] | None = None
     mode: str = DEFAULT_MODE
     secure_sums: bool = False
+    group_size: int = 0
 
     def __post_init__(self) -> None:
         aggregator, mode = SCENARIOS[self.scenario].aggregator, MODES[self.mode]
@@ -80,6 +83,10 @@ class Case:
             raise ConfigError(
                 f"Scenario {self.scenario} uses the aggregator {aggregator}, which does not work "
                 f"in mode {self.mode}: leave out --mode, or choose another scenario."
+            )
+        if self.group_size and (self.secure_sums or not mode.has_committees):
+            raise ConfigError(
+                "--group-size needs --mode reduce without --secure-sums: set that, or leave it out."
             )
         if self.secure_sums:
             self._check_secure_sums()
@@ -276,7 +283,6 @@ def _genesis(case: Case, scenario: Scenario, layout: Layout, start: Arrays) -> G
     _, longest = scenario.training
     mode = MODES[case.mode]
     is_reduced = mode.has_committees
-    topology = random.Random(f"topology {case.seed}").choice(scenario.topologies)
     sums = SecureSumTerms(default_needed(case.peers), SECURE_RANGE) if case.secure_sums else None
     rounds = RoundTerms(
         total=case.rounds,
@@ -299,13 +305,21 @@ def _genesis(case: Case, scenario: Scenario, layout: Layout, start: Arrays) -> G
         seed=case.seed,
         model=layout.spec.fingerprint(),
         layout=layout.digest,
-        topology=TopologyTerms("full" if is_reduced else topology, 3, 2, (), ()),
+        topology=_topology(case, scenario),
         rounds=rounds,
         fragment_share=FRAGMENT_SHARE if case.mode == "fragment" else 1.0,
         collect_share=COLLECT_SHARE if is_reduced else 0.0,
         secure_sums=sums,
     )
     return Genesis(terms, "run", "bootstrap", model_hash(layout.spec, start).hex())
+
+
+def _topology(case: Case, scenario: Scenario) -> TopologyTerms:
+    if case.group_size:
+        groups, sections = count_groups(case.peers, case.group_size)
+        return TopologyTerms("groups", 3, 2, (), (), groups=groups, sections=sections)
+    drawn = random.Random(f"topology {case.seed}").choice(scenario.topologies)
+    return TopologyTerms("full" if MODES[case.mode].has_committees else drawn, 3, 2, (), ())
 
 
 def _noise(seed: int) -> Arrays:

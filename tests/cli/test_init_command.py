@@ -73,7 +73,7 @@ def test_answers_at_a_terminal(
         ("--peers 8 --uplink 1000", "swarm", "mesh"),
         ("--peers 8 --uplink 20", "reduce", "full"),
         ("--sites 8 --uplink 2.5", "reduce", "full"),
-        ("--peers 200 --uplink 20", "neighbour", "mesh"),
+        ("--peers 200 --uplink 20", "reduce", "groups"),
         ("--peers 8 --uplink 20 --topology ring", "swarm", "ring"),
         ("--peers 3 --mode reduce", "reduce", "full"),
     ],

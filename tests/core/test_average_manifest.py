@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.genesis import TopologyTerms
+from p2pfl_torrent.core.membership.groups import Groups
 from p2pfl_torrent.core.model.chunking import decode_plain_chunk
 from p2pfl_torrent.core.reduce.check_sums import RandomSums
 from p2pfl_torrent.core.reduce.committees import Committees, rate_candidates
@@ -17,7 +19,7 @@ from p2pfl_torrent.core.transfer.average_manifest import (
     decode_update_or_average,
     make_average_manifest,
 )
-from p2pfl_torrent.core.transfer.manifest import SIGNING_CONTEXT, decode_manifest
+from p2pfl_torrent.core.transfer.manifest import SIGNING_CONTEXT, Level, decode_manifest
 from p2pfl_torrent.overlay.identity import verify
 from tests.core.test_vectors import FILES, KEY, LAYOUT, SWARM, vectors
 
@@ -92,3 +94,41 @@ def test_a_chunk_has_these_sums():
     sums = RandomSums(LAYOUT, bytes.fromhex(case["seed"])).of_chunk(case["chunk"], slices)
     expected = np.frombuffer(bytes.fromhex(case["values"]), "<f8")
     np.testing.assert_allclose(np.frombuffer(sums, "<f8"), expected, rtol=1e-12)
+
+
+def copies(weight):
+    averages = {0: AveragedChunk(FILES[0], (B,), weight), 1: AveragedChunk(FILES[1], (A, B), 12.5)}
+    return make_average_manifest(
+        averages,
+        layout=LAYOUT,
+        swarm=SWARM,
+        round=3,
+        signer=KEY.peer_id,
+        base_hash=bytes(32),
+        sign=KEY.sign,
+        level=Level.COPY,
+    ).encode()
+
+
+def test_a_manifest_of_copies_has_these_bytes_and_the_weights_of_its_group():
+    assert copies(7.0).hex() == VECTORS["copies"]
+    decoded = decode_update_or_average(copies(7.0), **CHECKS)
+    assert (decoded.level, decoded.weights) == (Level.COPY, {0: 7.0, 1: 12.5})
+
+
+@pytest.mark.parametrize("weight", [0.0, -1.0, 401.0, float("nan"), float("inf")])
+def test_a_copy_with_an_impossible_weight_is_refused(weight):
+    with pytest.raises(RemoteProtocolError, match="impossible"):
+        decode_update_or_average(copies(weight), **CHECKS)
+
+
+def test_groups_and_delegates_are_those_of_the_vectors():
+    case = VECTORS["groups"]
+    terms = TopologyTerms(
+        "groups", 3, 2, (), (), groups=len(case["members"]), sections=len(case["delegates"])
+    )
+    groups = Groups(case["roster"], terms, case["seed"])
+    assert [groups.members[g] for g in range(terms.groups)] == case["members"]
+    assert [[each[g] for g in range(terms.groups)] for each in groups.delegates] == case[
+        "delegates"
+    ]

@@ -46,13 +46,13 @@ from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, Ten
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.average_manifest import (
-    AVERAGE_VERSION,
     AverageHeader,
     decode_update_or_average,
 )
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import (
     VERSION,
+    Level,
     ManifestHeader,
     claimed_update,
     decode_manifest,
@@ -102,6 +102,7 @@ MANIFEST, EXCHANGE, COMPRESSION = map(vectors, ("manifest", "chunk-exchange", "c
 GENESIS, MEMBERSHIP, STATE = map(vectors, ("genesis", "membership", "state"))
 SWARM = bytes.fromhex(MANIFEST["swarm"])
 AVERAGES = bytes.fromhex(vectors("reduce")["manifest"])
+COPIES = bytes.fromhex(vectors("reduce")["copies"])
 TOPIC = "swarm"
 MAX_SAMPLES = 1 << 40  # the largest number of samples that a manifest may claim
 PEER = Identity.ephemeral(bytes(32)).peer_id
@@ -163,11 +164,11 @@ def manifest(data: bytes) -> None:
         )
 
 
-def averages_table(data: bytes) -> None:
+def averages_table(data: bytes, level: Level = Level.GROUP) -> None:
     """A table of averages, in a manifest whose hash and signature match it."""
     table = hashlib.sha256(data).digest()
     size = len(FILES[0]) + len(FILES[1])
-    header = AverageHeader(AVERAGE_VERSION, SWARM, 1, PEER, SWARM, 1, size, table)
+    header = AverageHeader(level.value, SWARM, 1, PEER, SWARM, 1, size, table)
     averages(msgspec.msgpack.encode([header.encode(), b"", data]))
 
 
@@ -471,8 +472,13 @@ def _decoders() -> dict[str, Decoder]:
         "availability": Decoder(availability, remote, available),
         "manifest": Decoder(manifest, remote, manifests),
         "chunk_table": Decoder(chunk_table, remote, (table,)),
-        "averages": Decoder(averages, remote, (AVERAGES,)),
+        "averages": Decoder(averages, remote, (AVERAGES, COPIES)),
         "averages_table": Decoder(averages_table, remote, (msgspec.msgpack.decode(AVERAGES)[2],)),
+        "copies_table": Decoder(
+            lambda data: averages_table(data, Level.COPY),
+            remote,
+            (msgspec.msgpack.decode(COPIES)[2],),
+        ),
         "statements": Decoder(statements, remote, batches),
         "members_question": Decoder(question, remote, questions),
         "members_answer": Decoder(answer, remote, answers),

@@ -87,6 +87,31 @@ async def test_reduce_gives_all_the_average_for_two_models_of_traffic() -> None:
     assert len({member.reports[-1].model_hash for member in members}) == 1
 
 
+async def test_groups_give_all_the_average_and_each_peer_reports_its_own_group() -> None:
+    trained: dict[int, Flat] = {}
+
+    async def record_weights(member: Member, round: int) -> None:
+        trained[member.number] = flat(member)
+
+    async with swarm(
+        6,
+        before_exchange=record_weights,
+        federate={"mode": "reduce"},
+        topology={"type": "groups", "group_size": 2},
+    ) as members:
+        await all_done(members)
+    weights = [member.num_samples for member in members]
+    expected = np.average([trained[member.number] for member in members], 0, weights)
+    for member in members:
+        np.testing.assert_allclose(flat(member), expected, rtol=1e-5, atol=1e-6)
+        report = member.reports[-1]
+        group = {other.id for other in members if other.reports[-1].group == report.group}
+        assert report.group is not None
+        assert (set(report.counted), report.expected) == (group, len(group))
+        assert (report.closed_by, report.alone) == ("complete", False)
+    assert len({member.reports[-1].model_hash for member in members}) == 1
+
+
 async def test_a_chunk_with_too_few_versions_is_not_changed_and_counted() -> None:
     trained: dict[int, list[Flat]] = {}
 

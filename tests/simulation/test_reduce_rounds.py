@@ -12,6 +12,7 @@ from p2pfl_torrent.core.reduce.committees import Committees, rate_candidates
 from p2pfl_torrent.core.reduce.reduce_machine import MAX_SIGNATURES, MAX_SUMS
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
+from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import GetSums, ManifestData, Request
 from p2pfl_torrent.core.user_events import AverageRejected
 from p2pfl_torrent.simulation import Link, SharedLinks
@@ -139,7 +140,7 @@ def forge(run, signer, at, value, sources):
         node.keep(manifest, [average.file])
         world.feed(signer, ev.ChunksAveraged(0, manifest))
 
-    world.at(0.1, lambda: node.machine._duties.mark_signed([0]))
+    world.at(0.1, lambda: node.machine._duties[Level.GROUP].mark_signed([0]))
     world.at(at, sign)
 
 

@@ -35,6 +35,12 @@ def test_no_scenario_breaks_an_invariant_in_mode_reduce(scenario: str) -> None:
         assert not result.violation, f"seed {seed}: {result.violation}"
 
 
+@pytest.mark.parametrize("scenario", ["churn", "partition", "cheat"])
+def test_no_invariant_is_broken_with_groups(scenario: str) -> None:
+    result = run(Case(scenario, peers=9, rounds=3, seed=0, mode="reduce", group_size=4))
+    assert not result.violation
+
+
 @pytest.mark.parametrize("seed", [28, 283, 310])
 def test_a_peer_that_took_over_weights_learns_which_updates_they_contain(seed: int) -> None:
     assert not run(Case("churn", peers=12, rounds=4, seed=seed)).violation

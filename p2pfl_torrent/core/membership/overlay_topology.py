@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import TopologyTerms
+from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.peers import PeerId
 
@@ -52,9 +53,9 @@ def neighbours(
 ) -> Neighbours:
     """Compute the neighbours of every member.
 
-    The overlay is symmetric, without self loops, and connected. Only a star, a tree and a custom
-    graph without ``members`` depend on the order of the roster: its first member is the hub, the
-    root or number 1.
+    The overlay is symmetric, without self loops, and connected. Only a star, a tree, groups and a
+    custom graph without ``members`` depend on the order of the roster: its first member is the hub,
+    the root, a delegate or number 1.
 
     Args:
         roster: the members in join order.
@@ -82,6 +83,8 @@ def min_neighbours(terms: TopologyTerms, client_num: int) -> int:
         roster = [PeerId(member) for member in terms.members]
         roster = roster or [PeerId(str(n)) for n in range(min(client_num, MAX_MEMBERS))]
         return min((len(near) for near in neighbours(roster, terms, 0).values()), default=0)
+    if terms.type == "groups" and terms.groups == 1:
+        return others
     wanted = {"full": others, "mesh": max(2, terms.connections), "ring": 2}.get(terms.type, 1)
     return min(others, wanted)
 
@@ -199,6 +202,10 @@ def _star(roster: Sequence[PeerId], terms: TopologyTerms, seed: int) -> list[_Ed
 
 def _full(roster: Sequence[PeerId], terms: TopologyTerms, seed: int) -> list[_Edge]:
     return [(a, b) for i, a in enumerate(roster) for b in roster[:i]]
+
+
+def _groups(roster: Sequence[PeerId], terms: TopologyTerms, seed: int) -> list[_Edge]:
+    return list(form_groups(tuple(roster), terms, seed).edges())
 
 
 def _ring(roster: Sequence[PeerId], terms: TopologyTerms, seed: int) -> list[_Edge]:
@@ -321,6 +328,7 @@ _BUILDERS: dict[str, Callable[[Sequence[PeerId], TopologyTerms, int], list[_Edge
     "mesh": _mesh,
     "tree": _tree,
     "full": _full,
+    "groups": _groups,
     "custom": _custom,
 }
 TOPOLOGY_TYPES = tuple(_BUILDERS)

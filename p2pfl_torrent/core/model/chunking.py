@@ -106,6 +106,11 @@ class Layout:
         encoded = json.dumps([self.spec.fingerprint(), self.block_size, slices])
         return hashlib.sha256(encoded.encode()).hexdigest()
 
+    @cached_property
+    def max_blocks(self) -> int:
+        """Number of blocks in an update with every chunk at its largest."""
+        return sum(self.count_blocks(self.file_bounds(chunk.index)[1]) for chunk in self.chunks)
+
     def count_blocks(self, file_bytes: int) -> int:
         """Return the number of blocks in a chunk file of this size."""
         return -(-file_bytes // self.block_size)

@@ -13,7 +13,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Mapping
 from statistics import fmean, median
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from p2pfl_torrent.core.peers import PeerId
 
@@ -21,6 +21,7 @@ COMMITTEE_SIZE = 4  # a lead, a second, and one more for each of them that may f
 LEAD_CHOICES = 3  # the lead is the least busy of a committee's first three members
 MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink gains nothing by it
 SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
+DELEGATE_WEIGHT = 0.8  # times its weight; it sends about a fifth of a model as a delegate
 
 CHUNKS_PER_MEMBER = 8  # so that the work can be shared out evenly
 ENOUGH_CHUNKS = 128  # each manifest lists all chunks, and goes to all members
@@ -51,6 +52,7 @@ def rate_candidates(
     round: int,
     uplinks: Mapping[PeerId, float],
     punctual: Collection[PeerId],
+    delegates: Collection[PeerId] = (),
 ) -> tuple[Candidate, ...]:
     """Decide how much work each member should get.
 
@@ -59,6 +61,7 @@ def rate_candidates(
         uplinks: rates that members have announced. Others count as the median.
         punctual: members whose updates arrived in time in the round before. The others may still
             be training for that round, or have too slow a link.
+        delegates: members that also connect their group with other groups.
     """
     announced = [uplinks[peer] for peer in live if peer in uplinks]
     usual = median(announced) if announced else 1.0
@@ -72,7 +75,18 @@ def rate_candidates(
             return BEHIND
         return SLOW if weights[peer] < slow_below else REGULAR
 
-    return tuple(Candidate(peer, tier(peer), weights[peer]) for peer in sorted(live))
+    def weight(peer: PeerId) -> float:
+        return weights[peer] * (DELEGATE_WEIGHT if peer in delegates else 1.0)
+
+    return tuple(Candidate(peer, tier(peer), weight(peer)) for peer in sorted(live))
+
+
+class Signers(Protocol):
+    """Who is to sign the averages of each chunk; see ``Committees``."""
+
+    def of(self, chunk: int) -> tuple[PeerId, ...]: ...
+
+    def may_sign(self, peer: PeerId, chunk: int) -> bool: ...
 
 
 class Committees:

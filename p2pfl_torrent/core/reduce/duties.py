@@ -8,6 +8,7 @@ When it is this peer's turn to sign an average of a chunk, it does the first of 
 3. *Lead*: collect the chunk of all updates and average them, if no usable average exists.
 
 The average of masked updates cannot be checked, so it is *copied* in place of the first two.
+``DelegateDuties`` also copies averages, for other groups.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
+from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.reduce.tally import Average
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Sums
 
 GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked
@@ -78,30 +80,29 @@ class Duties:
     """This peer's work for the others in one round.
 
     Args:
+        level: of the averages that it signs.
         weight: returns the weight of a chunk of an update.
-        chunk_bytes: returns the size of a chunk.
         is_linear: whether averages are weighted means, so that sums can check them.
-        is_masked: whether updates are masked for secure sums.
         secret: random bytes from which the seeds of checks are derived.
     """
 
     def __init__(
         self,
-        local: PeerId,
         state: RoundState,
+        layout: Layout,
         *,
+        level: Level,
         weight: Callable[[Manifest, int], float],
-        chunk_bytes: Callable[[int], int],
         is_linear: bool,
-        is_masked: bool,
         secret: bytes,
     ) -> None:
-        self._local = local
+        self._local = state.local
         self._state = state
         self._weight = weight
-        self._chunk_bytes = chunk_bytes
+        self._layout = layout
+        self._level = level
         self._is_linear = is_linear
-        self._is_masked = is_masked
+        self._is_masked = layout.is_masked
         self._secret = secret
         self._duties: dict[int, _Duty] = {}
         self._done: set[int] = set()  # chunks that this peer has signed, or cannot average
@@ -163,11 +164,12 @@ class Duties:
         if state.is_overdue(average.seen_at, GIVE_UP_AFTER, now):
             return False
         known = [update for update in average.sources if update in state.registry]
-        if not all(map(state.is_update, known)):
+        contributors = {state.contributor_of(update, chunk) for update in known}
+        if None in contributors or len(contributors) < len(known):
             return False
         if len(known) < len(average.sources):
             return True  # the other manifests are probably on the way
-        lacking = set(state.awaited()).difference(map(state.registry.owner_of, known))
+        lacking = set(state.awaited()) - contributors
         # Clocks differ a little. Before that margin, a lead had no reason to stop waiting.
         if lacking and average.seen_at < state.collect_end - state.grace_period:
             return False
@@ -218,9 +220,8 @@ class Duties:
 
     def _lead(self, chunk: int, duty: _Duty, now: float) -> None:
         """Collect a chunk of all updates, and plan its average once all are here or time is up."""
-        state, registry = self._state, self._state.registry
-        found = (registry.find(owner, state.round) for owner in registry.publishers(state.round))
-        updates = {known.manifest.owner: known.manifest.update for known in found if known}
+        state = self._state
+        updates = state.inputs(chunk)
         duty.needs = list(updates.values())
         duty.task = duty.check = None
         awaited = {*state.awaited(), *(updates.keys() & state.live.keys())}
@@ -295,9 +296,9 @@ class Duties:
         for task in ready:
             if size < MAX_JOB_BYTES:
                 tasks.append(task)
-                size += self._chunk_bytes(task.chunk)
+                size += self._layout.chunks[task.chunk].payload_bytes
         self._running, self._job_due = tuple(tasks), math.inf
-        return ev.AverageChunks(self._state.round, self._running)
+        return ev.AverageChunks(self._state.round, self._running, self._level)
 
     def _expects_more(self, ready: list[ev.ChunkTask]) -> bool:
         """Whether a job should wait for more chunks of its kind: to average, or else to check."""
@@ -330,3 +331,40 @@ class Duties:
     def next_wakeup(self) -> float:
         """When to call ``take_requests`` and ``take_job`` again; infinite for never."""
         return min(self._job_due, self._asking_due)
+
+
+class DelegateDuties(Duties):
+    """This peer's work as a delegate in one round: to sign copies of its group's averages.
+
+    Args:
+        state: of the group.
+        is_delegate: whether this peer is the group's delegate for a chunk.
+    """
+
+    def __init__(
+        self,
+        state: RoundState,
+        layout: Layout,
+        *,
+        weight: Callable[[Manifest, int], float],
+        is_delegate: Callable[[int], bool],
+    ) -> None:
+        super().__init__(state, layout, level=Level.COPY, weight=weight, is_linear=True, secret=b"")
+        self._is_delegate = is_delegate
+
+    def review(self, chunk: int, now: float) -> None:
+        """Decide again what to do for a chunk."""
+        if chunk in self._done or not self._is_delegate(chunk):
+            self._duties.pop(chunk, None)
+            return
+        duty = self._duties[chunk] = _Duty()
+        average = self._state.choose(chunk, now)
+        if average is None or not average.sources:
+            return
+        self._copy(chunk, duty, average)
+        # A signer may be alive and still not send its copy.
+        if duty.task is None and self._state.is_overdue(average.seen_at, 1, now):
+            duty.needs = list(average.signatures.values())
+
+    def _expects_more(self, ready: list[ev.ChunkTask]) -> bool:
+        return len(ready) < len(self._duties)

@@ -18,7 +18,7 @@ from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays
 from p2pfl_torrent.core.reduce.check_sums import RandomSums
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, UpdateId
 from p2pfl_torrent.core.transfer.messages import Sums
 
 
@@ -65,6 +65,8 @@ def average_chunks(
     Args:
         start: the weights at the start of the round.
     """
+    if job.level is Level.COPY:
+        return JobResult(copy_averages(job, read))
     result = JobResult()
     sums_for = functools.cache(functools.partial(RandomSums, layout))
     for task in job.tasks:
@@ -84,6 +86,19 @@ def average_chunks(
         result.averages[chunk] = AveragedChunk(file, tuple(counted))
         result.refused += refused
     return result
+
+
+def copy_averages(job: ev.AverageChunks, read: ChunkReader) -> dict[int, AveragedChunk]:
+    """Return the averages that the tasks of a job have to check, without checking them."""
+    return {
+        task.chunk: AveragedChunk(
+            read(task.check.average, task.chunk),
+            tuple(updates_of(task)),
+            sum(weight for _, _, weight in task.sources),
+        )
+        for task in job.tasks
+        if task.check is not None
+    }
 
 
 def updates_of(task: ev.ChunkTask) -> list[UpdateId]:

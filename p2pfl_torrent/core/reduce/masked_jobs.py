@@ -6,7 +6,7 @@ from p2pfl_torrent.core.model.chunk_values import ChunkReader
 from p2pfl_torrent.core.model.chunking import Layout, encode_plain_slices
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.jobs import JobResult, updates_of, zero_slices
+from p2pfl_torrent.core.reduce.jobs import JobResult, copy_averages, zero_slices
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_closing import common_start
 from p2pfl_torrent.core.secure_sums.secure_rounds import OpenedAverage, SecureRounds
@@ -18,11 +18,8 @@ async def average_masked_chunks(
     job: ev.AverageChunks, layout: Layout, sums: SecureRounds, read: ChunkReader, start: Arrays
 ) -> JobResult:
     """Do the same as ``average_chunks`` for masked updates. Averages are copied, not checked."""
-    result, led = JobResult(), [task for task in job.tasks if task.check is None]
-    for task in job.tasks:
-        if task.check is not None:
-            file = read(task.check.average, task.chunk)
-            result.averages[task.chunk] = AveragedChunk(file, tuple(updates_of(task)))
+    result = JobResult(copy_averages(job, read))
+    led = [task for task in job.tasks if task.check is None]
     files = {
         task.chunk: {owner: read(update, task.chunk) for owner, update, _ in task.sources if update}
         for task in led

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence, Set
+from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
@@ -21,17 +21,16 @@ from p2pfl_torrent.core.reduce.committees import (
 from p2pfl_torrent.core.reduce.duties import Duties
 from p2pfl_torrent.core.reduce.jobs import is_linear
 from p2pfl_torrent.core.reduce.round_result import RoundResult, punctual_members
-from p2pfl_torrent.core.reduce.round_state import RoundState
+from p2pfl_torrent.core.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import importance_factor
 from p2pfl_torrent.core.rounds.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
 from p2pfl_torrent.core.rounds.round_clock import RoundClock
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress, should_extend
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Availability, GetSums, Have, Sums, Uplink
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
@@ -42,9 +41,13 @@ MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it ch
 NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
 
 
-def machine_class(terms: Terms) -> type[ExchangeMachine]:
-    """The kind of exchange machine that a swarm's mode needs."""
-    return ReduceMachine if MODES[terms.mode].has_committees else ExchangeMachine
+def followers(local: PeerId, members: Iterable[PeerId], count: int) -> list[PeerId]:
+    """The members after one in a circle.
+
+    If all announced everything to all, that would grow with the square of their number.
+    """
+    others = (peer for peer in members if peer != local)
+    return sorted(others, key=lambda peer: (peer < local, peer))[:count]
 
 
 class ReduceMachine(ExchangeMachine):
@@ -55,10 +58,14 @@ class ReduceMachine(ExchangeMachine):
     what to download. This goes on while the peer still trains, so that others need not wait for it.
 
     The caller must also carry out the jobs ``AverageChunks`` and ``SumChunks``.
+
+    Attributes:
+        state: what this peer knows of the current round.
     """
 
     decode_manifest = staticmethod(decode_update_or_average)
     fetches_in_order = True  # so that some averages can spread while others are still collected
+    grace_periods: ClassVar[int] = GRACE_PERIODS_AFTER_COLLECTING
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
@@ -68,31 +75,34 @@ class ReduceMachine(ExchangeMachine):
         self._revoked: frozenset[PeerId] = frozenset()
         self._followers: list[PeerId] = []
         self._num_summed: Counter[PeerId] = Counter()
-        self._signed: defaultdict[tuple[int, PeerId], list[int]] = defaultdict(list)
+        self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
         self._begin_round()
         self._handlers[ev.ChunksAveraged] = self._chunks_averaged
         self._handlers[ev.ChunksSummed] = self._chunks_summed
 
     def _begin_round(self) -> None:
+        spread_seconds = (1 - self._agreed.collect_share) * self.terms.exchange_timeout
+        self._committees = self._choose_committees()
         self.state = RoundState(
             local=self.local,
             round=self.round,
             registry=self.registry,
             downloader=self.downloader,
-            live=self.live,
-            committees=self._choose_committees(self.round),
-            spread_seconds=(1 - self._agreed.collect_share) * self.terms.exchange_timeout,
+            live=self.group,
+            committees=self._committees,
+            spread_seconds=spread_seconds,
+            grace_period=spread_seconds / self.grace_periods,
             is_robust=not is_linear(self._agreed) and not self.layout.is_masked,
         )
-        self._duties = Duties(
-            self.local,
+        duties = Duties(
             self.state,
+            self.layout,
+            level=Level.GROUP,
             weight=self._weight,
-            chunk_bytes=lambda chunk: self.layout.chunks[chunk].payload_bytes,
             is_linear=is_linear(self._agreed),
-            is_masked=self.layout.is_masked,
             secret=self._rng.randbytes(32),
         )
+        self._states, self._duties = [self.state], {Level.GROUP: duties}  # groups add levels
         self._result = RoundResult(self.state, self.layout)
         self._wanted: dict[int, set[UpdateId]] = {}  # by chunk
         self._to_review: set[int] = set()
@@ -104,10 +114,27 @@ class ReduceMachine(ExchangeMachine):
             weight *= importance_factor(update.entries[chunk].rank, len(update.entries))
         return weight
 
-    def _choose_committees(self, round: int) -> Committees:
-        punctual = punctual_members(self.registry, round - 1)
-        candidates = rate_candidates(self.live, round, self._uplinks, punctual)
-        return choose_committees(self._agreed.seed, round, len(self.layout.chunks), candidates)
+    def _choose_committees(self) -> Committees:
+        punctual = punctual_members(self.registry, self.round - 1)
+        candidates = rate_candidates(
+            self.group, self.round, self._uplinks, punctual, self._delegates()
+        )
+        return choose_committees(self._agreed.seed, self.round, len(self.layout.chunks), candidates)
+
+    def _delegates(self) -> Set[PeerId]:
+        """The members that connect this peer's group with other groups."""
+        return frozenset()
+
+    def _update_committees(self, now: float) -> None:
+        self._committees = self._choose_committees()
+        self.state.set_members(self.group, self._committees, now)
+
+    def _committee(self, level: Level, chunk: int) -> tuple[PeerId, ...]:
+        return self._committees.of(chunk)
+
+    def _has_slow_uplink(self) -> bool:
+        candidate = self._committees.candidates.get(self.local)
+        return candidate is not None and candidate.tier == SLOW
 
     def _review_all(self) -> None:
         self._to_review.update(range(len(self.layout.chunks)))
@@ -115,38 +142,42 @@ class ReduceMachine(ExchangeMachine):
     # --- after each event --------------------------------------------------------------------
 
     def _advance(self, now: float) -> list[ExchangeEffect]:
-        state = self.state
         if self.clock is None or self.phase == "closed" or self.round > self.total:
             return []
         if self.phase == "training" and self.has_too_few_members:
             return []  # this peer will wait for the others, and must not sign what they lack
         if self._are_committees_stale:
             self._are_committees_stale = False
-            state.live, state.committees = self.live, self._choose_committees(self.round)
-            state.tally.recount(state.committees, now)
+            self._update_committees(now)
             self._review_all()
-        if state.collect_end == math.inf and self.clock.deadline is not None:
-            state.collect_end = self.clock.deadline - state.spread_seconds
-            self._review_all()
-        if now >= state.review_at:
-            state.review_at = math.inf
-            self._review_all()
-        if not self._to_review and now < self._duties.next_wakeup():
+        for state in self._states:
+            if state.collect_end == math.inf and self.clock.deadline is not None:
+                state.collect_end = self.clock.deadline - state.spread_seconds
+                self._review_all()
+            if now >= state.review_at:
+                state.review_at = math.inf
+                self._review_all()
+        if not self._to_review and all(now < each.next_wakeup() for each in self._duties.values()):
             return []
         effects: list[ExchangeEffect] = [*self._review(now)]
-        requests, asked = self._duties.take_requests(now)
-        self._to_review.update(asked)
-        effects += [*requests, *self._review(now)]
-        job = self._duties.take_job(now)
-        return effects if job is None else [*effects, job]
+        for duties in self._duties.values():
+            requests, asked = duties.take_requests(now)
+            self._to_review.update(asked)
+            effects += [*requests, *self._review(now)]
+            job = duties.take_job(now)
+            if job is not None:
+                effects.append(job)
+        return effects
 
     def _review(self, now: float) -> list[TransferEffect]:
         """Decide again on the marked chunks, and change the downloads accordingly."""
         added: defaultdict[UpdateId, list[int]] = defaultdict(list)
         removed: defaultdict[UpdateId, list[int]] = defaultdict(list)
         for chunk in sorted(self._to_review):
-            self._duties.review(chunk, now)
-            wanted = {*self._duties.needs(chunk), *self._result.review(chunk, now)}
+            wanted = set(self._result.review(chunk, now))
+            for duties in self._duties.values():
+                duties.review(chunk, now)
+                wanted.update(duties.needs(chunk))
             before, self._wanted[chunk] = self._wanted.get(chunk, set()), wanted
             for update in wanted - before:
                 added[update].append(chunk)
@@ -177,19 +208,24 @@ class ReduceMachine(ExchangeMachine):
 
     def next_wakeup(self, now: float) -> float:
         """As ``ExchangeMachine.next_wakeup``."""
-        times = (self.state.review_at, self._duties.next_wakeup())
+        times = [state.review_at for state in self._states]
+        times += [duties.next_wakeup() for duties in self._duties.values()]
         return min([super().next_wakeup(now), *(time for time in times if time > now)])
 
     # --- members and rounds ------------------------------------------------------------------
 
     def _members_now(self, event: ev.RosterUpdated, now: float) -> list[TransferEffect]:
-        if self.live.keys() - event.live.keys():
+        if any(peer not in event.live for peer in self._neighbours()):
             self.announcer.reannounce_all()  # others may need from here what a dead member had
         self._are_committees_stale, self._revoked = True, event.revoked
-        # If all announced everything to all, that would grow with the square of their number.
-        in_a_circle = sorted(event.live, key=lambda peer: (peer <= self.local, peer))
-        self._followers = [peer for peer in in_a_circle[:NUM_FOLLOWERS] if peer != self.local]
+        self._arrange_members(event.live)
         return super()._members_now(event, now)
+
+    def _arrange_members(self, live: Mapping[PeerId, int]) -> None:
+        self._followers = followers(self.local, live, NUM_FOLLOWERS)
+
+    def _neighbours(self) -> Set[PeerId]:
+        return self.live.keys()
 
     def _update_wanted_chunks(self) -> list[TransferEffect]:
         return []  # ``_review`` decides that
@@ -206,7 +242,7 @@ class ReduceMachine(ExchangeMachine):
         self._begin_round()
         for known in self.registry:
             if known.manifest.has_averages and known.manifest.round == self.round:
-                self._count_signatures(known.manifest, now)
+                self._use_averages(known.manifest, now)
         self._review_all()
         return effects
 
@@ -216,17 +252,26 @@ class ReduceMachine(ExchangeMachine):
     # --- manifests ---------------------------------------------------------------------------
 
     def _add_manifest(self, manifest: Manifest, via: PeerId, now: float) -> list[TransferEffect]:
+        if not self._accepts(manifest):
+            self.downloader.drop_manifest(manifest.update)
+            return []
         if not manifest.has_averages:
             self._review_all()
             return super()._add_manifest(manifest, via, now)
-        signed = self._signed[manifest.round, manifest.owner]
-        is_too_much = sum(signed) + len(manifest.sources) > MAX_SIGNATURES * len(manifest.entries)
-        if is_too_much or len(signed) >= MAX_MANIFESTS or manifest.owner in self._revoked:
-            self.downloader.drop_manifest(manifest.update)
-            return []
         known = self._add_averages(manifest, (), now)
         self.downloader.add_manifest(known, [])
         return [ev.StoreManifest(manifest), *self._forward_manifest(known, via)]
+
+    def _accepts(self, manifest: Manifest) -> bool:
+        if not self._is_for(self.local, manifest):
+            return False
+        if not manifest.has_averages:
+            return True
+        if manifest.level not in self._duties or manifest.owner in self._revoked:
+            return False
+        signed = self._signed[manifest.round, manifest.owner, manifest.level]
+        is_too_much = sum(signed) + len(manifest.sources) > MAX_SIGNATURES * len(manifest.entries)
+        return not is_too_much and len(signed) < MAX_MANIFESTS
 
     def _forward_manifest(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         """Announce a manifest to the followers. Its signer sends it to all that it can reach."""
@@ -234,19 +279,22 @@ class ReduceMachine(ExchangeMachine):
         return []
 
     def _add_averages(self, manifest: Manifest, held: Iterable[int], now: float) -> KnownUpdate:
-        self._signed[manifest.round, manifest.owner].append(len(manifest.sources))
+        self._signed[manifest.round, manifest.owner, manifest.level].append(len(manifest.sources))
         size = len(manifest.entries)
         known = self.registry.add(manifest, Bitfield.from_indices(size, held), Bitfield(size))
         if manifest.round == self.round:
-            self._count_signatures(manifest, now)
+            self._use_averages(manifest, now)
         self._are_committees_stale |= manifest.round == self.round - 1
         return known
 
-    def _count_signatures(self, manifest: Manifest, now: float) -> None:
-        self.state.tally.add(manifest, self.state.committees, now)
+    def _use_averages(self, manifest: Manifest, now: float) -> None:
+        self._count_signatures(manifest, now)
         self._to_review.update(manifest.sources)
         if manifest.owner == self.local:
-            self._duties.mark_signed(manifest.sources)
+            self._duties[manifest.level].mark_signed(manifest.sources)
+
+    def _count_signatures(self, manifest: Manifest, now: float) -> None:
+        self.state.tally.add(manifest, self._committees, now)
 
     def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:
         manifest = event.manifest
@@ -265,11 +313,15 @@ class ReduceMachine(ExchangeMachine):
         effects: list[TransferEffect] = []
         if event.manifest is not None and event.manifest.update not in self.registry:
             known = self._add_averages(event.manifest, event.manifest.sources, now)
-            effects += self.announcer.announce_update(known, with_manifest=True)
-            self._announce_sources(event.manifest)
+            effects += self._announce_signed(known)
+            if event.level is not Level.COPY:
+                self._announce_sources(event.manifest)
         if event.round == self.round:
-            self._to_review.update(self._duties.finish_job())
+            self._to_review.update(self._duties[event.level].finish_job())
         return effects
+
+    def _announce_signed(self, known: KnownUpdate) -> list[TransferEffect]:
+        return self.announcer.announce_update(known, with_manifest=True)
 
     def _announce_sources(self, averages: Manifest) -> None:
         """Announce the collected chunks, for a checker that cannot get them from their owners."""
@@ -277,19 +329,22 @@ class ReduceMachine(ExchangeMachine):
             for update in sources:
                 is_own = self.registry.owner_of(update) == self.local
                 if self.state.holds(update, chunk) and not is_own:
-                    self.announcer.add_chunks_for(self.state.committees.of(chunk), update, chunk)
+                    committee = self._committee(averages.level, chunk)
+                    self.announcer.add_chunks_for(committee, update, chunk)
 
     # --- chunks and messages -----------------------------------------------------------------
 
     def _chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
         self._to_review.add(chunk)
-        candidate = self.state.committees.candidates.get(self.local)
-        has_slow_uplink = candidate is not None and candidate.tier == SLOW
-        if known.manifest.has_averages and not (
-            has_slow_uplink and known.manifest.owner in self.live
-        ):
-            followers = self._followers if known.manifest.owner in self.live else self.live
-            self.announcer.add_chunks_for(followers, known.manifest.update, chunk)
+        if known.manifest.has_averages:
+            recipients = self._next_recipients(known.manifest, chunk)
+            self.announcer.add_chunks_for(recipients, known.manifest.update, chunk)
+
+    def _next_recipients(self, averages: Manifest, chunk: int) -> Iterable[PeerId]:
+        """The members to which this peer announces an average that it has fetched."""
+        if averages.owner not in self.live:
+            return self.live
+        return () if self._has_slow_uplink() else self._followers
 
     def _streams_work(self, since: float) -> bool:
         return self.live.keys() - {self.local} <= self.uploader.fetchers  # most request nothing
@@ -316,15 +371,28 @@ class ReduceMachine(ExchangeMachine):
         if not self.downloader.has_holder(peer):
             return []
         if isinstance(message, Uplink):
-            self._are_committees_stale |= peer not in self._uplinks and peer in self.live
+            self._are_committees_stale |= peer not in self._uplinks and peer in self.group
             self._uplinks.setdefault(peer, message.rate)
         elif isinstance(message, Sums):
-            self._to_review.update(self._duties.add_sums(peer, message))
+            for duties in self._duties.values():
+                self._to_review.update(duties.add_sums(peer, message))
         else:
             if isinstance(message, Have | Availability) and peer in self.live:
-                self._to_review.update(self._result.waiting_for_holder)
+                self._review_announced(message)
             return super()._from_holder(event, now)
         return []
+
+    def _review_announced(self, message: Have | Availability) -> None:
+        """Review the chunks whose averages may have had no holder before an announcement."""
+        for item in (message,) if isinstance(message, Have) else message.updates:
+            known = self.registry.get(UpdateId(item.update))
+            if known is not None:
+                chunks = known.manifest.sources
+                self._to_review.update(k for k in chunks if self._may_lack_holder(known, k))
+
+    def _may_lack_holder(self, known: KnownUpdate, chunk: int) -> bool:
+        is_announced = self.downloader.is_announced(known.manifest.update, chunk)
+        return not is_announced and chunk not in known.held
 
     def _from_fetcher(self, event: ev.FromFetcher, now: float) -> Sequence[ExchangeEffect]:
         peer, request = event.peer, event.message
@@ -348,7 +416,7 @@ class ReduceMachine(ExchangeMachine):
 
     def _close_decision(self, clock: RoundClock, now: float) -> str | None:
         if self._result.is_complete:
-            if not self.progress().waiting_for:
+            if self._result.lacks_nothing():
                 return "complete"
             return (
                 "deadline" if now >= self.state.collect_end - self.state.grace_period else "settled"

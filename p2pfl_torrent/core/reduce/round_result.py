@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
@@ -13,7 +13,7 @@ from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.reduce.tally import Average
 from p2pfl_torrent.core.rounds.exchange_events import Contribution
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.user_events import AverageRejected
 
@@ -25,7 +25,7 @@ def punctual_members(registry: UpdateRegistry, round: int) -> set[PeerId]:
     counted: defaultdict[UpdateId, set[int]] = defaultdict(set)
     averaged: set[int] = set()
     for known in registry:
-        if known.manifest.round == round:
+        if known.manifest.round == round and known.manifest.level is Level.GROUP:
             averaged.update(known.manifest.sources)
             for chunk, sources in known.manifest.sources.items():
                 for update in sources:
@@ -35,23 +35,16 @@ def punctual_members(registry: UpdateRegistry, round: int) -> set[PeerId]:
 
 
 class RoundResult:
-    """The chosen average of each chunk, as far as there is one.
-
-    Attributes:
-        waiting_for_holder: chunks with a signed average that no peer has announced yet.
-    """
+    """The chosen average of each chunk, as far as there is one."""
 
     def __init__(self, state: RoundState, layout: Layout) -> None:
-        self.waiting_for_holder: set[int] = set()
         self._state = state
         self._layout = layout
         self._progress_at = -math.inf  # when an average was last chosen, or arrived
         self._missing: set[int] = set()  # chunks whose chosen average is not here yet
         self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
         self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
-        self._final: set[int] = (
-            set()
-        )  # chunks that are here, and for which no other signature is awaited
+        self._final: set[int] = set()  # chunks that are here, and await no other signature
 
     def review(self, chunk: int, now: float) -> list[UpdateId]:
         """Choose a chunk's average again. Returns the manifests by which to fetch it."""
@@ -59,11 +52,6 @@ class RoundResult:
         self._here.pop(chunk, None)
         self._missing.discard(chunk)
         self._final.discard(chunk)
-        self.waiting_for_holder.discard(chunk)
-        for each in state.tally.averages(chunk):
-            copy = state.copy_of(each, chunk)
-            if not (state.holds(copy, chunk) or state.downloader.is_announced(copy, chunk)):
-                self.waiting_for_holder.add(chunk)
         average = state.choose(chunk, now)
         if average is None:
             return []
@@ -92,7 +80,7 @@ class RoundResult:
         chunks, registry = self._layout.chunks, self._state.registry
         counted = {registry.owner_of(u): len(found) for u, found in self._counted().items()}
         needed = max(1, len(self._here))
-        lacking = (peer for peer in self._state.awaited() if counted.get(peer, 0) < needed)
+        lacking = (peer for peer in self._awaited_members() if counted.get(peer, 0) < needed)
         return RoundProgress(
             waiting_for=tuple(sorted(lacking)),
             unannounced=len(self._here) + len(self._missing) < len(chunks),
@@ -103,11 +91,21 @@ class RoundResult:
             viable=self.is_complete,
         )
 
+    def lacks_nothing(self) -> bool:
+        """Whether the averages that are here have the updates of all members."""
+        return not self.progress().waiting_for
+
+    def _awaited_members(self) -> list[PeerId]:
+        return self._state.awaited_members()
+
+    def _updates_in(self, average: Average, chunk: int) -> tuple[UpdateId, ...]:
+        return average.sources
+
     def _counted(self) -> dict[UpdateId, list[int]]:
         """For each update, the chunks of it that are in the averages that are here."""
         counted = defaultdict(list)
         for chunk, (average, _) in sorted(self._here.items()):
-            for update in average.sources:
+            for update in self._updates_in(average, chunk):
                 counted[update].append(chunk)
         return counted
 
@@ -154,10 +152,13 @@ class RoundResult:
         outvoted = Counter(
             found
             for chunk, (average, _) in self._here.items()
-            if average.is_confirmed
-            for found in self._state.tally.outvoted(chunk, average)
+            for found in self._misbehaviour(average, chunk)
         )
         return [
             AverageRejected(member, self._state.round, chunks, reason)
             for (member, reason), chunks in sorted(outvoted.items())
         ]
+
+    def _misbehaviour(self, average: Average, chunk: int) -> Iterator[tuple[PeerId, str]]:
+        if average.is_confirmed:
+            yield from self._state.tally.outvoted(chunk, average)

@@ -17,10 +17,10 @@ If all members are on time, nobody waits for any of these times.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.committees import Committees
+from p2pfl_torrent.core.reduce.committees import Signers
 from p2pfl_torrent.core.reduce.tally import Average, Tally
 from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.manifest import UpdateId
@@ -29,16 +29,19 @@ from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
 UNCONFIRMED_AFTER = 3  # grace periods after collecting
 
+Contributor = PeerId | int
+"""Who has one part in an average: a member, or in a total the group with this number."""
+
 
 class RoundState:
     """The facts of a round that decisions about its chunks depend on.
 
     Args:
-        spread_seconds: the part of the exchange window after collecting.
         is_robust: whether the swarm's rule limits what one member can change.
 
     Attributes:
         live: the live members, each with the round from which it takes part.
+        spread_seconds: the part of the exchange window after collecting.
         collect_end: when leads stop waiting for updates; infinite until the window has opened.
         grace_period: seconds for which a member that is alive but silent is waited for.
         review_at: the next time at which ``has_passed`` will give another answer.
@@ -52,8 +55,9 @@ class RoundState:
         registry: UpdateRegistry,
         downloader: Downloader,
         live: Mapping[PeerId, int],
-        committees: Committees,
+        committees: Signers,
         spread_seconds: float,
+        grace_period: float,
         is_robust: bool,
     ) -> None:
         self.local = local
@@ -66,8 +70,13 @@ class RoundState:
         self.committees = committees
         self.tally = Tally()
         self.collect_end = math.inf
-        self.grace_period = spread_seconds / GRACE_PERIODS_AFTER_COLLECTING
+        self.grace_period = grace_period
         self.review_at = math.inf
+
+    def set_members(self, live: Mapping[PeerId, int], committees: Signers, now: float) -> None:
+        """Go on with other members or committees."""
+        self.live, self.committees = live, committees
+        self.tally.recount(committees, now)
 
     def has_passed(self, time: float, now: float) -> bool:
         """Whether a time has come. If not, ``review_at`` makes sure that this is asked again."""
@@ -84,7 +93,11 @@ class RoundState:
 
     # --- updates -----------------------------------------------------------------------------
 
-    def awaited(self) -> list[PeerId]:
+    def awaited(self) -> Sequence[Contributor]:
+        """The contributors that should be in every average."""
+        return self.awaited_members()
+
+    def awaited_members(self) -> list[PeerId]:
         """The members whose updates should be in every average."""
         return [
             peer
@@ -92,11 +105,16 @@ class RoundState:
             if joined_round <= self.round and not self.registry.has_equivocated(peer, self.round)
         ]
 
-    def is_update(self, update: UpdateId) -> bool:
-        """Whether an id is known to be that of a member's only update of this round."""
+    def inputs(self, chunk: int) -> dict[Contributor, UpdateId]:
+        """The known updates that a lead is to average."""
+        found = (self.registry.find(p, self.round) for p in self.registry.publishers(self.round))
+        return {known.manifest.owner: known.manifest.update for known in found if known}
+
+    def contributor_of(self, update: UpdateId, chunk: int) -> Contributor | None:
+        """The member whose only update of this round has this id; None if none is known."""
         owner = self.registry.owner_of(update)
         known = None if owner is None else self.registry.find(owner, self.round)
-        return known is not None and known.manifest.update == update
+        return owner if known is not None and known.manifest.update == update else None
 
     def holds(self, update: UpdateId, chunk: int) -> bool:
         """Whether a chunk of an update, or of a manifest of averages, is here."""
@@ -164,7 +182,10 @@ class RoundState:
             has_same_signer = not other.signatures.keys().isdisjoint(average.signatures)
             if other is not average and (is_refuted or has_same_signer):
                 return False
-        return all(map(self.is_update, average.sources))
+        return self._has_known_sources(average, chunk)
+
+    def _has_known_sources(self, average: Average, chunk: int) -> bool:
+        return all(self.contributor_of(update, chunk) is not None for update in average.sources)
 
     def is_final(self, average: Average, chunk: int) -> bool:
         """Whether there is no reason to wait for another signature."""

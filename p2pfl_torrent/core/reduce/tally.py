@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.committees import Committees
+from p2pfl_torrent.core.reduce.committees import Signers
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
 SIGNATURES_NEEDED = 2  # so that no member decides alone, and no single death loses an average
@@ -45,19 +45,19 @@ class Tally:
         self._averages: defaultdict[int, list[Average]] = defaultdict(list)
         self._uncounted: list[tuple[int, Manifest]] = []  # signers outside the chunk's committee
 
-    def add(self, manifest: Manifest, committees: Committees, now: float) -> None:
+    def add(self, manifest: Manifest, committees: Signers, now: float) -> None:
         """Count the signatures in a manifest of averages."""
         for chunk in manifest.sources:
             self._add_signature(chunk, manifest, committees, now)
 
-    def recount(self, committees: Committees, now: float) -> None:
+    def recount(self, committees: Signers, now: float) -> None:
         """Count the signatures of members that have moved up into a committee."""
         uncounted, self._uncounted = self._uncounted, []
         for chunk, manifest in uncounted:
             self._add_signature(chunk, manifest, committees, now)
 
     def _add_signature(
-        self, chunk: int, manifest: Manifest, committees: Committees, now: float
+        self, chunk: int, manifest: Manifest, committees: Signers, now: float
     ) -> None:
         if not committees.may_sign(manifest.owner, chunk):
             self._uncounted.append((chunk, manifest))

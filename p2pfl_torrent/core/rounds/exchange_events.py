@@ -11,7 +11,7 @@ from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.attendance import Absentees
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import GetSums, Message, Sums
 from p2pfl_torrent.core.transfer.transfer_effects import (
     Drop,
@@ -197,10 +197,12 @@ class ChunksAveraged(msgspec.Struct, frozen=True):
 
     Attributes:
         manifest: of the averages, which are stored; None if the job has yielded none.
+        level: that of the job.
     """
 
     round: int
     manifest: Manifest | None
+    level: Level = Level.GROUP
 
 
 class ChunksSummed(msgspec.Struct, frozen=True):
@@ -259,10 +261,15 @@ class ChunkTask(NamedTuple):
 
 
 class AverageChunks(msgspec.Struct, frozen=True):
-    """Do these tasks, sign and store the averages, and then send ``ChunksAveraged``."""
+    """Do these tasks, sign and store the averages, and then send ``ChunksAveraged``.
+
+    Attributes:
+        level: of the manifest to sign. Copies are not checked.
+    """
 
     round: int
     tasks: tuple[ChunkTask, ...]
+    level: Level = Level.GROUP
 
 
 class SumChunks(msgspec.Struct, frozen=True):

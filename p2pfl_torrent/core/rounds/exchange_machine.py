@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, ClassVar, Literal
@@ -166,10 +166,12 @@ class ExchangeMachine:
         clock: sets the deadline of the current round; None before the first.
         live: the live members, each with the round from which it takes part.
         dead: the members that were declared dead, or whose access was revoked.
+        group_number: of this peer's group; None if the swarm has no groups.
     """
 
     decode_manifest: ClassVar[DecodeManifest] = staticmethod(decode_manifest)
     fetches_in_order: ClassVar[bool] = False  # as ``PickerPolicy.in_order``
+    group_number: int | None = None
 
     def __init__(
         self,
@@ -209,7 +211,9 @@ class ExchangeMachine:
         self.downloader = Downloader(
             self.registry, self.picker, self.reputation, layout.block_size, len(layout.chunks)
         )
-        self.announcer = Announcer(self.registry, len(layout.chunks), self._fetcher_view)
+        self.announcer = Announcer(
+            self.registry, len(layout.chunks), self._fetcher_view, self._is_for
+        )
         self.clock: RoundClock | None = None
         self.live: Mapping[PeerId, int] = MappingProxyType({local: 1})
         self.dead: frozenset[PeerId] = frozenset()
@@ -561,6 +565,10 @@ class ExchangeMachine:
         effects.extend(self._skip_if_merged(manifest.update))
         return effects + self._forward_manifest(known, via) + self._request_all(now)
 
+    def _is_for(self, peer: PeerId, manifest: Manifest) -> bool:
+        """Whether a peer has any use for a manifest."""
+        return True
+
     def _forward_manifest(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         others = self.live.keys() - {self.local}
         # If everybody is connected with everybody, the owner sends its manifest to all itself.
@@ -581,9 +589,7 @@ class ExchangeMachine:
     def _members_now(self, event: ev.RosterUpdated, now: float) -> list[TransferEffect]:
         self.live = MappingProxyType(dict(event.live))
         self.dead = event.dead
-        self._attendance.update(
-            event.live, self.round, dead=event.dead, left=event.left, revoked=event.revoked
-        )
+        self._record_attendance(event)
         effects = self._update_wanted_chunks()
         newcomers = event.live.keys() - self._members
         self._members.update(newcomers)
@@ -596,6 +602,11 @@ class ExchangeMachine:
         for data, via in parked.items():
             effects.extend(self._manifest(data, via, now))
         return effects
+
+    def _record_attendance(self, roster: ev.RosterUpdated) -> None:
+        self._attendance.update(
+            roster.live, self.round, dead=roster.dead, left=roster.left, revoked=roster.revoked
+        )
 
     def _update_wanted_chunks(self) -> list[TransferEffect]:
         """Choose again which chunks to fetch, because the round or the members have changed.
@@ -626,6 +637,11 @@ class ExchangeMachine:
         return effects
 
     @property
+    def group(self) -> Mapping[PeerId, int]:
+        """The part of ``live`` whose manifests reach this peer: all, unless a swarm has groups."""
+        return self.live
+
+    @property
     def has_too_few_members(self) -> bool:
         """Whether there are too few live members for an exchange."""
         return len(self.live) < self.terms.min_members
@@ -637,8 +653,15 @@ class ExchangeMachine:
         """
         if self.clock is None or self._latest_rounds.furthest <= self.round + 1:
             return False
-        others = self.live.keys() - {self.local}
-        return self._latest_rounds.has_passed(self.round, others, self.clock.quorum(len(self.live)))
+        has_passed, quorum = self._latest_rounds.has_passed, self.clock.quorum
+        return any(
+            has_passed(self.round, set(members) - {self.local}, quorum(len(members)))
+            for members in self._observed_members()
+        )
+
+    def _observed_members(self) -> Iterable[Collection[PeerId]]:
+        """Sets of members of which a quorum can leave this peer behind."""
+        return (self.live,)
 
     # --- rounds ------------------------------------------------------------------------------
 
@@ -829,7 +852,7 @@ class ExchangeMachine:
         if clock is None or self.phase in ("missed", "closed"):
             return []
         effects: list[ExchangeEffect] = []
-        change = clock.advance(self.live.keys(), now)
+        change = clock.advance(self.group.keys(), now)
         if change is not None:
             effects.append(self._report_deadline(change, now))
         if self.phase != "exchanging":
@@ -929,6 +952,10 @@ class ExchangeMachine:
             without_late=self._is_late and self.round == self.total,
         )
 
+    def _was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
+        """Whether the round's result has nothing of any other member."""
+        return all(each.manifest.owner == self.local for each in contributions)
+
     def _close_round(self, closed_by: str) -> list[ExchangeEffect]:
         assert self.clock is not None
         self.phase = "closed"
@@ -956,7 +983,7 @@ class ExchangeMachine:
             )
         )
         completeness = progress.completeness
-        if all(each.manifest.owner == self.local for each in contributions):
+        if self._was_cut_off(contributions):
             completeness = 0.0  # not 1, although nothing was announced: this peer was cut off
             closed_by = "alone" if len(self.live) == 1 else closed_by
         absentees = Absentees()

@@ -63,6 +63,9 @@ TIMER_DELAY_WEIGHT = 1 / 16  # of a new sample, so that a single delay has littl
 FetcherView = Callable[[PeerId, KnownUpdate], tuple[Bitfield | None, Bitfield]]
 """The chunks of an update that a fetcher has announced (None if none), and those that it wants."""
 
+IsFor = Callable[[PeerId, Manifest], bool]
+"""Whether a fetcher has any use for a manifest."""
+
 _PENDING = attrgetter("pending")  # faster than a generator; evaluated twice for every event
 
 
@@ -90,7 +93,14 @@ class _Fetcher:
 class Announcer:
     """Decides what to announce to which fetcher, and when."""
 
-    def __init__(self, registry: UpdateRegistry, num_chunks: int, view: FetcherView) -> None:
+    def __init__(
+        self,
+        registry: UpdateRegistry,
+        num_chunks: int,
+        view: FetcherView,
+        is_for: IsFor = lambda peer, manifest: True,
+    ) -> None:
+        self._is_for = is_for
         self._registry = registry
         self._num_chunks = num_chunks
         self._view = view
@@ -103,7 +113,11 @@ class Announcer:
     def add_fetcher(self, peer: PeerId, oldest_round: int) -> list[TransferEffect]:
         """Add a connected fetcher and announce all updates since ``oldest_round`` to it."""
         self._fetchers[peer] = _Fetcher()
-        updates = [known for known in self._registry if known.manifest.round >= oldest_round]
+        updates = [
+            known
+            for known in self._registry
+            if known.manifest.round >= oldest_round and self._is_for(peer, known.manifest)
+        ]
         # Newest rounds first: a fetcher ignores announcements beyond a limit.
         updates.sort(key=lambda known: known.manifest.round, reverse=True)
         return [ToFetcher(peer, message) for message in _announcements(updates)]
@@ -180,17 +194,24 @@ class Announcer:
 
     def send_to_all(self, *manifests: Manifest) -> list[TransferEffect]:
         """Send manifests to every fetcher, such as two that prove an equivocation."""
-        return self._to_all([ManifestData(manifest.encode()) for manifest in manifests])
+        return [each for manifest in manifests for each in self.send_to(self._fetchers, manifest)]
+
+    def send_to(self, peers: Container[PeerId], manifest: Manifest) -> list[TransferEffect]:
+        """Send a manifest to some fetchers."""
+        message = ManifestData(manifest.encode())
+        return [ToFetcher(peer, message) for peer in self._audience(manifest) if peer in peers]
 
     def announce_update(self, known: KnownUpdate, *, with_manifest: bool) -> list[TransferEffect]:
         """Announce the held chunks of an update to every fetcher, after its manifest if new."""
         messages: list[Message] = [Availability((held_chunks(known),))]
         if with_manifest:
             messages.insert(0, ManifestData(known.manifest.encode()))
-        return self._to_all(messages)
+        return [
+            ToFetcher(peer, each) for peer in self._audience(known.manifest) for each in messages
+        ]
 
-    def _to_all(self, messages: Sequence[Message]) -> list[TransferEffect]:
-        return [ToFetcher(peer, message) for peer in sorted(self._fetchers) for message in messages]
+    def _audience(self, manifest: Manifest) -> list[PeerId]:
+        return [peer for peer in sorted(self._fetchers) if self._is_for(peer, manifest)]
 
     # --- chunks ------------------------------------------------------------------------------
 
@@ -218,8 +239,9 @@ class Announcer:
         Fetchers whose requests were rejected have marked these chunks as unavailable here.
         """
         for known in self._registry:
-            for chunk in known.held:
-                self.add_chunk(known.manifest.update, chunk)
+            if known.held.count:
+                audience = self._audience(known.manifest)
+                self.add_chunks_for(audience, known.manifest.update, *known.held)
 
     def announce(self, now: float) -> list[TransferEffect]:
         """Announce new chunks to the fetchers that can use them.

@@ -22,6 +22,7 @@ from p2pfl_torrent.core.transfer.manifest import (
     ChunkEntry,
     EncodedManifest,
     Hash,
+    Level,
     Manifest,
     ManifestHeader,
     SignedHeader,
@@ -33,14 +34,14 @@ from p2pfl_torrent.core.transfer.manifest import (
     split_manifest,
 )
 
-AVERAGE_VERSION = 3
 MAX_SOURCES = 1024  # updates in one manifest: one of each member
+MIN_WEIGHT = 2.0**-32  # of a group; far below that of any chunk of an update
 
 
 class AverageHeader(ManifestHeader, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The header of a manifest of averages. Its ``num_samples`` is 1."""
 
-    version: Annotated[int, msgspec.Meta(ge=AVERAGE_VERSION, le=AVERAGE_VERSION)]
+    version: Annotated[int, msgspec.Meta(ge=Level.GROUP.value, le=Level.TOTAL.value)]
 
 
 class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -56,15 +57,27 @@ class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     rows: Annotated[tuple[_Row, ...], msgspec.Meta(min_length=1)]
 
 
+class _CopyTable(_Table, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The table of a delegate's copies, with the group's weight for each row."""
+
+    weights: tuple[float, ...]
+
+
 class AveragedChunk(NamedTuple):
-    """The uncompressed file of a chunk's average, and the updates that it was computed from."""
+    """The uncompressed file of a chunk's average, and the updates that it was computed from.
+
+    Attributes:
+        weight: of these updates together; only a delegate's copy needs it.
+    """
 
     file: bytes | memoryview
     sources: tuple[UpdateId, ...]
+    weight: float = 0.0
 
 
 _header_decoder = msgspec.msgpack.Decoder(AverageHeader)
 _table_decoder = msgspec.msgpack.Decoder(_Table)
+_copy_table_decoder = msgspec.msgpack.Decoder(_CopyTable)
 
 
 def max_average_bytes(layout: Layout) -> int:
@@ -82,6 +95,7 @@ def make_average_manifest(
     signer: PeerId,
     base_hash: bytes,
     sign: Sign,
+    level: Level = Level.GROUP,
 ) -> Manifest:
     """Create and sign the manifest of one or more averages, given by chunk."""
     updates = sorted({update for average in averages.values() for update in average.sources})
@@ -92,13 +106,15 @@ def make_average_manifest(
             block_hashes(file, layout.block_size),
             Bitfield.from_indices(len(updates), map(index.__getitem__, sources)).to_bytes(),
         )
-        for chunk, (file, sources) in sorted(averages.items())
+        for chunk, (file, sources, _) in sorted(averages.items())
     )
     table = _Table(tuple(updates), rows)
+    if level is Level.COPY:
+        table = _CopyTable(table.updates, rows, tuple(averages[row.chunk].weight for row in rows))
     encoded = msgspec.msgpack.encode(table)
     size = sum(len(average.file) for average in averages.values())
     table_hash = hashlib.sha256(encoded).digest()
-    header = AverageHeader(AVERAGE_VERSION, swarm, round, signer, base_hash, 1, size, table_hash)
+    header = AverageHeader(level.value, swarm, round, signer, base_hash, 1, size, table_hash)
     raw = header.encode()
     signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))
     wire = msgspec.msgpack.encode(EncodedManifest(raw, signed.signature, encoded))
@@ -112,7 +128,7 @@ def decode_update_or_average(
     if len(data) > max_average_bytes(layout):
         raise RemoteProtocolError(f"manifest of {len(data)} bytes")
     wire = split_manifest(data)
-    if wire.header[1:2] != bytes([AVERAGE_VERSION]):  # the first field, after the array's length
+    if wire.header[1:2] == bytes([Level.UPDATE]):  # the first field, after the array's length
         return decode_manifest(
             data, layout=layout, swarm=swarm, verify=verify, max_num_samples=max_num_samples
         )
@@ -123,8 +139,20 @@ def decode_update_or_average(
         raise RemoteProtocolError(f"averages not signed by {header.owner}")
     if hashlib.sha256(wire.table).digest() != header.table_hash:
         raise RemoteProtocolError("table of averages is not the one that was signed")
-    table = decode_canonical(_table_decoder, wire.table, "table of averages")
+    if header.version == Level.COPY:
+        table: _Table = _decode_copies(wire.table, max_num_samples)
+    else:
+        table = decode_canonical(_table_decoder, wire.table, "table of averages")
     return _to_manifest(SignedHeader(header, wire.header, wire.signature), table, layout, data)
+
+
+def _decode_copies(data: bytes, max_num_samples: int) -> _CopyTable:
+    table = decode_canonical(_copy_table_decoder, data, "table of copies")
+    most = 2.0 * max_num_samples * len(table.updates)  # importance can double a weight
+    is_valid = all(MIN_WEIGHT <= weight <= most for weight in table.weights)
+    if not is_valid or len(table.weights) != len(table.rows):
+        raise RemoteProtocolError("copies without weights, or with impossible ones")
+    return table
 
 
 def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: bytes) -> Manifest:
@@ -146,4 +174,5 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
         sources[row.chunk] = tuple(UpdateId(table.updates[place]) for place in counted)
     if sum(entry.size for entry in entries) != signed.header.payload_bytes:
         raise RemoteProtocolError("payload_bytes is not the sum of the averages")
-    return Manifest(signed, tuple(entries), wire, sources)
+    weights = dict(zip(chunks, table.weights, strict=True)) if isinstance(table, _CopyTable) else {}
+    return Manifest(signed, tuple(entries), wire, sources, weights)

@@ -70,6 +70,7 @@ class Downloader:
         self._num_chunks = num_chunks
         self._manifest_requests = ManifestRequests(num_chunks)
         self._holders: dict[PeerId, _Holder] = {}
+        self._announced: dict[UpdateId, Bitfield] = {}  # by any holder; a cache
         self.bytes_received: dict[UpdateId, int] = {}
         self.bytes_duplicate = 0
         self.requests_sent = 0
@@ -94,7 +95,8 @@ class Downloader:
 
     def remove_holder(self, peer: PeerId) -> None:
         """Remove a holder that disconnected. Its open requests can go to other holders."""
-        self._holders.pop(peer, None)
+        if self._holders.pop(peer, None) is not None:
+            self._announced.clear()
         self._picker.remove_holder(peer)
         self._manifest_requests.remove_peer(peer)
 
@@ -105,7 +107,11 @@ class Downloader:
 
     def is_announced(self, update: UpdateId, chunk: int) -> bool:
         """Whether any holder announced a chunk of an update."""
-        return any(chunk in holder.announced.get(update, ()) for holder in self._holders.values())
+        announced = self._announced.get(update)
+        if announced is None:
+            chunks = (k for each in self._holders.values() for k in each.announced.get(update, ()))
+            announced = self._announced[update] = Bitfield.from_indices(self._num_chunks, chunks)
+        return chunk in announced
 
     def merged_by_peer(
         self, update: UpdateId, before: int, members: Container[PeerId]
@@ -162,8 +168,11 @@ class Downloader:
         if merged_in:
             holder.merged_in[update] = merged_in
         chunks = list(chunks)
+        by_any = self._announced.get(update)
         for chunk in chunks:
             announced.add(chunk)
+            if by_any is not None:
+                by_any.add(chunk)
         self._picker.holder_has(peer, update, chunks)
 
     def add_header(self, update: UpdateId, round: int) -> None:
@@ -210,6 +219,7 @@ class Downloader:
     def remove_update(self, update: UpdateId) -> list[TransferEffect]:
         """Stop downloading an update, and forget what holders announced of it."""
         self.bytes_received.pop(update, None)
+        self._announced.pop(update, None)
         for holder in self._holders.values():
             holder.announced.pop(update, None)
             holder.merged_in.pop(update, None)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from functools import cached_property
 from typing import Annotated, NewType, TypeVar
 
@@ -33,6 +34,21 @@ UpdateId = NewType("UpdateId", bytes)
 """Identifies an update: the SHA-256 of its manifest's header."""
 
 Hash = Annotated[bytes, msgspec.Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
+
+
+class Level(IntEnum):
+    """What the chunks of a manifest are. The value is the version in its header.
+
+    UPDATE: a member's trained weights.
+    GROUP: averages of the updates of one group; of all updates, if the swarm has no groups.
+    COPY: a delegate's copies of its group's averages, for the other groups.
+    TOTAL: averages of the copies of all groups.
+    """
+
+    UPDATE = VERSION
+    GROUP = 3
+    COPY = 4
+    TOTAL = 5
 
 
 class ManifestHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -131,12 +147,14 @@ class Manifest:
         wire: the encoded manifest, kept so that it is encoded once for all peers.
         sources: empty for an update. In a manifest of averages (``average_manifest``), for each
             chunk that it has, the updates that the average was computed from.
+        weights: in a manifest of copies, for each chunk, the sum of the weights of these updates.
     """
 
     signed: SignedHeader
     entries: tuple[ChunkEntry, ...]
     wire: bytes
     sources: Mapping[int, tuple[UpdateId, ...]] = field(default_factory=dict, compare=False)
+    weights: Mapping[int, float] = field(default_factory=dict, compare=False)
 
     @cached_property
     def update(self) -> UpdateId:
@@ -163,6 +181,11 @@ class Manifest:
         """The importance rank of each chunk; 0 is the least important."""
         return tuple(entry.rank for entry in self.entries)
 
+    @cached_property
+    def level(self) -> Level:
+        """What the chunks are."""
+        return Level(self.header.version)
+
     @property
     def has_averages(self) -> bool:
         """Whether this is a manifest of averages, not of an update."""
@@ -180,9 +203,8 @@ class Manifest:
 
 def max_wire_bytes(layout: Layout) -> int:
     """Upper bound on the size of an encoded manifest, with every chunk at its largest."""
-    blocks = sum(layout.count_blocks(layout.file_bounds(chunk.index)[1]) for chunk in layout.chunks)
     slices = sum(len(chunk.slices) for chunk in layout.chunks)
-    return 2048 + HASH_BYTES * blocks + 24 * slices + 32 * len(layout.chunks)
+    return 2048 + HASH_BYTES * layout.max_blocks + 24 * slices + 32 * len(layout.chunks)
 
 
 def block_hashes(data: bytes | memoryview, block_size: int) -> bytes:

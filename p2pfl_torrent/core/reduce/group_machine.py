@@ -1,0 +1,210 @@
+"""The exchange machine of the mode ``reduce`` for a swarm with groups.
+
+The way of a chunk:
+
+1. Each group averages it, as a swarm without groups does. Only the group's delegate for the chunk
+   fetches that average.
+2. The delegate signs a copy, with the weight of all updates in it.
+3. A committee of delegates averages the copies of all groups, and confirms this *total*.
+4. The total goes back the same way: to the delegates, to the committee of each group, and from
+   there to all members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from typing import Any
+
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.membership.groups import form_groups
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.duties import DelegateDuties, Duties
+from p2pfl_torrent.core.reduce.group_result import GroupResult
+from p2pfl_torrent.core.reduce.reduce_machine import NUM_FOLLOWERS, ReduceMachine, followers
+from p2pfl_torrent.core.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, UNCONFIRMED_AFTER
+from p2pfl_torrent.core.reduce.tally import SIGNATURES_NEEDED
+from p2pfl_torrent.core.reduce.totals import SectionCommittees, TotalState
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.rounds.attendance import Attendance
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+
+# A delegate takes an unconfirmed average of its group if it must, and needs time to pass it on.
+GRACE_PERIODS_IN_GROUP = UNCONFIRMED_AFTER + 1
+NUM_FOLLOWERS_OUTSIDE = 2  # in other groups; so totals reach a group whose delegate is silent
+
+
+def machine_class(terms: Terms) -> type[ExchangeMachine]:
+    """The kind of exchange machine that a swarm's mode and topology need."""
+    if not MODES[terms.mode].has_committees:
+        return ExchangeMachine
+    return GroupMachine if terms.topology.groups > 1 else ReduceMachine
+
+
+class GroupMachine(ReduceMachine):
+    """A ``ReduceMachine`` that averages in its own group, and takes the totals of all groups.
+
+    Attributes:
+        totals: what this peer knows of the round's totals; ``state`` is about its group.
+    """
+
+    grace_periods = GRACE_PERIODS_IN_GROUP + GRACE_PERIODS_AFTER_COLLECTING
+    _result: GroupResult
+
+    def __init__(self, **arguments: Any) -> None:
+        local, terms = arguments["local"], arguments["genesis"].terms
+        self._groups = form_groups((local,), terms.topology, terms.seed)
+        self._group = {local: 1}
+        self._followers_outside: list[PeerId] = []
+        self._sections: SectionCommittees | None = None
+        self.group_number: int = self._groups.group_of(local)
+        super().__init__(**arguments)
+        self._attendance = Attendance(client_num=0)  # a group has no configured size
+
+    @property
+    def group(self) -> Mapping[PeerId, int]:
+        """As ``ExchangeMachine.group``."""
+        return self._group
+
+    def _is_in_group(self, peer: PeerId) -> bool:
+        return self._groups.group_of(peer) == self.group_number
+
+    def _delegates(self) -> Set[PeerId]:
+        group = self.group_number
+        return {each[group] for each in self._groups.delegates if group in each}
+
+    def _is_delegate(self, chunk: int) -> bool:
+        return self.totals.committees.delegates(chunk).get(self.group_number) == self.local
+
+    # --- members and rounds ------------------------------------------------------------------
+
+    def _begin_round(self) -> None:
+        super()._begin_round()
+        self.totals = TotalState(
+            local=self.local,
+            round=self.round,
+            registry=self.registry,
+            downloader=self.downloader,
+            live=self.live,
+            committees=self._choose_sections(),
+            spread_seconds=GRACE_PERIODS_AFTER_COLLECTING * self.state.grace_period,
+            grace_period=self.state.grace_period,
+            is_robust=False,
+        )
+        self._states.append(self.totals)
+        self._duties[Level.COPY] = DelegateDuties(
+            self.state, self.layout, weight=self._weight, is_delegate=self._is_delegate
+        )
+        self._duties[Level.TOTAL] = Duties(
+            self.totals,
+            self.layout,
+            level=Level.TOTAL,
+            weight=lambda copies, chunk: copies.weights[chunk],
+            is_linear=True,
+            secret=self._rng.randbytes(32),
+        )
+        self._result = GroupResult(self.totals, self.state, self.layout)
+
+    def _choose_sections(self) -> SectionCommittees:
+        seed, num_chunks = self._agreed.seed, len(self.layout.chunks)
+        self._sections = SectionCommittees(
+            seed, self.round, num_chunks, self._groups, self.live, self._sections
+        )
+        return self._sections
+
+    def _update_committees(self, now: float) -> None:
+        super()._update_committees(now)
+        self.totals.set_members(self.live, self._choose_sections(), now)
+
+    def _arrange_members(self, live: Mapping[PeerId, int]) -> None:
+        self._groups = form_groups(tuple(live), self._agreed.topology, self._agreed.seed)
+        own_group = self._groups.members.get(self.group_number, ())
+        self._group = {peer: live[peer] for peer in own_group}
+        self._followers = followers(self.local, own_group, NUM_FOLLOWERS)
+        self._followers_outside = [
+            peer
+            for delegates in self._groups.colleagues(self.local)
+            for peer in followers(self.local, delegates, NUM_FOLLOWERS_OUTSIDE)
+        ]
+
+    def _neighbours(self) -> Set[PeerId]:
+        return set(self._group).union(*self._groups.colleagues(self.local))
+
+    def _observed_members(self) -> Iterable[Collection[PeerId]]:
+        """Also delegates, since a whole group can be left behind."""
+        return self._group, self._delegates(), *self._groups.colleagues(self.local)
+
+    def _record_attendance(self, roster: ev.RosterUpdated) -> None:
+        gone = (roster.dead, roster.left, roster.revoked)
+        dead, left, revoked = (frozenset(filter(self._is_in_group, each)) for each in gone)
+        super()._record_attendance(ev.RosterUpdated(self._group, dead, left, revoked))
+
+    def _was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
+        return super()._was_cut_off(contributions) and not self._result.has_other_groups()
+
+    # --- who gets which manifests and chunks -------------------------------------------------
+
+    def _is_for(self, peer: PeerId, manifest: Manifest) -> bool:
+        if manifest.level is Level.TOTAL:
+            return True
+        group = self._groups.group_of(peer)
+        if group == self._groups.group_of(manifest.owner):
+            return True
+        if manifest.level is not Level.COPY:
+            return False
+        # Members learn at different times that one has become a delegate.
+        return manifest.owner == self.local or peer == self.local or not self._is_in_group(peer)
+
+    def _streams_work(self, since: float) -> bool:
+        return True  # gossip would carry this peer's manifest to all groups
+
+    def _forward_manifest(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
+        manifest = known.manifest
+        if manifest.level is Level.TOTAL or self._is_in_group(manifest.owner):
+            self.announcer.add_chunks_for(self._followers, manifest.update)
+        if manifest.level is Level.TOTAL or (
+            manifest.level is Level.COPY and any(map(self._is_delegate, manifest.sources))
+        ):
+            self.announcer.add_chunks_for(self._followers_outside, manifest.update)
+        if manifest.level is Level.TOTAL and via == manifest.owner and not self._is_in_group(via):
+            return self.announcer.send_to(self._group, manifest)
+        return []
+
+    def _announce_signed(self, known: KnownUpdate) -> list[TransferEffect]:
+        manifest = known.manifest
+        if manifest.level is not Level.TOTAL:
+            return super()._announce_signed(known)
+        for chunk in manifest.sources:
+            delegates = self.totals.committees.delegates(chunk).values()
+            recipients = *delegates, *self._next_recipients(manifest, chunk)
+            self.announcer.add_chunks_for(recipients, manifest.update, chunk)
+        return self.announcer.send_to_all(manifest)
+
+    def _count_signatures(self, manifest: Manifest, now: float) -> None:
+        if manifest.level is Level.GROUP:
+            super()._count_signatures(manifest, now)
+        elif manifest.level is Level.COPY:
+            self.totals.add_copies(manifest)
+        else:
+            self.totals.tally.add(manifest, self.totals.committees, now)
+
+    def _committee(self, level: Level, chunk: int) -> tuple[PeerId, ...]:
+        return (self.totals if level is Level.TOTAL else self.state).committees.of(chunk)
+
+    def _next_recipients(self, averages: Manifest, chunk: int) -> Iterable[PeerId]:
+        if averages.level is Level.COPY:
+            return ()
+        if averages.level is Level.GROUP:  # only the next signer and the delegate may need it
+            return () if averages.owner in self.live else self._group
+        if averages.owner not in self.live:
+            return self._neighbours()
+        # The group's committees were chosen by their uplinks, and the delegates were not.
+        spreaders = self.state.committees.of(chunk)[:SIGNATURES_NEEDED]
+        if self.local in spreaders:
+            return *self._group, *self._followers_outside
+        if self._is_delegate(chunk):
+            return *spreaders, *self._followers_outside
+        return () if self._has_slow_uplink() else (*self._followers, *self._followers_outside)
