@@ -24,7 +24,9 @@ from p2pfl_torrent.peer.control_variate_store import ControlVariateStore
 from p2pfl_torrent.peer.importance_scorer import ImportanceScorer, LastDelivered
 from p2pfl_torrent.store import Checkpoints, Store
 
-WRITTEN_AT_A_TIME = 1 << 20  # bytes of an update between two turns of the network: under 1 ms
+# Bytes of an update between two pauses for other tasks: some milliseconds. On a peer that is busy
+# receiving, each pause is long, and all members wait for this update.
+WRITTEN_AT_A_TIME = 4 << 20
 
 _Encoded = Callable[[int, UnsentWriter | None], list[bytes | memoryview]]
 """Makes one chunk's file in parts, given the chunk's index and a taker of what is left out."""
@@ -181,6 +183,7 @@ class UpdatePublisher:
     async def _store_chunks(self, manifest: Manifest, encoded: _Encoded) -> None:
         """Store an update of our own, manifest first; nothing of it stays if that fails."""
         self._store.put_manifest(manifest)
+        since_pause = 0
         try:
             for index in range(len(self._layout.chunks)):
                 offset = 0
@@ -192,7 +195,10 @@ class UpdatePublisher:
                     for begin in range(0, len(part), WRITTEN_AT_A_TIME):
                         piece = part[begin : begin + WRITTEN_AT_A_TIME]
                         self._store.write(manifest.update, index, offset + begin, piece)
-                        await trio.lowlevel.checkpoint()
+                        since_pause += len(piece)
+                        if since_pause >= WRITTEN_AT_A_TIME:
+                            since_pause = 0
+                            await trio.lowlevel.checkpoint()
                     offset += len(part)
                 self._store.complete_chunk(manifest.update, index, self._local)
             self._store.flush()

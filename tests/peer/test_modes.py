@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import torch
+import trio
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ChunkReceived, EdgeChanged, RoundStarted
+from p2pfl_torrent.store import Store
 from tests.peer.swarms import Member, all_done, swarm
 from tests.peer.test_straggler import Straggler
 
@@ -110,6 +112,30 @@ async def test_groups_give_all_the_average_and_each_peer_reports_its_own_group()
         assert (set(report.counted), report.expected) == (group, len(group))
         assert (report.closed_by, report.alone) == ("complete", False)
     assert len({member.reports[-1].model_hash for member in members}) == 1
+
+
+async def test_other_tasks_do_not_delay_an_update_once_for_each_chunk(monkeypatch) -> None:
+    steps: list[int] = []  # of the event loop, at each chunk that its owner stores
+    counter, complete_chunk = StepCounter(), Store.complete_chunk
+
+    def record(store, update, chunk, source):
+        steps.append(counter.steps)
+        complete_chunk(store, update, chunk, source)
+
+    monkeypatch.setattr(Store, "complete_chunk", record)
+    trio.lowlevel.add_instrument(counter)
+    async with swarm(2, federate={"total_round_num": 1}) as members:
+        await all_done(members)
+    num_chunks = len(members[0].swarm_member.layout.chunks)
+    assert num_chunks > 1
+    assert len(set(steps[:num_chunks])) == 1
+
+
+class StepCounter(trio.abc.Instrument):
+    steps = 0
+
+    def before_task_step(self, task) -> None:
+        self.steps += 1
 
 
 async def test_a_chunk_with_too_few_versions_is_not_changed_and_counted() -> None:
