@@ -197,6 +197,7 @@ class SwarmTrial:
                 },
                 index,
                 self.size / 1e6,
+                samples_memory=False,
                 network={
                     "listen": [f"/ip4/{self.places[index].address}/tcp/0"],
                     "uplink": 8 * self.goodputs[index].up / MBIT,

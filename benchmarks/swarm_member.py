@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -48,6 +48,7 @@ class MemberSpec:
         network: the section ``network``, without the bootstrap addresses.
         start_seed: of its start weights. With another than the swarm's, it fetches those.
         waits: whether it listens, but neither serves nor dials before it receives a first line.
+        samples_memory: whether it looks for its peak during an exchange, which takes CPU time.
     """
 
     config: dict[str, object]
@@ -56,6 +57,7 @@ class MemberSpec:
     tensors: int = 20
     start_seed: int = 0
     waits: bool = False
+    samples_memory: bool = True
     network: dict[str, object] = field(default_factory=dict)
 
 
@@ -152,7 +154,7 @@ async def member(spec: MemberSpec) -> None:
             print_json(trained=True, idle=anonymous_bytes(), leads=len(chunks_led(node)))
             if (line := (await next_line()).strip()).startswith("die "):
                 die_in(node, line.removeprefix("die "))
-            with peak_memory() as peak:
+            with peak_memory() if spec.samples_memory else nullcontext(PeakMemory()) as peak:
                 row = await _exchange(node, update)
             del update
             print_json(**row, peak=peak.bytes)

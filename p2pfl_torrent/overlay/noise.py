@@ -10,7 +10,8 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable
-from socket import IPPROTO_TCP, TCP_NOTSENT_LOWAT
+from contextlib import suppress
+from socket import IPPROTO_TCP, SO_RCVLOWAT, SOL_SOCKET, TCP_NOTSENT_LOWAT
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import trio
@@ -98,6 +99,7 @@ class NoiseSession(BaseSession):
         self._undecrypted = self._tcp.take_buffered()  # received but not decrypted yet
         self._received_end = 0  # number of bytes in the receive buffer
         self._slice_end = 0.0  # when other tasks have to run
+        self._wake_at_bytes = 1  # the socket's SO_RCVLOWAT
         self._plaintext = bytearray()  # plaintext for read()
         self._broken: str | None = None  # why the connection can no longer be used
         self._reading_failed: str | None = None  # why nothing more can be received
@@ -161,7 +163,18 @@ class NoiseSession(BaseSession):
                 raise SessionBroken("the connection ended within a message")
             return 0
 
+    def _wake_when_message_is_here(self) -> None:
+        """Let the kernel collect the rest of a message: a slow link delivers it in many packets."""
+        have, missing = self._undecrypted, 1
+        if len(have) >= LENGTH_BYTES:
+            missing = LENGTH_BYTES + int.from_bytes(have[:LENGTH_BYTES], "big") - len(have)
+        if missing != self._wake_at_bytes:
+            self._wake_at_bytes = missing
+            with suppress(OSError):  # the socket is closed, which the next read reports
+                self._socket.setsockopt(SOL_SOCKET, SO_RCVLOWAT, missing)
+
     async def _wait_readable(self) -> None:
+        self._wake_when_message_is_here()
         try:
             await trio.lowlevel.wait_readable(self._socket.fileno())
         except (trio.ClosedResourceError, OSError, ValueError) as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -25,7 +26,7 @@ from p2pfl_torrent.core.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import importance_factor
 from p2pfl_torrent.core.rounds.exchange_events import ExchangeEffect
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
 from p2pfl_torrent.core.rounds.round_clock import RoundClock
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress, should_extend
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
@@ -38,6 +39,7 @@ from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 MAX_MANIFESTS = 256  # of averages by one member in a round; a correct one needs a few dozen
 MAX_SIGNATURES = 2  # by one member in a round, times the chunks; a correct member signs each once
 MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it checks each about once
+REQUEST_SECONDS = 4.0  # as in ``PickerPolicy``. Each holder is slow, since many share its uplink
 NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
 
 
@@ -64,11 +66,12 @@ class ReduceMachine(ExchangeMachine):
     """
 
     decode_manifest = staticmethod(decode_update_or_average)
-    fetches_in_order = True  # so that some averages can spread while others are still collected
     grace_periods: ClassVar[int] = GRACE_PERIODS_AFTER_COLLECTING
 
-    def __init__(self, **arguments: Any) -> None:
-        super().__init__(**arguments)
+    def __init__(self, *, policy: ExchangePolicy, **arguments: Any) -> None:
+        # In order, so that some averages can spread while others are still collected.
+        picker = dataclasses.replace(policy.picker, in_order=True, request_seconds=REQUEST_SECONDS)
+        super().__init__(policy=dataclasses.replace(policy, picker=picker), **arguments)
         self._agreed: Terms = arguments["genesis"].terms
         self._rng = arguments["rng"]
         self._uplinks = {self.local: self._policy.uplink} if self._policy.uplink else {}

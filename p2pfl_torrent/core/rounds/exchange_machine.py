@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
@@ -170,7 +170,6 @@ class ExchangeMachine:
     """
 
     decode_manifest: ClassVar[DecodeManifest] = staticmethod(decode_manifest)
-    fetches_in_order: ClassVar[bool] = False  # as ``PickerPolicy.in_order``
     group_number: int | None = None
 
     def __init__(
@@ -201,8 +200,7 @@ class ExchangeMachine:
             len(layout.chunks),
         )
         self.mode = make_mode(mode, local, (local,))
-        picking = replace(policy.picker, in_order=self.fetches_in_order)
-        self.picker = Picker(layout=layout, policy=picking, rng=rng)
+        self.picker = Picker(layout=layout, policy=policy.picker, rng=rng)
         self.reputation = Reputation()
         uploads = UploadQueue(
             policy.uploads, rng, self.picker.bytes_received, self.registry.owner_of
