@@ -43,6 +43,17 @@ def test_whose_update_counted_is_what_most_peers_merged() -> None:
     assert attendance.lacking == {IDS[3]: "absent"}
 
 
+def test_the_attendance_of_a_swarm_with_groups_is_that_of_all_groups() -> None:
+    run, everybody = a_run(4), owners("complete", "complete", "absent", "complete")
+    for peer, group in zip(run.peers.values(), (0, 0, 0, 1), strict=True):
+        seen = everybody[3:] if group else everybody[:3]
+        peer.handle_event(RoundFinished(report(1, owners=seen, expected=len(seen), group=group)))
+    attendance = run.attendance(1)
+    assert attendance is not None
+    assert attendance.counted == {IDS[0], IDS[1], IDS[3]}
+    assert (attendance.lacking, attendance.expected) == ({IDS[2]: "absent"}, 4)
+
+
 def test_equal_entries_of_round_reports_are_stored_once() -> None:
     run = a_run(2)
     for peer in run.peers.values():

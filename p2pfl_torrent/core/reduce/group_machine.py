@@ -148,6 +148,7 @@ class GroupMachine(ReduceMachine):
     # --- who gets which manifests and chunks -------------------------------------------------
 
     def _is_for(self, peer: PeerId, manifest: Manifest) -> bool:
+        """Totals are for all, copies also for delegates, and the rest for the signer's group."""
         if manifest.level is Level.TOTAL:
             return True
         group = self._groups.group_of(peer)
@@ -155,7 +156,7 @@ class GroupMachine(ReduceMachine):
             return True
         if manifest.level is not Level.COPY:
             return False
-        # Members learn at different times that one has become a delegate.
+        # Any neighbour in another group may be a delegate: rosters differ for a moment.
         return manifest.owner == self.local or peer == self.local or not self._is_in_group(peer)
 
     def _streams_work(self, since: float) -> bool:

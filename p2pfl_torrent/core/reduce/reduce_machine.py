@@ -133,6 +133,7 @@ class ReduceMachine(ExchangeMachine):
         self.state.set_members(self.group, self._committees, now)
 
     def _committee(self, level: Level, chunk: int) -> tuple[PeerId, ...]:
+        """The members that sign a chunk's averages of this level."""
         return self._committees.of(chunk)
 
     def _has_slow_uplink(self) -> bool:
@@ -225,6 +226,7 @@ class ReduceMachine(ExchangeMachine):
         return super()._members_now(event, now)
 
     def _arrange_members(self, live: Mapping[PeerId, int]) -> None:
+        """Work out what follows from a new roster, before it becomes ``live``."""
         self._followers = followers(self.local, live, NUM_FOLLOWERS)
 
     def _neighbours(self) -> Set[PeerId]:
@@ -266,6 +268,7 @@ class ReduceMachine(ExchangeMachine):
         return [ev.StoreManifest(manifest), *self._forward_manifest(known, via)]
 
     def _accepts(self, manifest: Manifest) -> bool:
+        """Whether a manifest is of use here, and within its signer's limits."""
         if not self._is_for(self.local, manifest):
             return False
         if not manifest.has_averages:
