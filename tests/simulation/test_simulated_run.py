@@ -91,6 +91,7 @@ def test_a_failed_run_is_printed_with_its_mode(
         seeds=None,
         mode="fragment",
         secure_sums=False,
+        group_size=0,
         mishap=["1.0 slow 0.0 1.0"],
         jobs=1,
         json=None,
