@@ -14,7 +14,7 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig, RoundReport
-from p2pfl_torrent.core.user_events import Joined
+from p2pfl_torrent.core.user_events import Joined, WaitingForMembers
 from p2pfl_torrent.peer.peer_identity import identity_of
 
 TEST_TIMEOUT = 100.0
@@ -79,6 +79,14 @@ async def run_first_rounds(sites: Sequence[Site], until: int = FIRST_ROUNDS) -> 
                 nursery.start_soon(site.take_part, site.peer(bootstrap, len(sites)), until)
 
 
+async def until_not_alone(events) -> None:
+    """Wait until a peer reports that it waits together with another one."""
+    while not any(  # noqa: ASYNC110
+        isinstance(event, WaitingForMembers) and event.members > 1 for event in events.drain()
+    ):
+        await trio.sleep(0.01)
+
+
 async def until_joined(peer: AsyncPeer) -> None:
     """Wait until a peer has found its swarm."""
     events = peer.events()
@@ -135,9 +143,12 @@ async def test_a_member_without_its_rounds_takes_part_in_the_next_one(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(behind.take_part, late)
             await until_joined(late)
+            events = late.events()
             for site in others:
                 peer = site.peer([other.address for other in sites if other is not site], 4)
                 nursery.start_soon(site.take_part, peer, ROUNDS, trained)
+                if site is others[0]:  # else it may first see them when they have begun again
+                    await until_not_alone(events)
             while late._node.round != FIRST_ROUNDS + 1:  # noqa: ASYNC110 - there is no event to wait for
                 await trio.sleep(0.01)
             trained.set()
