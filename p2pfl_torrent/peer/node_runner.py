@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import trio
 from exceptiongroup import BaseExceptionGroup
@@ -77,18 +77,21 @@ async def _not_cancelled_with_block(manager: AbstractAsyncContextManager[T]) -> 
 
     So the code that handles the block's cancellation can still use the manager's value.
     """
-    block_ended = trio.Event()
+    values: list[T] = []
+    entered, block_ended = trio.Event(), trio.Event()
 
-    async def run_manager(task_status: Any) -> None:
+    async def run_manager() -> None:
         with trio.CancelScope(shield=True):
             async with manager as value:
-                task_status.started(value)
+                values.append(value)
+                entered.set()
                 await block_ended.wait()
 
     async with trio.open_nursery() as nursery:
-        value: T = await nursery.start(run_manager)
+        nursery.start_soon(run_manager)  # a cancelled ``start`` would wait for the task's end
         try:
-            yield value
+            await entered.wait()
+            yield values[0]
         finally:
             block_ended.set()
 

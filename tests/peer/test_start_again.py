@@ -156,3 +156,12 @@ async def test_a_member_without_its_rounds_takes_part_in_the_next_one(
         [report] = [report for report in site.reports if report.round == FIRST_ROUNDS + 1]
         assert {owner.trained_round for owner in report.owners} == {FIRST_ROUNDS + 1}
         assert len(report.owners) == len(sites)
+
+
+@pytest.mark.timeout(60)
+async def test_a_peer_can_be_cancelled_while_it_starts(tmp_path: Path) -> None:
+    with trio.CancelScope() as scope:
+        scope.cancel()
+        async with Site(tmp_path, 1).peer([], 2):
+            pytest.fail("it has started")
+    assert scope.cancelled_caught
