@@ -82,7 +82,7 @@ def rate_candidates(
 
 
 class Signers(Protocol):
-    """Who is to sign the averages of each chunk; see ``Committees``."""
+    """Names the members that sign the averages of each chunk; see ``Committees``."""
 
     def of(self, chunk: int) -> tuple[PeerId, ...]: ...
 

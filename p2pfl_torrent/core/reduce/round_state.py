@@ -30,7 +30,7 @@ GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had t
 UNCONFIRMED_AFTER = 3  # grace periods after collecting
 
 Contributor = PeerId | int
-"""Who has one part in an average: a member, or in a total the group with this number."""
+"""The source of one input: a member for an average, the number of a group for a total."""
 
 
 class RoundState:
