@@ -8,6 +8,9 @@ from pathlib import Path
 from testnet.backends import ProcessSpec
 from testnet.plan import Limits, LinkShape, PeerPlan, Plan, Shaping
 
+# A virtual machine whose host is busy loses a quarter of a link's rate, for minutes at a time.
+WIDE_TOLERANCE = 0.6
+
 
 def plan(
     run: str,

@@ -14,8 +14,10 @@ from p2pfl_torrent.progress.display import create_console
 from testnet.backends import plain_processes
 from testnet.cgroups import hierarchies
 from testnet.launcher import FleetJob, run_fleet
+from testnet.network import measure
 from testnet.plan import Limits, LinkShape
 from testnet.testnet_errors import TestnetError, Unavailable
+from tests.testnet.fleets import WIDE_TOLERANCE
 from tests.testnet.plans import a_plan
 
 DEVICES = ("phone", "raspberry_pi")
@@ -51,7 +53,7 @@ def a_job(
             "task": {"recipe": "digits"},
         }
     )  # fmt: skip
-    return FleetJob(plan, b"# a test's fleet\n", config, "full", faults)
+    return FleetJob(plan, b"# a test's fleet\n", config, "full", faults, WIDE_TOLERANCE)
 
 
 def _limits_hold() -> bool:
@@ -66,6 +68,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run the fleet, and return an exit code."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     plain_processes.COPIED = 1  # fork even few peers: otherwise each would import for seconds
+    measure.ECHO_SECONDS = 0.5
     run, backend, peers, *faults = arguments
     tables = json.loads(faults[0]) if faults else []
     try:

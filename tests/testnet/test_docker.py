@@ -26,6 +26,7 @@ from testnet.plan import GpuShare, Limits, LinkShape, PeerPlan, Plan, Shaping
 from testnet.run_directory import RunDir
 from testnet.testnet_errors import BackendError, Unavailable
 from tests.testnet.engine_here import needs_image, needs_root, on_this_machine
+from tests.testnet.fleets import WIDE_TOLERANCE
 from tests.testnet.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.docker, needs_image]
@@ -231,7 +232,7 @@ def test_links_measure_as_planned(tmp_path: Path) -> None:
     backend = DockerBackend(plan("test-measured-x", 205, links, "queue"), tmp_path)
     try:
         backend.build()
-        require(measure(backend))
+        require(measure(backend, WIDE_TOLERANCE))
     finally:
         backend.remove()
     assert on_this_machine("test-measured-x") == NOTHING

@@ -102,14 +102,20 @@ def start(run: RunDir, backend: str) -> Iterator[Start]:
         process.communicate()
 
 
-def eventually_noted(run: RunDir, launcher: subprocess.Popen[str], text: str) -> None:
-    def noted() -> bool:
-        assert launcher.poll() is None, launcher.communicate()
-        return any(
-            text in path.read_text() for path in (run.event_log, run.fault_log) if path.exists()
-        )
+def while_running(launcher: subprocess.Popen[str], happens: Callable[[], bool], what: str) -> None:
+    """Wait for a condition. If the launcher ends first, fail with its output."""
 
-    eventually(noted, text)
+    def check() -> bool:
+        assert launcher.poll() is None, launcher.communicate()
+        return happens()
+
+    eventually(check, what)
+
+
+def noted(run: RunDir, text: str) -> Callable[[], bool]:
+    """Return whether the launcher has logged a text."""
+    logs = (run.event_log, run.fault_log)
+    return lambda: any(text in log.read_text() for log in logs if log.exists())
 
 
 def begun(run: RunDir, round: int) -> Callable[[], bool]:
@@ -175,7 +181,7 @@ def test_a_fleet_without_limits_runs_and_reports_it(run: RunDir, start: Start) -
 @pytest.mark.slow
 def test_an_interrupted_launcher_removes_its_run(run: RunDir, start: Start) -> None:
     launcher = start(3)
-    eventually(begun(run, 1), "round 1 begins")
+    while_running(launcher, begun(run, 1), "round 1 begins")
     assert len(process_tags.find_processes(run.name)) >= 4
     os.kill(launcher.pid, signal.SIGINT)
     launcher.communicate(timeout=120)
@@ -189,7 +195,7 @@ def test_an_active_run_keeps_its_name_and_down_ends_its_launcher(
     run: RunDir, start: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
     launcher = start(3)
-    eventually_noted(run, launcher, "starting 3 peers")
+    while_running(launcher, noted(run, "starting 3 peers"), "the peers start")
     second = start(3)
     assert f"Run {run.name} is in use by process {launcher.pid}" in second.communicate()[1]
     assert main(["down", run.name]) == 0
@@ -205,11 +211,13 @@ def test_a_killed_launcher_leaves_a_run_that_down_removes(
 ) -> None:
     launcher = start(3, {"action": "disk_full", "peers": "1", "round": 2})
     if moment == "while it starts":
-        eventually(
-            lambda: any(m.node == "peer-1" for m in process_tags.find_processes(run.name)), "a peer"
+        while_running(
+            launcher,
+            lambda: any(m.node == "peer-1" for m in process_tags.find_processes(run.name)),
+            "a peer",
         )
     else:
-        eventually(begun(run, 1), "round 1 begins")
+        while_running(launcher, begun(run, 1), "round 1 begins")
     launcher.kill()
     launcher.wait(30)
     assert run_directory.lock_holder(run) is None
@@ -229,7 +237,7 @@ def test_a_second_down_lets_the_first_one_finish(
     run: RunDir, start: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
     launcher = start(3)
-    eventually(begun(run, 1), "round 1 begins")
+    while_running(launcher, begun(run, 1), "round 1 begins")
     launcher.kill()
     launcher.wait(30)
     command = [sys.executable, "-m", "testnet", "down", run.name]
@@ -248,7 +256,7 @@ def test_a_second_down_lets_the_first_one_finish(
 @pytest.mark.slow
 def test_a_killed_down_can_be_repeated(run: RunDir, start: Start) -> None:
     launcher = start(3)
-    eventually(begun(run, 1), "round 1 begins")
+    while_running(launcher, begun(run, 1), "round 1 begins")
     launcher.kill()
     launcher.wait(30)
     pipe = subprocess.PIPE

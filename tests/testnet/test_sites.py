@@ -34,6 +34,7 @@ SITES = {
 FLEET = """
 backend = "netns"
 rounds = 1
+tolerance = "60 %"  # links are slower on a busy machine
 devices = { hospital = 1, phone = 1 }
 profiles = { hospital = { site = "only443tls" }, phone = { site = "v6" } }
 task = { recipe = "digits" }

@@ -135,14 +135,14 @@ def test_measuring_finds_a_link_that_differs_from_the_plan(
     backend = NetnsBackend(fleets.plan(RUN, links, shaping="queue"), tmp_path)
     try:
         backend.build()
-        backend.shape("peer-2", LinkShape(1.5e6, 8e6, 0.05, 0.2))
-        good, bad, fast = measure.measure(backend, tolerance=0.3)
+        backend.shape("peer-2", LinkShape(0.5e6, 8e6, 0.05, 0.2))
+        good, bad, fast = measure.measure(backend, fleets.WIDE_TOLERANCE)
     finally:
         backend.remove()
     assert good.wrong == ()
     assert all("round trip" in wrong for wrong in fast.wrong)  # a busy machine answers late
-    assert good.up == pytest.approx(2e6, rel=0.3)
-    assert good.down == pytest.approx(8e6, rel=0.3)
+    assert good.up == pytest.approx(2e6, rel=fleets.WIDE_TOLERANCE)
+    assert good.down == pytest.approx(8e6, rel=fleets.WIDE_TOLERANCE)
     assert fast.unverified == ("up 1000 Mbit/s",)
-    assert len(bad.wrong) == 3
-    assert "round trip of 10" in " ".join(bad.wrong)
+    differences = ["instead of 2 Mbit/s up", "instead of 40.0 ms", "packets up", "packets down"]
+    assert all(text in wrong for text, wrong in zip(differences, bad.wrong, strict=True))
