@@ -21,6 +21,7 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.membership.overlay_topology import diameter, neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds.exchange_modes import MODES
 from p2pfl_torrent.progress.display import create_console
 from p2pfl_torrent.progress.graph import Canvas, Edge, Point, node_positions
 
@@ -106,8 +107,10 @@ def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Itera
         yield str(overlay.exchange)
     if config.topology.type in ("mesh", "ring", "tree", "groups") and config.topology.use:
         yield "In a real run, the PeerIds determine each peer's position."
+    # Checks and groups add to the cost of committees, by a share that differs from round to round.
+    precision = "about" if MODES[config.federate.mode].has_committees else "up to"
     yield (
-        f"In the mode {config.federate.mode}, a round costs each peer up to "
+        f"In the mode {config.federate.mode}, a round costs each peer {precision} "
         f"{overlay.models_received:.3g} times the size of an update to receive, and on average as "
         "much to send."
     )

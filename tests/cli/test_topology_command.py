@@ -36,6 +36,15 @@ def test_each_peers_neighbours_are_listed(
     assert all(peer in near[other] for peer, others in near.items() for other in others)
 
 
+def test_the_cost_of_the_mode_reduce_is_not_given_as_a_limit(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "swarm.yaml"
+    file.write_text("federate: {client_num: 200, mode: reduce}\ntopology: {type: groups}\n")
+    assert main(["topology", str(file)]) == 0
+    assert "a round costs each peer about 1.99 times the size" in capsys.readouterr().out
+
+
 def test_options_accept_other_spellings_and_a_tilde(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
