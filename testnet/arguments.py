@@ -19,13 +19,13 @@ FLEETS = Path(__file__).resolve().parent / "fleets"
 
 EXAMPLES = """\
 examples:
-  python -m testnet plan seed --clients 20 --gpus 2
-  python -m testnet up seed
+  python -m testnet plan mixed --clients 20 --gpus 2
+  python -m testnet up mixed
   python -m testnet status
   python -m testnet fault partition peer-1..5 peer-6..10 --for 30
   python -m testnet down --all
   python -m testnet image build
-  python -m testnet render kubernetes seed --out fleet
+  python -m testnet render kubernetes mixed --out fleet
 """
 
 
@@ -73,7 +73,7 @@ def _fleet(command: argparse.ArgumentParser, *, backend: bool = True) -> None:
     add("--name", metavar="NAME", help="name of the run (default: the fleet's)")
     add("--clients", type=int, metavar="N", help="number of peers; devices keep their shares")
     add("--rounds", type=int, metavar="R", help="number of rounds")
-    add("--topology", metavar="T", help="mesh, star, ring, tree, full or custom")
+    add("--topology", metavar="T", help="mesh, star, ring, tree, full, groups or custom")
     if backend:
         add("--backend", metavar="B", help="netns, docker, process or ray (default: the best here)")
 
@@ -87,7 +87,7 @@ def _fleet_file(text: str) -> Path:
 def _plan(commands: Any) -> None:
     command = _command(
         commands, "plan", "print what a fleet would start, and what this machine cannot provide",
-        "plan seed --clients 20 --topology ring",
+        "plan mixed --clients 20 --topology ring",
     )  # fmt: skip
     _fleet(command)
     add = command.add_argument
@@ -98,7 +98,7 @@ def _plan(commands: Any) -> None:
 def _up(commands: Any) -> None:
     command = _command(
         commands, "up", "start a fleet, show its progress, and remove it when it has finished",
-        "up seed",
+        "up mixed",
     )  # fmt: skip
     _fleet(command)
     add = command.add_argument
@@ -111,14 +111,16 @@ def _up(commands: Any) -> None:
 
 
 def _status(commands: Any) -> None:
-    command = _command(commands, "status", "list the runs, or show the state of one", "status seed")
+    command = _command(
+        commands, "status", "list the runs, or show the state of one", "status mixed"
+    )
     command.add_argument("name", nargs="?", metavar="NAME", help="name of the run (default: all)")
 
 
 def _logs(commands: Any) -> None:
     command = _command(
         commands, "logs", "print what happened to a run, or what one of its peers printed",
-        "logs seed peer-3 --follow",
+        "logs mixed peer-3 --follow",
     )  # fmt: skip
     add = command.add_argument
     add("name", metavar="NAME", help="name of the run")
@@ -159,7 +161,7 @@ def _fault(commands: Any) -> None:
 
 def _down(commands: Any) -> None:
     what = "remove a run, even if its launcher was killed"
-    command = _command(commands, "down", what, "down seed")
+    command = _command(commands, "down", what, "down mixed")
     command.add_argument("name", nargs="?", metavar="NAME", help="name of the run")
     command.add_argument("--all", action="store_true", help="remove all runs")
 
@@ -182,7 +184,7 @@ def _image(commands: Any) -> None:
 def _render(commands: Any) -> None:
     command = _command(
         commands, "render", "write files with which Docker Compose or Kubernetes runs a fleet",
-        "render compose seed --out fleet",
+        "render compose mixed --out fleet",
     )  # fmt: skip
     add = command.add_argument
     add("engine", choices=("compose", "kubernetes"), metavar="ENGINE", help="compose, kubernetes")

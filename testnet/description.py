@@ -65,7 +65,7 @@ KEYS_SET_ELSEWHERE: Mapping[str, str] = {
 MAX_PEERS = 1000  # processes on one machine; for more peers there is the simulation
 MAX_ROUNDS = 1_000_000
 WEEK = 7 * 86400.0  # seconds; the peers accept no longer deadline
-DEADLINE = 60.0  # seconds: enough for a small model on the slowest link of the fleet `seed`
+DEADLINE = 60.0  # seconds: enough for a small model on the slowest link of the fleet `mixed`
 TOLERANCE = 0.1  # by which a link's rate and round trip may differ from the plan
 JOIN_LEAST, JOIN_EACH = 120.0, 6.0  # seconds to join: at least, and for each peer. They share cores
 

@@ -289,7 +289,7 @@ def _invite(commands: Any) -> None:
 def _watch(commands: Any) -> None:
     command = _add_command(
         commands, "watch", "show the progress of a running peer or fleet until it ends",
-        "p2pfl-torrent watch seed",
+        "p2pfl-torrent watch mixed",
     )  # fmt: skip
     add = command.add_argument
     add("run", metavar="RUN", help="run directory of a peer or of a fleet, or a fleet's name")
