@@ -1,6 +1,6 @@
 """Runs a swarm on slow and unequal links, beside the best possible time and a central server.
 
-    python -m benchmarks links --scenario seed --json -
+    python -m benchmarks links --json -
 
 Each peer has its own network namespace with a shaped link; needs root and iproute2. First the real
 throughput of each link is measured. The model's size is chosen so that, at best, an exchange takes

@@ -58,7 +58,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.BlockRefused(B, A, 1, 3, 0),
     user_events.UpdateRefused(B, 1, 2, "chunk 3 holds NaN or infinity in 'w'"),
     user_events.AverageRejected(B, 1, 8, "it signed two different averages"),
-    user_events.PeerDropped(B, "block 0 of chunk 3 was altered", 60.0),
+    user_events.PeerDropped(B, "block 0 of chunk 3 was altered", 480.0),
     user_events.DeadlineSet(1, 45.0, "quorum"),
     user_events.RoundClosed(1, "complete", 1.0),
     user_events.RoundFinished(
@@ -134,8 +134,8 @@ a field is removed or changes its meaning.
 SAMPLES = """\
 ## Samples
 
-Once a second in the first hour of a run, then less and less often: a week takes some 5 MB. Counts
-begin at 0 when the peer starts.
+Once a second in the first hour of a run, then less and less often. Counts begin at 0
+when the peer starts.
 """
 
 LINES = """\
@@ -202,8 +202,8 @@ def table(kind: type[Any]) -> Iterator[str]:
     yield ""
 
 
-def summary(kind: type[Any]) -> str:
-    """Return the first paragraph of a class's docstring."""
+def summary(kind: type[Any] | property) -> str:
+    """Return the first paragraph of a docstring."""
     first = inspect.cleandoc(kind.__doc__ or "").partition("\n\n")[0]
     return " ".join(first.split()).replace("``", "`")
 
@@ -214,6 +214,15 @@ def section(kind: type[Any], *example: str) -> Iterator[str]:
     yield f"{summary(kind)}\n"
     yield from (f"`{line}`\n" for line in example)
     yield from table(kind)
+
+
+def properties(kind: type[Any]) -> Iterator[str]:
+    """Yield a list of a class's properties, which are not in the logs."""
+    yield "In Python, it also has these properties:\n"
+    for name, each in vars(kind).items():
+        if isinstance(each, property):
+            yield f"- `{name}`: {summary(each)}"
+    yield ""
 
 
 def completed_line() -> str:
@@ -230,7 +239,8 @@ def markdown() -> str:
     parts = [INTRODUCTION]
     for event in EXAMPLES:
         parts += section(type(event), encode_event(T, event).decode())
-    parts += [*section(RoundReport), *section(OwnerReport), *section(PrivacyLoss)]
+    parts += [*section(RoundReport), *properties(RoundReport)]
+    parts += [*section(OwnerReport), *section(PrivacyLoss)]
     parts += [SAMPLES, *table(Sample), "## Snapshots\n", *section(PeerStatistics)]
     parts += [*section(NeighbourStatistics), *section(UpdateProgress), *section(Ban)]
     lines = [line for event in EXAMPLES if (line := exchange_line(event)) is not None]

@@ -267,7 +267,8 @@ class FederateSection:
     )
     max_staleness: int = shared_key(
         2,
-        "rounds by which an update may be late and still count, with less weight",
+        "rounds by which an update may be late and still count, with less weight; no effect in the "
+        "mode `reduce`",
         "older weights set the model back",
         Bounds(0, 1000),
     )
@@ -299,7 +300,7 @@ class FederateSection:
     on_merge: Literal["keep", "reset"] = local_key(
         "keep",
         "whether the optimizer's state is kept after an average",
-        "learns a little faster on most tasks",
+        "momentum need not build up again in each round",
     )
 
 
@@ -418,7 +419,7 @@ class BittorrentSection:
     fill: Literal["last", "recycle", "renormalise", "round_start"] = shared_key(
         "last",
         "what replaces an owner's missing chunk: its last one, the change that its last one made, "
-        "nothing, or the value at the start of the round",
+        "nothing, or the value at the start of the round; no effect in the mode `reduce`",
         "best if data differ between peers; docs/how-to/aggregators.md has the other cases",
     )
     fill_decay: float = shared_key(
@@ -503,7 +504,7 @@ class AdaptiveSection:
 
     early: PlainMethod = local_key("change", "method while the loss falls", "needs no gradients")
     late: PlainMethod = local_key(
-        "fisher", "method when the loss hardly falls", "the best in experiments"
+        "fisher", "method when the loss hardly falls", "see docs/results/README.md"
     )
     slow: float = local_key(
         0.02,

@@ -256,8 +256,8 @@ class UpdateProgress:
         available: for each chunk, the number of neighbours that have announced it.
         bytes_verified: payload bytes received.
         bytes_total: payload bytes of the whole update.
-        ranks: for each chunk, its importance within this update, 0 for the least; empty in
-            snapshots of older versions.
+        ranks: for each chunk, its importance within this update, 0 for the least; may be
+            empty.
     """
 
     owner: PeerId
