@@ -3,7 +3,7 @@
 * Control frames (12 bytes) and window updates go first, and nobody waits for them.
 * Each stream has at most one data frame in the queue, so streams take turns and the queue stays
   short. At the link's last rate, a frame takes at most a quarter of a second, or 10 ms if it has
-  more than 64 KiB.
+  more than 64 KiB. The first frames are the shortest, because the rate is not known yet.
 * A data frame is sent completely or not at all, even if the task that waits for it is cancelled. If
   nothing else is queued and the kernel accepts the frame at once, the caller's task sends it.
   Otherwise one task of the connection does.
@@ -40,20 +40,20 @@ MAX_COPIED_PART = 4 << 10
 Noise message."""
 
 MIN_FRAME = 4 << 10
-FIRST_FRAME = 64 << 10
+MEDIUM_FRAME = 64 << 10
 MAX_FRAME = 1 << 20
 """Bytes of payload. Other implementations, such as rust-yamux, close a connection if a frame is
 longer."""
 
 SLOW_FRAME = 0.25
-"""Seconds. If a frame of up to FIRST_FRAME bytes takes longer, the next one is made so short that
+"""Seconds. If a frame of up to MEDIUM_FRAME bytes takes longer, the next one is made so short that
 it would not have. Heartbeats and window updates then wait less. A lower value would make frames
 tiny on a busy machine, where each one waits for other tasks."""
 
 FAST_FRAME = 0.01
-"""Seconds that a frame of more than FIRST_FRAME bytes may take. A frame cannot be shortened once it
-has begun, so if the link drops to a hundredth of its rate, control frames wait a hundred times as
-long."""
+"""Seconds that a frame of more than MEDIUM_FRAME bytes may take. A frame cannot be shortened once
+it has begun, so if the link drops to a hundredth of its rate, control frames wait a hundred times
+as long."""
 
 UNSENT_DIVISOR = 4
 """The kernel may hold 1/UNSENT_DIVISOR of a frame that was not sent yet. Less would take many small
@@ -151,8 +151,8 @@ class SendQueue:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self.frame_limit = FIRST_FRAME
-        self._session.limit_unsent(FIRST_FRAME // UNSENT_DIVISOR)
+        self.frame_limit = MIN_FRAME
+        self._session.limit_unsent(MIN_FRAME)
         self._control: deque[bytes] = deque()
         self._window_updates: dict[int, int] = {}
         self._frames: deque[_Frame] = deque()
@@ -346,7 +346,7 @@ class SendQueue:
     def _adapt_frame_limit(self, size: int, seconds: float) -> None:
         limit, longer = self.frame_limit, min(MAX_FRAME, self.frame_limit * 2)
         fitting = _frame_size_for(size / seconds) if seconds else MAX_FRAME
-        if seconds > (FAST_FRAME if size > FIRST_FRAME else SLOW_FRAME):
+        if seconds > (FAST_FRAME if size > MEDIUM_FRAME else SLOW_FRAME):
             self.frame_limit = max(MIN_FRAME, min(limit, fitting))
         elif size >= limit and fitting >= longer:
             self.frame_limit = longer
@@ -368,4 +368,4 @@ class SendQueue:
 
 def _frame_size_for(rate: float) -> int:
     """The longest frame for a link that carries ``rate`` bytes a second."""
-    return int(max(rate * FAST_FRAME, min(FIRST_FRAME, rate * SLOW_FRAME)))
+    return int(max(rate * FAST_FRAME, min(MEDIUM_FRAME, rate * SLOW_FRAME)))

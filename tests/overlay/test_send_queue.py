@@ -15,9 +15,9 @@ from p2pfl_torrent.overlay.encryptor import PendingSend
 from p2pfl_torrent.overlay.send_queue import (
     DATA,
     FAST_FRAME,
-    FIRST_FRAME,
     HEADER,
     MAX_FRAME,
+    MEDIUM_FRAME,
     MIN_FRAME,
     PING,
     SLOW_FRAME,
@@ -137,7 +137,7 @@ async def test_heartbeats_wait_only_for_short_frames_after_the_rate_drops(
         await trio.sleep(5 if before < 1_000_000 else 0.5)
         link.rate = kbit * 125
         begun = queue.frame_limit
-        assert begun <= max(FIRST_FRAME, before * FAST_FRAME)
+        assert begun <= max(MEDIUM_FRAME, before * FAST_FRAME)
         await send_pings()
         nursery.cancel_scope.cancel()
     # The size of two frames was chosen for the old rate: the current one and the next in the queue.
@@ -145,6 +145,18 @@ async def test_heartbeats_wait_only_for_short_frames_after_the_rate_drops(
     assert max(waits[2:]) <= max(SLOW_FRAME, MIN_FRAME / link.rate) * 1.1
     assert queue.frame_limit >= MIN_FRAME
     assert link.unsent == max(MIN_FRAME, queue.frame_limit // UNSENT_DIVISOR)
+
+
+async def test_first_frames_of_a_slow_link_are_short(autojump_clock: MockClock) -> None:
+    link = Link(rate=2000)  # 128 kbit/s, shared by eight connections
+    queue = SendQueue(link)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(queue.run)
+        nursery.start_soon(Bulk(1, queue).write, 1 << 20)
+        await trio.testing.wait_all_tasks_blocked()
+        await Bulk(3, queue).write(50)  # a request, without which the downlink is idle
+        assert trio.current_time() < 1.1 * MIN_FRAME / link.rate
+        nursery.cancel_scope.cancel()
 
 
 async def test_fast_link_gets_large_frames(autojump_clock: MockClock) -> None:
