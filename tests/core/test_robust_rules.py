@@ -400,6 +400,33 @@ def test_registered_aggregator_with_a_wrong_result_is_reported() -> None:
         merge(values(3, 1), everything(3), wrong)
 
 
+def test_result_of_the_wrong_shape_is_reported_with_both_shapes() -> None:
+    wrong = Aggregator("wrong", combine=lambda found, weights: found.max(axis=1))
+    with pytest.raises(LocalProtocolError, match=r"shape \(3,\) instead of \(9,\)"):
+        merge(values(3, 1), everything(3), wrong)
+
+
+def test_rule_may_return_a_list() -> None:
+    first = Aggregator("first", combine=lambda found, weights: list(found[0]))
+    updates = values(3, 1)
+    assert same_bits(merge(updates, everything(3), first)[0], updates[0])
+
+
+def test_mean_with_too_few_updates_merges_nothing() -> None:
+    mean, updates = Aggregator("mean of three", least=3), values(3, 1)
+    assert same_bits(merge(updates[:2], everything(2), mean)[0], START)
+    expected = np.average(updates, axis=0, weights=(1, 2, 3))
+    assert merge(updates, everything(3), mean)[0] == pytest.approx(expected, abs=1e-6)
+
+
+def test_factory_must_be_a_function_that_returns_an_aggregator() -> None:
+    with pytest.raises(ConfigError, match="pass a function that returns"):
+        register_aggregator("test_instance", Aggregator("instance"))
+    register_aggregator("test_nothing", lambda terms: None)
+    with pytest.raises(ConfigError, match="returned NoneType: make it return an Aggregator"):
+        make_aggregator("test_nothing")
+
+
 def test_settings_without_effect_are_refused() -> None:
     def ranking(_: UpdateDistances) -> list[PeerId]:
         return []

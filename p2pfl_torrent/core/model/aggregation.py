@@ -311,12 +311,8 @@ class _ChunkMerger:
                 for row, column in zip(values, columns, strict=True):
                     row[...] = as_floats(dtype, column[begin:end])
                 values += 0.0  # turns -0.0 into 0.0: a sort may put either of them first
-                result = self._aggregator.combine(values, weights)
-                if result.shape != (end - begin,) or not np.isfinite(result).all():
-                    raise LocalProtocolError(
-                        f"aggregator {self._aggregator.name!r} must return one finite value per "
-                        "element"
-                    )
+                result = np.asarray(self._aggregator.combine(values, weights))
+                _check_combined(self._aggregator.name, result, end - begin)
                 write_rounded(out[begin:end], result)
 
     def _replacement(self, chunk: ChunkLayout) -> list[Array]:
@@ -326,6 +322,19 @@ class _ChunkMerger:
                 if any(self._reader.drop_non_finite(chunk, [version])):
                     return version.arrays
         return self._reader.start_values(chunk)
+
+
+def _check_combined(name: str, result: Array, columns: int) -> None:
+    """Raise LocalProtocolError unless an aggregator has returned a finite value for each column."""
+    if result.shape != (columns,):
+        problem = f"shape {result.shape} instead of {(columns,)}"
+    elif not np.isfinite(result).all():
+        problem = "NaN or infinity"
+    else:
+        return
+    raise LocalProtocolError(
+        f"aggregator {name!r} returned {problem}: make it return one finite value per column"
+    )
 
 
 def _latest_of_each_owner(sources: Sequence[ChunkSource]) -> list[ChunkSource]:

@@ -21,6 +21,7 @@ from p2pfl_torrent.core.model.robust_rules import (
     UpdateDistances,
     krum_ranking,
     trimmed_mean,
+    weighted_row_mean,
 )
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer, with_moments
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec
@@ -42,7 +43,8 @@ class AggregationTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         importance_weighting: whether a chunk's weight grows with its rank in its owner's update.
         trim_share: share of the updates that ``trimmed_mean`` leaves out on each side.
         byzantine: number of dishonest owners that Krum expects; f in Blanchard et al. 2017.
-        server_lr, server_beta1, server_beta2, server_tau: see ``server_optimizers``.
+        server_lr, server_beta1, server_beta2, server_tau: settings of ``fedadam``, ``fedyogi`` and
+            ``fedadagrad``, as the keys of the same names in ``federate``.
     """
 
     importance_weighting: bool = False
@@ -72,9 +74,10 @@ class Aggregator:
             other columns of the matrix, and must have the same bits on every machine.
         choose: ranks the owners that may be merged, the most trusted first. Only for unweighted
             aggregators. It is called with the distances between parameters, and again with those
-            between buffers: an owner must be in both rankings.
-        least: minimum number of updates to merge a chunk from. A chunk with fewer keeps its value
-            from the start of the round. ``choose`` must check this itself.
+            between buffers: an owner must be in both rankings. Their class is internal; see
+            ``core/model/robust_rules.py``.
+        least: minimum number of updates to merge a chunk from. A chunk with fewer is not merged;
+            see ``RoundReport.untouched``. ``choose`` must check this itself.
         believed: maximum number of owners to merge a chunk from: the first in the ranking by
             ``choose`` that delivered it. None for all in the ranking.
         sure: minimum number of owners in that ranking for which the aggregator guarantees that
@@ -106,6 +109,9 @@ class Aggregator:
             raise ConfigError(
                 f"Aggregator {self.name!r} has {setting}, which needs choose: set choose too."
             )
+        if self.least > 1 and self.combine is None and self.choose is None:
+            # The built-in mean streams its updates, and does not count them first.
+            object.__setattr__(self, "combine", weighted_row_mean)
 
     def update_spec(self, model: ModelSpec) -> ModelSpec:
         """Return the tensors that peers exchange: the model, and control variates if used."""
@@ -208,12 +214,17 @@ def register_aggregator(name: str, factory: Factory) -> None:
     name and the ``AggregationTerms``, which the factory gets.
 
     Raises:
-        ConfigError: the name is taken, empty or too long.
+        ConfigError: the name is taken, empty or too long, or the factory is not a function.
     """
     if not 1 <= len(name) <= MAX_NAME:
         raise ConfigError(f"An aggregator's name has 1 to {MAX_NAME} characters, not {len(name)}.")
     if name in _factories:
         raise ConfigError(f"Aggregator {name!r} is registered already: choose another name.")
+    if not callable(factory):
+        raise ConfigError(
+            f"The factory of aggregator {name!r} cannot be called: pass a function that returns "
+            "the Aggregator."
+        )
     _factories[name] = factory
 
 
@@ -226,7 +237,7 @@ def make_aggregator(name: str, terms: AggregationTerms = DEFAULT_TERMS) -> Aggre
     """Return the aggregator with this name.
 
     Raises:
-        ConfigError: no aggregator has this name.
+        ConfigError: no aggregator has this name, or its factory returns something else.
     """
     factory = _factories.get(name)
     if factory is None:
@@ -234,4 +245,10 @@ def make_aggregator(name: str, terms: AggregationTerms = DEFAULT_TERMS) -> Aggre
             f"federate.aggregator is {name!r}: use one of {', '.join(_factories)}, or register it "
             "before the configuration is read."
         )
-    return factory(terms)
+    aggregator = factory(terms)
+    if not isinstance(aggregator, Aggregator):
+        raise ConfigError(
+            f"The factory of aggregator {name!r} returned {type(aggregator).__name__}: make it "
+            "return an Aggregator."
+        )
+    return aggregator

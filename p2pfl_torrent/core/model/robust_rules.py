@@ -25,6 +25,13 @@ MIN_OWNERS = 3  # of two updates that differ, nobody can tell which one is wrong
 PAIR_TILE = 1 << 16  # elements compared at a time; a power of two, as ``_pairwise_sum`` halves it
 
 
+def weighted_row_mean(values: Matrix, weights: Sequence[float]) -> npt.NDArray[np.float64]:
+    """Return the weighted mean of each column. Rows are added in order, so all peers agree."""
+    mean = np.empty(values.shape[1], np.float64)
+    weighted_mean_float64(list(zip(weights, values, strict=True)), mean, np.empty_like(mean))
+    return mean
+
+
 def trimmed_mean(values: Matrix, share: float) -> npt.NDArray[np.float64]:
     """Return the mean of each column without its largest and smallest ceil(share * n) values.
 
@@ -36,9 +43,7 @@ def trimmed_mean(values: Matrix, share: float) -> npt.NDArray[np.float64]:
     # Minus a little: in floating point, 0.1 * 30 is above 3.
     cut = min(math.ceil(share * count - 1e-9), (count - 1) // 2)
     ordered = np.sort(values, axis=0)[cut : count - cut]
-    result = np.empty(values.shape[1], np.float64)
-    weighted_mean_float64([(1.0, row) for row in ordered], result, np.empty_like(result))
-    return result
+    return weighted_row_mean(ordered, [1.0] * len(ordered))
 
 
 class UpdateDistances:
