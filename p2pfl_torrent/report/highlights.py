@@ -8,7 +8,11 @@ from statistics import median
 
 from p2pfl_torrent.core.rounds.exchange_time import least_timeout
 from p2pfl_torrent.report.plotting import format_bit_rate
-from p2pfl_torrent.report.round_attendance import describe_attendance, round_attendance
+from p2pfl_torrent.report.round_attendance import (
+    describe_attendance,
+    late_updates,
+    round_attendance,
+)
 from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
 from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links
 from p2pfl_torrent.wording import (
@@ -100,8 +104,9 @@ def _learning(run: RunSummary) -> Iterator[str]:
 def _models(run: RunSummary) -> Iterator[str]:
     reports = [peer.last_report for peer in run.peers.values()]
     last = max((final.round for final in reports if final is not None), default=0)
-    hashes = {final.model_hash for final in reports if final is not None and final.round == last}
-    count = sum(1 for final in reports if final is not None and final.round == last)
+    # A peer that caught up reports the round that it missed, with the model of a later one.
+    finals = [each for each in reports if each and max(each.round, each.next_round - 1) == last]
+    hashes, count = {final.model_hash for final in finals}, len(finals)
     if count > 1 and len(hashes) == 1:
         if count == len(run.peers):
             yield f"All {count} peers hold the same model after round {last}."
@@ -205,13 +210,17 @@ def _absent(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
 
 
 def _late(run: RunSummary) -> Iterator[str]:
-    late, solo = _RoundsByPeer(), _RoundsByPeer()
+    merged_later, late, solo = _RoundsByPeer(), _RoundsByPeer(), _RoundsByPeer()
+    for owner, number in late_updates(run):
+        merged_later.add(owner, number)
     for peer in run.peers.values():
         for number, done in peer.rounds.items():
             if done.report.late:
                 late.add(peer.peer, number)
             if done.is_alone:
                 solo.add(peer.peer, number)
+    sentence = "What {who} trained {when} counted in a later round, with less weight"
+    yield from _describe_rounds(run, merged_later, sentence, "counted late")
     yield from _describe_rounds(run, late, LATE, "too late")
     yield from _describe_rounds(run, solo, ALONE, "alone")
 
@@ -260,7 +269,7 @@ def _name_observers(
         for each in run.peers.values()
         if each.peer != peer and rounds.keys() & each.rounds
     }
-    return f" {witness} {named(sorted(saw))}" if saw and saw != others else ""
+    return f" {witness} {named(sorted(saw))}" if saw and not saw >= others else ""
 
 
 def _ends(run: RunSummary) -> Iterator[str]:

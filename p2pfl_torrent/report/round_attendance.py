@@ -60,36 +60,54 @@ class MemberRounds:
         member: the member's name.
         counted: rounds in which its update was merged.
         not_counted: the other rounds, by reason.
+        counted_late: rounds whose update was merged in a later round.
     """
 
     member: str
     counted: Sequence[int]
     not_counted: Mapping[str, Sequence[int]]
+    counted_late: Sequence[int]
+
+
+def late_updates(run: RunSummary) -> set[tuple[str, int]]:
+    """Return (owner, round) of the updates that another peer merged in a later round."""
+    return {
+        (own.owner, own.trained_round)
+        for peer in run.peers.values()
+        for report in peer.reports.values()
+        for own in report.owners
+        if own.status == "late" and own.owner != peer.peer
+    }
 
 
 def rounds_by_member(run: RunSummary, rounds: Sequence[Attendance]) -> list[MemberRounds]:
     """Return the attendance of each member, those without a log last."""
     places = {peer.peer: place for place, peer in enumerate(run.peers.values())}
     members = {member for each in rounds for member in (*each.counted, *each.lacking)}
+    late = late_updates(run)
     found = []
     for member in sorted(members, key=lambda member: (places.get(member, len(places)), member)):
         reasons: defaultdict[str, list[int]] = defaultdict(list)
+        counted_late = []
         for each in rounds:
-            if member in each.lacking:
+            if member in each.lacking and (member, each.round) in late:
+                counted_late.append(each.round)
+            elif member in each.lacking:
                 status = each.lacking[member]
                 reasons[REASONS.get(status, status)].append(each.round)
         counted = [each.round for each in rounds if member in each.counted]
-        found.append(MemberRounds(run.name_of(member), counted, reasons))
+        found.append(MemberRounds(run.name_of(member), counted, reasons, counted_late))
     return found
 
 
 def attendance_rows(members: Sequence[MemberRounds]) -> list[tuple[str, str, str]]:
     """Return a row of text for each member; if there are many, those without gaps share one."""
-    shown = [each for each in members if each.not_counted] if len(members) > MAX_ROWS else members
+    with_gaps = [each for each in members if each.not_counted or each.counted_late]
+    shown = with_gaps if len(members) > MAX_ROWS else members
     rows = [
         (
             each.member,
-            ranges(each.counted) if each.counted else "none",
+            _describe_counted(each),
             ", ".join(f"{ranges(rounds)}: {why}" for why, rounds in each.not_counted.items()),
         )
         for each in shown
@@ -97,3 +115,9 @@ def attendance_rows(members: Sequence[MemberRounds]) -> list[tuple[str, str, str
     if len(shown) < len(members):
         rows.append((f"{len(members) - len(shown)} others", "all since they joined", ""))
     return rows
+
+
+def _describe_counted(member: MemberRounds) -> str:
+    parts = [ranges(member.counted)] if member.counted else []
+    parts += [f"late: {ranges(member.counted_late)}"] if member.counted_late else []
+    return "; ".join(parts) or "none"

@@ -128,7 +128,8 @@ def _find_cause_of_missing_data(by_peer: Mapping[str, PeerRound]) -> Iterator[Sl
 
 def _find_slow_links(by_peer: Mapping[str, PeerRound]) -> Iterator[SlowLinkInRound]:
     """Find the links that slowed down a round in which everything arrived."""
-    if len(by_peer) < MIN_PEERS:
+    statuses = {own.status for done in by_peer.values() for own in done.report.owners}
+    if len(by_peer) < MIN_PEERS or "missing" in statuses:  # then the peers waited for training
         return
     waits = {peer: done.averaging_started - done.all_announced for peer, done in by_peer.items()}
     usual = median_low(waits.values())

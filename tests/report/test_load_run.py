@@ -20,7 +20,7 @@ from p2pfl_torrent.report.round_attendance import (
 from p2pfl_torrent.report.run_summary import MAX_POINTS, DownsampledSeries
 from p2pfl_torrent.runlog import EVENTS, RunLogError, RunLogWriter, Sample
 from p2pfl_torrent.wording import in_rounds, ranges
-from tests.report.written_runs import BEGAN, Written, write_demo, write_run
+from tests.report.written_runs import BEGAN, Written, peer_id, write_demo, write_run
 
 
 def test_a_run_without_problems(tmp_path: Path) -> None:
@@ -44,6 +44,40 @@ def test_a_dropped_update_belongs_to_the_round_of_its_training(tmp_path: Path) -
         "peer-3 was not waited for in round 1.",
         "What peer-3 trained in round 1 arrived too late to be merged.",
     ]
+
+
+def test_an_update_that_was_merged_in_a_later_round_is_shown_as_counted(tmp_path: Path) -> None:
+    run = Written(absent=frozenset({(1, 3), (3, 3)}), late=frozenset({(1, 3)}))
+    run_summary = load_run(write_demo(tmp_path, run))
+    rows = attendance_rows(rounds_by_member(run_summary, round_attendance(run_summary)))
+    assert rows[2] == ("peer-3", "2; late: 1", "3: did not arrive in time")
+    sentence = "What peer-3 trained in round 1 counted in a later round, with less weight."
+    assert sentence in highlights(run_summary)
+
+
+def test_waiting_for_an_update_that_never_came_is_not_blamed_on_a_link(tmp_path: Path) -> None:
+    run_summary = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4)}))))
+    del run_summary.peers["peer-4"].reports[1]  # it was still training
+    for label in ("peer-1", "peer-2", "peer-3"):
+        rounds = run_summary.peers[label].rounds
+        report = replace(rounds[1].report, completeness=1.0)
+        rounds[1] = replace(rounds[1], report=report, last_owner=peer_id(4))
+    assert not [each for each in highlights(run_summary) if "slow" in each]
+
+
+def test_a_peer_is_not_named_among_those_that_did_not_wait_for_it(tmp_path: Path) -> None:
+    run_summary = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4)}))))
+    # In the mode reduce, a late peer downloads the same averages, and reports itself as missing.
+    rounds = run_summary.peers["peer-4"].rounds
+    rounds[1] = replace(rounds[1], report=run_summary.peers["peer-1"].reports[1])
+    assert "peer-4 was not waited for in round 1." in highlights(run_summary)
+
+
+def test_a_peer_that_caught_up_with_the_final_model_is_counted_as_having_it(tmp_path: Path) -> None:
+    run_summary = load_run(write_demo(tmp_path, Written()))
+    reports = run_summary.peers["peer-4"].reports
+    reports[2] = replace(reports.pop(3), round=2, closed_by="late")
+    assert "All 4 peers hold the same model after round 3." in highlights(run_summary)
 
 
 def test_a_peer_that_ended_early_is_not_counted_as_having_another_model(tmp_path: Path) -> None:

@@ -51,6 +51,7 @@ class Written:
         hurried: (round, peer) of updates that were announced shortly before the exchange ended.
         cut_off: (round, peer) of peers that were separated from the others during a round.
         dropped: (round, peer) of absent updates that the others report as dropped two rounds later.
+        late: (round, peer) of absent updates that the others merge one round later.
         killed: for killed peers, the round in which their log ends.
         faults: faults, with times in seconds since the start of the run.
         gpu: bytes of GPU memory that each peer uses.
@@ -64,6 +65,7 @@ class Written:
     hurried: frozenset[tuple[int, int]] = frozenset()
     cut_off: frozenset[tuple[int, int]] = frozenset()
     dropped: frozenset[tuple[int, int]] = frozenset()
+    late: frozenset[tuple[int, int]] = frozenset()
     killed: dict[int, int] = field(default_factory=dict)
     faults: tuple[FleetEvent, ...] = ()
     gpu: int | None = None
@@ -190,6 +192,11 @@ def _report(
         OwnerReport(peer_id(owner), trained, 0, 0.0, 0, 0, CHUNKS, "dropped", 0.0)
         for trained, owner in run.dropped
         if round == trained + 2 and owner != number
+    ]
+    owners += [
+        OwnerReport(peer_id(owner), trained, 10, 7.0, CHUNKS, 0, CHUNKS, "late", 1.0)
+        for trained, owner in run.late
+        if round == trained + 1
     ]
     merged = 1 - 0.5 * math.exp(-round / 3)
     return RoundReport(
