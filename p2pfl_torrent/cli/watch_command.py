@@ -60,6 +60,8 @@ def _follow(follower: RunFollower, display: Display, directory: Path) -> None:
             # Check this before reading the log: a launcher that ends properly logs the end while
             # it still holds the run directory.
             is_abandoned = isinstance(state, FleetState) and launcher_pid(directory) is None
+            if not isinstance(state, FleetState):
+                follower.add_new_peers()
             follower.poll()
             if _ended(state):
                 return

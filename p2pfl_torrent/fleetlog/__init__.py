@@ -149,19 +149,22 @@ def read_run(directory: Path) -> FleetFile:
     fleet = read_fleet(directory)
     if fleet is not None:
         return fleet
-    folders = _folders(directory)
-    if not folders:
+    seats = find_peers(directory)
+    if not seats:
         raise NoRunError(
             f"{directory} is not a run directory: there is no {EVENTS} in it or its folders."
         )
-    name = directory.absolute().name
-    seats = tuple(
-        FleetPeer(name if path == directory else path.name, "", str(path.relative_to(directory)))
-        for path in folders
-    )
-    seen = next(filter(None, map(read_statistics, folders)), None)
+    seen = next(filter(None, (read_statistics(directory / seat.run_dir) for seat in seats)), None)
     topology, rounds = (seen.topology, seen.total_rounds) if seen is not None else ("", 0)
-    return FleetFile(name, topology, rounds, seats)
+    return FleetFile(directory.absolute().name, topology, rounds, seats)
+
+
+def find_peers(directory: Path) -> tuple[FleetPeer, ...]:
+    """List the peers that have logs in a directory or its folders, named after these."""
+    return tuple(
+        FleetPeer(path.absolute().name, "", str(path.relative_to(directory)))
+        for path in _folders(directory)
+    )
 
 
 def _folders(directory: Path) -> list[Path]:

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfl_torrent.fleetlog import FAULTS, FLEET_EVENTS_FILE, FleetEvent, FleetEventTail, FleetFile
+from p2pfl_torrent.fleetlog import (
+    FAULTS,
+    FLEET_EVENTS_FILE,
+    FleetEvent,
+    FleetEventTail,
+    FleetFile,
+    find_peers,
+)
 from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.runlog import STATISTICS, EventTail, read_statistics
@@ -15,6 +22,7 @@ class RunFollower:
     """Reads the logs of a run's peers and passes new events and statistics to a display."""
 
     def __init__(self, directory: Path, fleet: FleetFile, display: Display) -> None:
+        self._directory = directory
         self._display = display
         self._dirs = {seat.label: directory / seat.run_dir for seat in fleet.seats}
         self._tails = {label: EventTail(path) for label, path in self._dirs.items()}
@@ -27,6 +35,14 @@ class RunFollower:
         """Process the fleet's events so far without printing them."""
         for event in self._new_fleet_events():
             self._handle_fleet_event(event)
+
+    def add_new_peers(self) -> None:
+        """Follow also the peers whose folders have appeared in the directory since the start."""
+        for seat in find_peers(self._directory):
+            if seat.label not in self._dirs:
+                self._dirs[seat.label] = self._directory / seat.run_dir
+                self._tails[seat.label] = EventTail(self._dirs[seat.label])
+                self._display.swarm.add_peer(seat)
 
     def poll(self) -> list[tuple[str, PeerEvent]]:
         """Read and show everything new; return the peers' new events in order, with their labels.

@@ -35,6 +35,11 @@ class SwarmState(RunHistory[PeerState]):
         self.replication = ReplicationTracker()
         self._narrator = EventNarrator(self)
 
+    def add_peer(self, seat: FleetPeer) -> None:
+        """Add a peer that started after the view."""
+        self.seats[seat.label] = seat
+        self.peers[seat.label] = PeerState(seat.label)
+
     def handle_event(self, label: str, event: PeerEvent) -> list[str]:
         """Process a peer's event; return the lines that describe it, which may be none."""
         if isinstance(event, RoundStarted) and 0 < self.total_rounds < event.round:

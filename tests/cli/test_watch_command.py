@@ -7,10 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 from subprocess import PIPE
+from types import SimpleNamespace
 
 import pytest
 
-from p2pfl_torrent.cli import main
+from p2pfl_torrent.cli import main, watch_command
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import Joined, Left, RoundStarted
 from p2pfl_torrent.fleetlog import (
@@ -134,6 +135,23 @@ def test_the_peers_of_a_demo_are_watched_together(
         "peer-2 has joined (1 of 2)",
         "peer-10 has joined (2 of 2)",
     ]
+
+
+def test_a_peer_that_starts_later_is_watched_too(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start_second_and_finish(seconds: float) -> None:
+        with RunLogWriter(tmp_path / "peer-2") as second:
+            second.write(Joined("f" * 64, PeerId("id-2"), 1, 2))
+            second.write(Left("finished"))
+        with RunLogWriter(tmp_path / "peer-1") as first:
+            first.write(Left("finished"))
+
+    with RunLogWriter(tmp_path / "peer-1") as first:
+        first.write(Joined("f" * 64, PeerId("id-1"), 1, 1))
+    monkeypatch.setattr(watch_command, "time", SimpleNamespace(sleep=start_second_and_finish))
+    assert main(["watch", str(tmp_path), "--plain"]) == 0
+    assert "peer-2 has joined" in capsys.readouterr().out
 
 
 def test_damaged_or_missing_runs_are_errors(
