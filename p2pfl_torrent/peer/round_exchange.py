@@ -406,8 +406,12 @@ class RoundExchange:
 
     def _has_missed_averages(self, close: ev.CloseRound) -> bool:
         """Whether this peer has an update of the round, and the averages were made without it."""
-        has_update = self._exchange.machine.registry.find(self._local, close.round) is not None
-        return has_update and bool(close.averages) and not counted_chunks(close, self._local)
+        own = self._exchange.machine.registry.find(self._local, close.round)
+        if own is None:
+            return False
+        if close.averages:
+            return not counted_chunks(close, self._local)
+        return own.arrived_late and own.merged_in is None
 
     async def _train_alone(
         self, arrays: Arrays, metrics: Mapping[str, float], began: float

@@ -11,7 +11,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangePolicy
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.messages import GetManifest, Have
+from p2pfl_torrent.core.transfer.messages import Availability, GetManifest, Have, HeldChunks
 from p2pfl_torrent.core.transfer.request_pipeline import PickerPolicy
 from p2pfl_torrent.core.transfer.transfer_effects import ToHolder
 from p2pfl_torrent.core.user_events import BlockRefused, DeadlineSet, PeerDropped
@@ -175,6 +175,46 @@ def test_all_peers_merge_a_late_update_once_with_less_weight() -> None:
     assert late[0].weight == 40 * staleness_factor(1)
     world.play(3)
     assert {count[1] for count in world["b"].counts(3)} == {3}
+
+
+@pytest.mark.parametrize("edges", [None, ["ab", "bc", "cd"]], ids=["full", "line"])
+def test_a_peer_that_was_not_waited_for_gets_the_same_models_as_the_others(
+    edges: list[str] | None,
+) -> None:
+    world = World("abcd", edges=edges)
+    world.members("abc")  # as after the return of d, whose updates are awaited from round 2 on
+    world.begin(1)
+    for name in "abc":
+        world.publish(name)
+    finish(world, "abc", 1)
+    world.members("abcd")
+    world.begin(2, "abc")
+    world.run(1.0)
+    world.publish("d", 1)  # before the deadline here
+    finish(world, "d", 1)
+    assert world["d"].missed == []
+    assert agree(world, "abcd", 1)
+    world.begin(2, "d")
+    world.run(1.0)
+    for name in "abcd":
+        world.publish(name, 2)
+    finish(world, "abcd", 2)
+    late = [c.manifest.owner for c in world["d"].closed[2].contributions if c.status == "late"]
+    assert late == ["d"]
+    assert agree(world, "abcd", 2)
+
+
+def test_one_member_cannot_make_a_peer_leave_out_its_own_update() -> None:
+    world = World("abcd")
+    world.begin(1)
+    world.publish("a")
+    claim = HeldChunks(world["a"].updates[1], 1, Bitfield.full(9).to_bytes(), counted_in=1)
+    world.run(1.0)
+    world.feed("d", ev.FromHolder(PeerId("a"), Availability((claim,))))
+    for name in "dbc":
+        world.publish(name)
+    finish(world, "abcd", 1)
+    assert agree(world, "abcd", 1)
 
 
 def test_peers_that_are_late_repeatedly_merge_the_same_as_the_others() -> None:

@@ -227,7 +227,7 @@ class ExchangeMachine:
         self._latest_rounds = LatestRounds()
         self._gossip = GossipScheduler(policy.gossip_interval)
         self._was_left_behind = False  # the others finished this round before its deadline here
-        self._is_late = False  # this peer closes a round that it missed, after the others
+        self._leaves_out_late = False  # to get the same average as those that closed the round
         self._restart_round = 0  # the first round that was not finished before a restart
         self._caught_up_round = 0  # the last round whose start weights came from other members
         self._may_close = True  # something has changed since `_check_close` last looked
@@ -669,7 +669,7 @@ class ExchangeMachine:
         # which updates arrived in time for it.
         last_round = self.round - 1 if self._was_left_behind else self.round
         self.round, self._was_left_behind = event.round, False
-        self.phase, self._is_late = "training", False
+        self.phase, self._leaves_out_late = "training", False
         self.clock = RoundClock(self.terms, self.round, now)
         self.announcer.start_round(now)
         self.picker.start_round(self.round)
@@ -736,13 +736,22 @@ class ExchangeMachine:
                 self.uploader.start_super_seeding(manifest, chunks, now)
             effects.append(StoreManifest(manifest))
         known = self.registry[manifest.update]
-        known.arrived_late = missed
+        # Members that did not wait for this peer may have closed the round before its deadline.
+        # They merge this update in the next round, and so must this peer.
+        self._leaves_out_late = not missed and self._have_others_closed()
+        known.arrived_late = missed or self._leaves_out_late
         self._may_close = True
         self.clock.add_publisher(self.local)
         effects.extend(self.announcer.announce_update(known, with_manifest=True))
         self._gossip.add_manifest(manifest, now)
         self._settling_since = now
         return effects + self._begin_exchange(now, missed=missed)
+
+    def _have_others_closed(self) -> bool:
+        """Whether most neighbours already have the round's common model."""
+        return self.mode.has_common_model and self.downloader.have_most_closed(
+            self.round, self.live
+        )
 
     def _no_update(self, event: ev.NoUpdate, now: float) -> list[ExchangeEffect]:
         if self.phase != "training" or self.clock is None:
@@ -945,9 +954,7 @@ class ExchangeMachine:
             registry=self.registry,
             dead=self.dead,
             weight=lambda owner, samples: self.mode.weight(owner, self.round, samples),
-            # After the last round, the others never merge late updates. Without them, too, this
-            # peer gets the same final model.
-            without_late=self._is_late and self.round == self.total,
+            without_late=self._leaves_out_late,
         )
 
     def _was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
@@ -1005,7 +1012,9 @@ class ExchangeMachine:
     def _close_missed_round(self, event: ev.CloseMissedRound, now: float) -> list[ExchangeEffect]:
         if self.phase != "missed":
             raise LocalProtocolError(f"CloseMissedRound in round {self.round}, phase {self.phase}")
-        self._is_late = True
+        # After the last round, the others never merge late updates. Without them, too, this peer
+        # gets the same final model.
+        self._leaves_out_late = self.round == self.total
         return self._close_round("deadline")
 
     # --- uploading ---------------------------------------------------------------------------

@@ -123,6 +123,11 @@ class Downloader:
                 return round
         return None
 
+    def have_most_closed(self, round: int, members: Container[PeerId]) -> bool:
+        """Whether most of the holders that are members announced an update as merged in a round."""
+        holders = [holder for peer, holder in self._holders.items() if peer in members]
+        return 2 * sum(round in holder.merged_in.values() for holder in holders) > len(holders)
+
     def num_holders(self, update: UpdateId) -> list[int]:
         """For each chunk of an update, the number of holders that announced it."""
         counts = [0] * self._num_chunks
