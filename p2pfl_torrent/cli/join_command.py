@@ -172,7 +172,7 @@ def create_state_directory(config: PeerConfig) -> None:
     """
     if config.storage.state_dir:
         try:
-            Path(config.storage.state_dir).mkdir(parents=True, exist_ok=True)
+            Path(config.storage.state_dir).mkdir(0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise ConfigError(
                 f"The state directory {config.storage.state_dir} cannot be created "

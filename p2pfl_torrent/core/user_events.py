@@ -127,8 +127,8 @@ class RoundReport:
             before and after merging.
         metrics: the values that the caller passed to ``exchange``.
         expected: number of members whose updates the round should have had: all that have not left,
-            and at least ``federate.client_num``. 0 if it is unknown: in a solo or late round, or if
-            a peer merges only its neighbours' updates.
+            and at least ``federate.client_num`` less the revoked ones. 0 if it is unknown: in a
+            solo or late round, or if a peer merges only its neighbours' updates.
         never_joined: how many of the expected members never joined, so that ``owners`` cannot list
             them.
         privacy: the privacy loss so far; None without ``privacy.noise_multiplier``.

@@ -110,7 +110,7 @@ def _create(file: Path, seed: bytes) -> None:
 
     So the file is never incomplete, and if two processes do this at once, the first key is used.
     """
-    file.parent.mkdir(parents=True, exist_ok=True)
+    file.parent.mkdir(0o700, parents=True, exist_ok=True)
     temporary = file.with_name(f".{file.name}.{secrets.token_hex(8)}")
     descriptor = os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
     try:

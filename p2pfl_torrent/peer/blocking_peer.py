@@ -175,7 +175,7 @@ class Peer:
     def _stopped_error(self) -> PeerStoppedError:
         _wait(self._ended)
         why = f": {self._error}" if self._error is not None else ""
-        return PeerStoppedError(f"This peer has stopped{why}.")
+        return PeerStoppedError(f"This peer has stopped{why.rstrip('.')}.")
 
     def __enter__(self) -> Peer:
         try:
@@ -241,7 +241,7 @@ class Peer:
     def rounds(self) -> Iterator[int]:
         """Yield the number of each round to train, until the last. Call ``exchange`` once for each.
 
-        A number is skipped if the swarm finished that round without this peer. It is repeated if no
+        Numbers are skipped when this peer catches up with the others. A number is repeated if no
         other member took part.
         """
         self._node.warn_if_finished()

@@ -152,7 +152,7 @@ def _open_state_dir(configured: str) -> Iterator[Path]:
 
 def _make_directory(state_dir: Path) -> None:
     try:
-        state_dir.mkdir(parents=True, exist_ok=True)
+        state_dir.mkdir(0o700, parents=True, exist_ok=True)  # it will hold the others' updates
     except OSError as error:
         reason = error.strerror or str(error)
         if isinstance(error, (FileExistsError, NotADirectoryError)):

@@ -14,5 +14,5 @@ def identity_of(state_dir: Path) -> PeerId:
     Raises:
         IdentityError: the key file cannot be read or created.
     """
-    state_dir.mkdir(parents=True, exist_ok=True)
+    state_dir.mkdir(0o700, parents=True, exist_ok=True)
     return PeerId(Identity.load_or_create(state_dir / "identity.key").peer_id)

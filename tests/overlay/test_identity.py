@@ -28,6 +28,7 @@ def test_key_is_created_once(tmp_path: Path) -> None:
     made = Identity.load_or_create(path)
     assert Identity.load_or_create(path).peer_id == made.peer_id
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
     assert list(path.parent.iterdir()) == [path]
 
 
