@@ -204,6 +204,23 @@ def test_a_peer_that_was_not_waited_for_gets_the_same_models_as_the_others(
     assert agree(world, "abcd", 2)
 
 
+def test_an_update_from_before_a_restart_is_merged_in_the_round_that_the_others_closed() -> None:
+    world = World("abcd")
+    world.play(1)
+    world.kill("d")
+    world.run(1.0)
+    world.add("d")
+    world.feed("d", ev.Restored(world.update("d", 1), Bitfield.full(9), {}, None))
+    for name in "abc":
+        world.link("d", name)
+    world.members("abcd")
+    world.begin(1, "d")
+    world.run(1.0)
+    world.publish("d", 1)
+    finish(world, "d", 1)
+    assert agree(world, "abcd", 1)
+
+
 def test_one_member_cannot_make_a_peer_leave_out_its_own_update() -> None:
     world = World("abcd")
     world.begin(1)

@@ -727,7 +727,10 @@ class ExchangeMachine:
             )
         missed = self.clock.is_over(now) or self._is_left_behind()
         effects: list[ExchangeEffect] = []
-        if manifest.update not in self.registry:
+        if manifest.update not in self.registry:  # else it was published before a restart
+            # Members that did not wait for this peer may have closed the round before its
+            # deadline. They merge this update in the next round, and so must this peer.
+            self._leaves_out_late = not missed and self._have_others_closed()
             self._record_header(manifest.signed, now)
             wanted = self.mode.chunks_to_fetch(self.local, manifest.round)
             self.registry.add(manifest, Bitfield.full(len(self.layout.chunks)), wanted)
@@ -736,9 +739,6 @@ class ExchangeMachine:
                 self.uploader.start_super_seeding(manifest, chunks, now)
             effects.append(StoreManifest(manifest))
         known = self.registry[manifest.update]
-        # Members that did not wait for this peer may have closed the round before its deadline.
-        # They merge this update in the next round, and so must this peer.
-        self._leaves_out_late = not missed and self._have_others_closed()
         known.arrived_late = missed or self._leaves_out_late
         self._may_close = True
         self.clock.add_publisher(self.local)
