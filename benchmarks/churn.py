@@ -3,15 +3,15 @@
     python -m benchmarks churn --peers 10 --rounds 12 --killed 0.3 --json -
 
 Real processes train on scikit-learn's digits, first without disturbance. In a second run other
-peers are killed with kill -9 in each round, at random times, and restarted at once. A peer that was
-not killed in a round must finish it before its deadline.
+peers are killed with kill -9 in each round, at random times, and restarted at once. A peer that ran
+from the start of a round, and was not killed in it, must finish it before its deadline.
 """
 
 from __future__ import annotations
 
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean, median
@@ -20,7 +20,7 @@ from benchmarks.kills import config, merged_reports, newest_common, running_swar
 from benchmarks.peer_process import KEEP, PeerProcess, wait_until, working_directory
 from benchmarks.results_output import PEERS, create_parser, format_table, write
 from p2pfl_torrent.core.rounds.round_clock import EXTENSION_SHARE
-from p2pfl_torrent.core.user_events import RoundStarted
+from p2pfl_torrent.core.user_events import Joined, PeerEvent, RoundFinished, RoundStarted
 
 ROUND_PATIENCE = 120.0  # seconds for one round, far longer than its deadline
 
@@ -31,7 +31,7 @@ class ChurnResult:
 
     Attributes:
         accuracy: of the merged models after the last round, averaged over the peers that merged it.
-        survived: number of (peer, round) pairs in which the peer was not killed.
+        survived: number of (peer, round) pairs in which the peer was neither killed nor returning.
         unfinished: those of them in which the peer did not average the round itself.
         overdue: those in which its exchange took longer than the deadline, extended or not.
         longest: seconds of their longest exchange.
@@ -82,6 +82,22 @@ def latest_round(peer: PeerProcess) -> int:
     return max((event.round for event in peer.events_of(RoundStarted)), default=0)
 
 
+def rounds_of_returning(events: Iterable[PeerEvent]) -> set[int]:
+    """Return the rounds between a peer's last report before each restart and its return."""
+    found: set[int] = set()
+    reported, starts, is_returning = 0, 0, False
+    for event in events:
+        if isinstance(event, Joined):
+            starts += 1
+            is_returning = starts > 1
+        elif isinstance(event, RoundFinished):
+            reported = event.report.round
+        elif isinstance(event, RoundStarted) and is_returning:
+            found.update(range(reported + 1, event.round + 1))
+            is_returning = False
+    return found
+
+
 def run_swarm(
     directory: Path, count: int, rounds: int, share: float, length: float, seed: int, mode: str
 ) -> ChurnResult:
@@ -115,7 +131,7 @@ def evaluate_rounds(
         (peer, round)
         for peer in peers
         for round in range(1, rounds + 1)
-        if (peer.spec.part, round) not in killed
+        if (peer.spec.part, round) not in killed and round not in rounds_of_returning(peer.events)
     ]
     reports = [merged_reports(peer).get(round) for peer, round in survivors]
     finished = [report for report in reports if report is not None]

@@ -1,0 +1,16 @@
+"""The benchmark `churn`: which rounds a peer has to finish."""
+
+from __future__ import annotations
+
+from benchmarks.churn import rounds_of_returning
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted
+from tests.progress.swarms import report
+
+
+def test_a_peer_need_not_finish_the_round_in_which_it_comes_back() -> None:
+    joined = Joined("f" * 64, PeerId("me"), 0, 10)
+    first, second, *after = (RoundStarted(number, "ab", 10) for number in (1, 2, 4, 5))
+    before = [first, second, RoundFinished(report(1))]
+    assert rounds_of_returning([joined, *before]) == set()
+    assert rounds_of_returning([joined, *before, joined, *after]) == {2, 3, 4}
