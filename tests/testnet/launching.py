@@ -22,6 +22,7 @@ from tests.testnet.plans import a_plan
 
 DEVICES = ("phone", "raspberry_pi")
 LIMITS = Limits(cpus=1.0, memory=2 << 30, pids=500)  # high enough not to slow a peer down
+ROUNDS = 16  # each takes half a second, and the run must outlast what a test does to it
 
 
 def a_job(
@@ -71,8 +72,9 @@ def main(arguments: Sequence[str]) -> int:
     measure.ECHO_SECONDS = 0.5
     run, backend, peers, *faults = arguments
     tables = json.loads(faults[0]) if faults else []
+    job = a_job(run, backend, int(peers), tables, ROUNDS)
     try:
-        summary = run_fleet(a_job(run, backend, int(peers), tables), lambda run: create_console())
+        summary = run_fleet(job, lambda run: create_console())
     except TestnetError as error:
         print(error, file=sys.stderr)
         return 1
