@@ -269,7 +269,7 @@ def _name_observers(
         for each in run.peers.values()
         if each.peer != peer and rounds.keys() & each.rounds
     }
-    return f" {witness} {named(sorted(saw))}" if saw and not saw >= others else ""
+    return f" {witness} {named(sorted(saw))}" if saw and not others.issubset(saw) else ""
 
 
 def _ends(run: RunSummary) -> Iterator[str]:
