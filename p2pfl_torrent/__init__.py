@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from p2pfl_torrent.config import PeerConfig
-    from p2pfl_torrent.core.errors import ConfigError, GenesisMismatchError, JoinError, P2PFLError
+    from p2pfl_torrent.core.errors import (
+        ConfigError,
+        GenesisMismatchError,
+        JoinError,
+        P2PFLError,
+        P2PFLWarning,
+    )
     from p2pfl_torrent.core.membership.credentials import CredentialError
     from p2pfl_torrent.core.model.aggregators import (
         AggregationTerms,
@@ -47,6 +53,7 @@ if TYPE_CHECKING:
         UpdateProgress,
         UpdateRefused,
         WaitingForMembers,
+        WarningIssued,
     )
     from p2pfl_torrent.integrations.huggingface import HuggingFaceCallback
     from p2pfl_torrent.integrations.lightning import LightningCallback
@@ -100,12 +107,14 @@ __all__ = [
     "UpdateRefused",
     "AverageRejected",
     "WaitingForMembers",
-    # errors
+    "WarningIssued",
+    # errors and warnings
     "ConfigError",
     "CredentialError",
     "GenesisMismatchError",
     "JoinError",
     "P2PFLError",
+    "P2PFLWarning",
     "PeerStoppedError",
     "UpdateError",
 ]
@@ -123,7 +132,7 @@ def __getattr__(name: str) -> Any:
         from p2pfl_torrent import config as home
     elif name in ("AggregationTerms", "Aggregator", "register_aggregator"):
         from p2pfl_torrent.core.model import aggregators as home
-    elif name in ("ConfigError", "GenesisMismatchError", "JoinError", "P2PFLError"):
+    elif name in ("ConfigError", "GenesisMismatchError", "JoinError", "P2PFLError", "P2PFLWarning"):
         from p2pfl_torrent.core import errors as home
     elif name == "register_importance":
         from p2pfl_torrent.core.model import importance as home

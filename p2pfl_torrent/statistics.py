@@ -32,6 +32,7 @@ from p2pfl_torrent.core.user_events import (
     UpdateProgress,
     UpdateRefused,
     WaitingForMembers,
+    WarningIssued,
 )
 
 __all__ = [
@@ -63,4 +64,5 @@ __all__ = [
     "UpdateRefused",
     "AverageRejected",
     "WaitingForMembers",
+    "WarningIssued",
 ]

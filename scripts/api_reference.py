@@ -37,6 +37,7 @@ GROUPS = {
         "JoinError",
         "PeerStoppedError",
         "UpdateError",
+        "P2PFLWarning",
     ),
 }
 
@@ -71,6 +72,7 @@ ON_THE_PAGE_OF_LOGS = {
         "RoundClosed",
         "RoundFinished",
         "StorageChanged",
+        "WarningIssued",
         "Left",
     ),
 }

@@ -82,6 +82,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
         )
     ),
     user_events.StorageChanged("full", "make room on its disk"),
+    user_events.WarningIssued("no average", "Round 2 has no average, because ..."),
     user_events.Left("finished"),
 )
 """An example of each kind of event."""

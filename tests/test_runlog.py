@@ -39,6 +39,7 @@ from p2pfl_torrent.core.user_events import (
     UpdateProgress,
     UpdateRefused,
     WaitingForMembers,
+    WarningIssued,
 )
 from p2pfl_torrent.runlog import (
     CONNECTIONS,
@@ -104,6 +105,7 @@ EVERY_KIND: tuple[PeerEvent, ...] = (
     RoundClosed(1, "complete", 1.0),
     RoundFinished(report()),
     StorageChanged("full", "make room on its disk"),
+    WarningIssued("no average", "Round 2 has no average."),
     Left("finished"),
 )
 

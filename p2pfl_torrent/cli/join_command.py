@@ -21,7 +21,7 @@ from p2pfl_torrent.cli.training_task import (
     load_tasks,
 )
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.core.errors import ConfigError, P2PFLError
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError, P2PFLWarning
 from p2pfl_torrent.core.user_events import RoundReport
 from p2pfl_torrent.progress.display import Display, create_console
 from p2pfl_torrent.progress.swarm_state import SwarmState
@@ -73,8 +73,10 @@ def run(arguments: Namespace) -> int:
     rounds = config.federate.total_round_num
     swarm = SwarmState(config.swarm.name, topology_name(config), rounds, [label])
     display = Display(swarm, console)
-    peer = _peer(config, task, trainer, method, display.keep_line)
     with ExitStack() as stack:
+        stack.enter_context(warnings.catch_warnings())
+        warnings.simplefilter("ignore", P2PFLWarning)  # the notes and the view show them
+        peer = _peer(config, task, trainer, method, display.keep_line)
         stack.callback(_print_directories, config, console)
         stack.enter_context(LiveView(display, label, peer.events(), peer.snapshot))
         stack.enter_context(peer)
@@ -116,23 +118,17 @@ def _peer(
     from p2pfl_torrent.peer import Peer
 
     calibration = list(trainer.batches()) if config.chunk.norm_policy == "recalibrate" else None
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".* fall behind plain averaging")  # run() printed it
-        warnings.filterwarnings("ignore", "federate.secure_sums hides")  # likewise
-        warnings.filterwarnings("ignore", "The privacy account is lost")  # likewise
-        return Peer(
-            config.with_values(
-                federate__on_merge="keep"
-            ),  # the trainer resets its optimizer itself
-            trainer.model,
-            evaluate=task.evaluate,
-            calibration=calibration,
-            gradients=trainer.gradient_stats(
-                with_samples=not config.chunk.importance_config.snip.use_cached
-            ),
-            controls=trainer.scaffold() if method.has_controls else None,
-            on_address=on_address,
-        )
+    return Peer(
+        config.with_values(federate__on_merge="keep"),  # the trainer resets its optimizer itself
+        trainer.model,
+        evaluate=task.evaluate,
+        calibration=calibration,
+        gradients=trainer.gradient_stats(
+            with_samples=not config.chunk.importance_config.snip.use_cached
+        ),
+        controls=trainer.scaffold() if method.has_controls else None,
+        on_address=on_address,
+    )
 
 
 def train_rounds(

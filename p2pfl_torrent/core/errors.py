@@ -20,6 +20,10 @@ class P2PFLError(Exception):
     """Base of all errors that are shown to the user. Their message says what to do."""
 
 
+class P2PFLWarning(UserWarning):
+    """The result is worse than the user may expect. The message has the cause and what to do."""
+
+
 class ConfigError(P2PFLError):
     """A configuration key, file or argument is wrong; the message names it."""
 

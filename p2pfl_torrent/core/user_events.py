@@ -696,6 +696,19 @@ class StorageChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class WarningIssued:
+    """The result is worse than the user may expect. The program also gets a ``P2PFLWarning``.
+
+    Attributes:
+        topic: a few words that name the problem. A peer warns once of each topic.
+        message: what happened, what it means, and what to do.
+    """
+
+    topic: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
 class Left:
     """This peer has stopped.
 
@@ -727,6 +740,7 @@ PeerEvent = (
     | RoundClosed
     | RoundFinished
     | StorageChanged
+    | WarningIssued
     | Left
 )
 """All events that a peer reports. ``events.jsonl`` has one per line, with its type as ``event``."""

@@ -85,6 +85,7 @@ class AsyncPeer:
             await trio.to_thread.run_sync(
                 self._model.load, self._node.start_weights(), self._node.own_controls()
             )
+            self._node.feed.warnings.issue()
         except BaseException as error:
             # The block is never entered, so __aexit__ will not be called.
             with trio.CancelScope(shield=True):
@@ -101,6 +102,7 @@ class AsyncPeer:
         result = await self._stack.__aexit__(kind, error, trace)
         if self._node.final_weights is not None:
             await trio.to_thread.run_sync(self._model.load_final, self._node.final_weights)
+        self._node.feed.warnings.issue()
         return result
 
     @property
@@ -133,7 +135,11 @@ class AsyncPeer:
         result = await self._node.exchange(arrays, samples, values)
         finished = partial(trio.from_thread.run_sync, self._node.finished)
         with trio.CancelScope(shield=True):  # the next round has begun: the model needs its start
-            return await trio.to_thread.run_sync(self._model.apply_result, result, before, finished)
+            report = await trio.to_thread.run_sync(
+                self._model.apply_result, result, before, finished
+            )
+        self._node.feed.warnings.issue()
+        return report
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""

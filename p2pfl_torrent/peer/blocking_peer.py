@@ -184,9 +184,11 @@ class Peer:
             self._is_ending = True  # in case the thread did start
             raise
         try:
-            _wait(self._ready)
+            while not self._ready.wait(SIGNAL_LATENCY):
+                self._issue_warnings()  # joining can take a day
             if self._error is None:
                 self._model.load(self._node.start_weights(), self._node.own_controls())
+            self._issue_warnings()
         except BaseException:  # such as Ctrl-C; the block is not entered, so no __exit__ follows
             self._end(self._scope.cancel)
             raise
@@ -211,6 +213,10 @@ class Peer:
             raise self._stopped_error() from self._error
         if self._node.final_weights is not None:
             self._model.load_final(self._node.final_weights)
+        self._issue_warnings()
+
+    def _issue_warnings(self) -> None:
+        self._node.feed.warnings.issue()
 
     def _end(self, stop: Callable[[], object]) -> None:
         """Stop the network's thread, and wait until everything is closed."""
@@ -272,9 +278,11 @@ class Peer:
         before = self._model.score()
         arrays = self._model.arrays()
         result = self._call(self._node.exchange, arrays, samples, values)
-        return self._model.apply_result(
+        report = self._model.apply_result(
             result, before, partial(self._call_soon, self._node.finished)
         )
+        self._issue_warnings()
+        return report
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> None:
         try:

@@ -7,8 +7,9 @@ import time
 from collections import deque
 from collections.abc import Iterator
 
-from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.peer.event_logging import log_event
+from p2pfl_torrent.peer.user_warnings import UserWarnings
 
 DEFAULT_BACKLOG = 10_000  # events that a slow subscriber may lag behind: at most some 20 MB
 
@@ -62,9 +63,14 @@ class Subscription(Iterator[PeerEvent]):
 
 
 class EventFeed:
-    """Delivers each event to all subscriptions."""
+    """Delivers each event to all subscriptions.
+
+    Attributes:
+        warnings: keeps the events `WarningIssued` until the user's thread issues them.
+    """
 
     def __init__(self) -> None:
+        self.warnings = UserWarnings()
         self._subscriptions: list[Subscription] = []
         self._lock = threading.Lock()
         self._ended = False
@@ -79,7 +85,12 @@ class EventFeed:
         return subscription
 
     def emit(self, event: PeerEvent) -> None:
-        """Send an event to every subscriber and to Python's logging."""
+        """Send an event to every subscriber and to Python's logging.
+
+        A warning of a topic that was already warned of is dropped.
+        """
+        if isinstance(event, WarningIssued) and not self.warnings.add(event):
+            return
         log_event(event)
         t = time.time()
         for subscription in self._subscriptions:

@@ -21,6 +21,7 @@ from p2pfl_torrent.core.user_events import (
     StateProgress,
     UpdateRefused,
     WaitingForMembers,
+    WarningIssued,
 )
 from p2pfl_torrent.runlog import exchange_line
 
@@ -29,7 +30,9 @@ log = logging.getLogger("p2pfl_torrent.peer")
 log.addHandler(logging.NullHandler())
 
 LEVELS: Mapping[type[PeerEvent], int] = {
-    **dict.fromkeys((AverageRejected, BlockRefused, PeerDropped, UpdateRefused), logging.WARNING),
+    **dict.fromkeys(
+        (AverageRejected, BlockRefused, PeerDropped, UpdateRefused, WarningIssued), logging.WARNING
+    ),
     **dict.fromkeys(
         (
             Joined,

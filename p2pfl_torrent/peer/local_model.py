@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -26,6 +25,7 @@ from p2pfl_torrent.learning.state import (
 )
 from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.round_exchange import ExchangeResult
+from p2pfl_torrent.peer.user_warnings import warn_user
 
 Evaluate = Callable[[Module], Mapping[str, float]]
 """Scores a model. Reports show ``loss`` and ``accuracy`` from before and after each merge."""
@@ -70,7 +70,7 @@ class LocalModel:
                 "chunk.norm_policy is recalibrate: give the Peer batches, as calibration=..."
             )
         for warning in (*learning_warnings(config), *privacy_warnings(config)):
-            warnings.warn(warning, stacklevel=3)  # attributed to the line that creates the Peer
+            warn_user(warning)
         self.model = model
         self.spec, self.architecture = _describe(config.chunk, model)
         self._evaluate = evaluate

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping
 
 import trio
@@ -25,6 +24,7 @@ from p2pfl_torrent.peer.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.swarm_member import SwarmMember
 from p2pfl_torrent.peer.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.swarm_setup import make_setup
+from p2pfl_torrent.peer.user_warnings import warn_user
 
 
 class Node:
@@ -184,11 +184,10 @@ class Node:
     def warn_if_finished(self) -> None:
         """Warn a program that asks for rounds to train if there were none left at the start."""
         if self.member.was_finished:
-            warnings.warn(
+            warn_user(
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "
-                "federate.total_round_num at every peer.",
-                stacklevel=3,
+                "federate.total_round_num at every peer."
             )
 
     def progress(self, done: int, total: int, loss: float | None) -> None:

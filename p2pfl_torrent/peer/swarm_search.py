@@ -6,7 +6,6 @@ must find each other although none of them is in a swarm yet.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -24,7 +23,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     check_terms,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import StorageChanged
+from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.peer.lan_search import LanSearch
 from p2pfl_torrent.peer.local_peer import LocalPeer
@@ -102,6 +101,8 @@ class SwarmSearch:
                 raise damage
             detail = "the swarm's genesis; it was fetched again from another peer"
             local.feed.emit(StorageChanged("damaged", detail))
+        if self.setup.uses_old_rules and self.setup.model.float_buffers:
+            local.feed.emit(WarningIssued("old rules", OLD_RULES_WARNING))
         return found
 
     def _load_previous(self, local: LocalPeer) -> Genesis | None:
@@ -132,8 +133,6 @@ class SwarmSearch:
         adapted = adapt_setup(self._config, self.setup, theirs)
         if adapted is None:
             return False
-        if adapted.uses_old_rules and adapted.model.float_buffers:
-            warnings.warn(OLD_RULES_WARNING, stacklevel=2)
         self.setup = adapted
         return True
 

@@ -51,7 +51,7 @@ class EventNarrator:
                 return [*lines, *self.describe_finished_rounds()]
             case events.MemberChanged():
                 return [text] if self._is_new_status(event) else []
-            case events.StorageChanged():
+            case events.StorageChanged() | events.WarningIssued():
                 return [f"{label}: {text}"]
             case (
                 events.BlockRefused()

@@ -104,6 +104,8 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.StorageChanged():
             detail = event.detail and f": {event.detail}"
             return f"the state directory is {event.change}{detail}"
+        case events.WarningIssued():
+            return f"warning: {event.message}"
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {event.reason}"
     return None

@@ -4,6 +4,7 @@ import logging
 
 import pytest
 
+from p2pfl_torrent import P2PFLWarning, WarningIssued
 from p2pfl_torrent.core.user_events import ChunkReceived, Left, RoundClosed, WaitingForMembers
 from p2pfl_torrent.peer.event_feed import EventFeed
 from scripts.event_reference import EXAMPLES
@@ -51,9 +52,26 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
         ("WARNING", "outvoted"),
         ("WARNING", "PeerDropped"),
         ("INFO", "finished"),
+        ("WARNING", "WarningIssued"),
         ("INFO", "Left"),
     ]
     caplog.set_level(logging.DEBUG, "p2pfl_torrent")
     caplog.clear()
     feed.emit(next(event for event in EXAMPLES if isinstance(event, ChunkReceived)))
     assert caplog.messages[0].startswith("chunk round=1 owner=")
+
+
+def test_a_warning_is_issued_once_and_only_when_the_user_asks():
+    feed = EventFeed()
+    subscription = feed.subscribe()
+    feed.emit(WarningIssued("late", "Round 1 was late."))
+    feed.emit(WarningIssued("late", "Round 2 was late."))
+
+    with pytest.warns(P2PFLWarning) as caught:
+        feed.warnings.issue()
+    feed.warnings.issue()
+
+    assert [(str(each.message), each.filename) for each in caught] == [
+        ("Round 1 was late.", __file__)
+    ]
+    assert subscription.drain() == [WarningIssued("late", "Round 1 was late.")]

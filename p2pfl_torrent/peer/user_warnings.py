@@ -1,0 +1,53 @@
+"""Issues Python warnings in the user's thread, attributed to a line of the user's program."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import warnings
+from collections import deque
+from types import FrameType
+
+from p2pfl_torrent.core.errors import P2PFLWarning
+from p2pfl_torrent.core.user_events import WarningIssued
+
+_PACKAGE = __name__.partition(".")[0]
+
+
+def warn_user(message: str) -> None:
+    """Issue a `P2PFLWarning`, attributed to the first caller outside this package."""
+    frame, level = inspect.currentframe(), 1
+    while frame is not None and _is_ours(frame):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, P2PFLWarning, stacklevel=level)
+
+
+def _is_ours(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] == _PACKAGE
+
+
+class UserWarnings:
+    """Collects warnings from any thread, one for each topic.
+
+    They are not issued where they arise, because a filter may turn a warning into an exception,
+    which would stop the network.
+    """
+
+    def __init__(self) -> None:
+        self._topics: set[str] = set()
+        self._pending: deque[str] = deque()
+        self._lock = threading.Lock()
+
+    def add(self, warning: WarningIssued) -> bool:
+        """Keep a warning until ``issue`` is called; return False if its topic is not new."""
+        with self._lock:
+            if warning.topic in self._topics:
+                return False
+            self._topics.add(warning.topic)
+            self._pending.append(warning.message)
+            return True
+
+    def issue(self) -> None:
+        """Issue the warnings since the last call. Call this in the user's thread."""
+        while self._pending:
+            warn_user(self._pending.popleft())
