@@ -9,12 +9,12 @@ from __future__ import annotations
 EXTRAS = {
     "demo": ("scikit-learn>=1.4",),
     "docker": ("docker>=7",),
-    "huggingface": ("transformers>=4.57,<5", "accelerate>=1"),
+    "huggingface": ("transformers>=4.57", "accelerate>=1"),
     "lightning": ("lightning>=2.4",),
     "plots": ("matplotlib>=3.8",),
     "ray": ("ray>=2.52",),
     "tensorboard": ("tensorboard>=2.16",),
-    "vision": ("torchvision>=0.17",),
+    "vision": ("torchvision>=0.18",),
     "zstd": ("zstandard>=0.22",),
 }
 """The extras in pyproject.toml that messages to users mention."""
