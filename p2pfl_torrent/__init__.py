@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from p2pfl_torrent.peer import AsyncPeer, GradientStats, Peer, PeerStoppedError, Scaffold
     from p2pfl_torrent.peer.update_publisher import UpdateError
 
-__version__ = "0.1.0"
+    __version__: str
 
 __all__ = [
     # a peer in your program, or in another library's trainer
@@ -124,6 +124,10 @@ def __getattr__(name: str) -> Any:
     # Imported on first use: torch, libp2p, numpy and networkx take seconds to import, which
     # `p2pfl-torrent --help` and programs that only load a configuration do not need.
     home: Any = None
+    if name == "__version__":  # in a clone, this runs git
+        from p2pfl_torrent.version import current_version
+
+        return current_version()
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name in ("AsyncPeer", "GradientStats", "Peer", "PeerStoppedError", "Scaffold"):

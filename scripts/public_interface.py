@@ -2,8 +2,6 @@
 
 python scripts/public_interface.py            # adds new names to the list
 python scripts/public_interface.py --check    # exit 1 if a listed name is gone or has changed
-
-To remove a name after it was deprecated for a minor version, delete its line from the list.
 """
 
 from __future__ import annotations

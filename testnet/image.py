@@ -25,6 +25,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 import p2pfl_torrent
 import testnet
+from p2pfl_torrent.version import COMMIT_FILE, current_commit, current_version
 from testnet.engine import connect, engine_errors
 from testnet.testnet_errors import BackendError, Unavailable
 
@@ -55,7 +56,8 @@ class Recipe:
     @property
     def tag(self) -> str:
         """Return the image's name. An older image of the same version loses it."""
-        return f"{NAME}:{p2pfl_torrent.__version__}{'-cuda' if self.cuda else ''}"
+        version = current_version().replace("+", "-")  # a tag cannot contain +
+        return f"{NAME}:{version}{'-cuda' if self.cuda else ''}"
 
 
 def find(client: Any, *, cuda: bool = False) -> str | None:
@@ -163,6 +165,7 @@ def _texts() -> Mapping[str, bytes]:
         for path in root.rglob("*"):
             if path.is_file() and "__pycache__" not in path.parts and path.suffix != ".md":
                 files[f"packages/{root.name}/{path.relative_to(root)}"] = path.read_bytes()
+    files[f"packages/p2pfl_torrent/{COMMIT_FILE}"] = current_commit().encode()
     return files
 
 

@@ -86,6 +86,7 @@ RULES = {
     "peer": may_import(BELOW_PEER, f"{TRIO} multiaddr numpy msgspec"),
     "integrations": may_import("core learning peer", "transformers lightning"),
     "fleetlog": may_import("core runlog", "msgspec"),
+    "version": may_import(),
     "wording": may_import(),
     "progress": may_import("fleetlog runlog statistics wording", "rich"),
     "report": may_import("core fleetlog runlog wording", "matplotlib networkx"),
@@ -95,7 +96,7 @@ RULES = {
         "wording __init__",
         f"{TRIO} argcomplete matplotlib rich msgspec numpy yaml",
     ),  # imports many, as any program that uses the library
-    "__init__": may_import("config core integrations peer statistics"),
+    "__init__": may_import("config core integrations peer statistics version"),
     "__main__": may_import("cli"),
 }
 
@@ -238,7 +239,7 @@ def _own_import(
 ) -> Iterator[tuple[int, str]]:
     """Check an import from this library: allowed, absolute, and not private."""
     if (item.module, item.name) == (PACKAGE, "__version__"):
-        return  # a constant, which imports nothing
+        return  # imports only the standard library
     parts = item.module.split(".")
     if len(parts) > 1:
         target = parts[1]

@@ -84,7 +84,7 @@ def test_the_description_for_package_indexes_has_no_relative_links(installed: Pa
     assert all(link.startswith("https://") for link in links)
 
 
-def test_the_citation_file_has_the_current_version() -> None:
+def test_the_citation_file_has_the_current_series() -> None:
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
-    assert str(citation["version"]) == __version__
+    assert __version__.startswith(f"{citation['version']}.")
     assert citation["license"] == "Apache-2.0"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import io
+import re
+import runpy
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +14,7 @@ from typing import Any
 import pytest
 
 import testnet
+from p2pfl_torrent import __version__
 from testnet import image
 from testnet.engine import connect
 from testnet.testnet_errors import BackendError
@@ -43,6 +46,16 @@ def test_the_context_has_the_package_and_its_requirements() -> None:
     assert not [line for line in requirements if line.startswith(("pytest", "docker"))]
     assert "torch==" in files["constraints.txt"]
     assert str(ROOT) not in "".join(files[name] for name in files if "/" not in name)
+
+
+def test_the_package_in_the_image_has_this_version(tmp_path: Path) -> None:
+    for name, text in context().items():
+        if name.startswith("packages/p2pfl_torrent/"):
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text, encoding="utf-8")
+    module = runpy.run_path(str(tmp_path / "packages/p2pfl_torrent/version.py"))
+    assert module["current_version"]() == __version__
+    assert re.fullmatch(r"p2pfl-torrent:[\w.-]+", image.Recipe().tag)
 
 
 def test_the_context_contains_the_wheels(tmp_path: Path) -> None:
