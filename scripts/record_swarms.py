@@ -53,6 +53,12 @@ COMMON: Sections = {
     "bittorrent": {"timeout": PATIENCE},
     "chunk": {"block_size": 1024},
 }
+SECURE: Sections = {
+    "federate": {"mode": "reduce", "secure_sums": True, "client_num": 3},
+    "topology": {"type": "full"},
+    "security": {"admission": "allowlist"},
+}
+NOISE: Sections = {"privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}
 SWARMS: Mapping[str, Sections] = {
     "plain": {"federate": {"client_num": 3}},
     "invited": {"security": {"admission": "invitation"}},
@@ -64,6 +70,17 @@ SWARMS: Mapping[str, Sections] = {
     },
     "reduce": {"federate": {"mode": "reduce"}, "topology": {"type": "full"}},
     "killed-reduce": {"federate": {"mode": "reduce"}, "topology": {"type": "full"}},
+    "reduce-fedadam": {
+        "federate": {"mode": "reduce", "aggregator": "fedadam"},
+        "topology": {"type": "full"},
+    },
+    "groups": {
+        "federate": {"mode": "reduce", "client_num": 4},
+        "topology": {"type": "groups", "group_size": 2},
+    },
+    "secure-sums": SECURE,
+    "noise": NOISE,
+    "secure-noise": {**SECURE, **NOISE},
     "killed": {},
     "killed-int8": {"chunk": {"compression": "int8"}},
 }
@@ -199,6 +216,9 @@ def run_and_stop(name: str, folder: Path) -> None:
     sections = merged(COMMON, SWARMS[name])
     if name == "invited":
         sections["security"]["authorities"] = [command("id", folder / "authority")]
+    if "secure_sums" in sections["federate"]:
+        numbers = range(1, sections["federate"]["client_num"] + 1)
+        sections["security"]["allow"] = [command("id", folder / f"{n}/state") for n in numbers]
     (folder / "swarm.yaml").write_text(yaml.safe_dump(sections), encoding="utf-8")
     if name == "invited":
         for guest in ("1", "2", "revoked"):
