@@ -85,7 +85,27 @@ def float64_change(values: Array, before: Array) -> npt.NDArray[np.float64]:
 
 def write_rounded(out: Array, values: npt.NDArray[np.float64]) -> None:
     """Write float64 values to an array of any float dtype, rounding each once."""
-    out[...] = float64_to_bfloat16(values) if out.dtype == NUMPY_DTYPES["BF16"] else values
+    out[...] = _bfloat16_bits(values) if out.dtype == NUMPY_DTYPES["BF16"] else values
+
+
+def _bfloat16_bits(values: npt.NDArray[np.float64]) -> Array:
+    """Return the same values as ``float64_to_bfloat16``, several times faster.
+
+    Rounding to float32 first is wrong only where that lands on a tie, or for NaN.
+    """
+    flat = values.reshape(-1)
+    with np.errstate(over="ignore"):
+        nearest = flat.astype(np.float32)
+    bits = nearest.view(np.uint32)
+    doubtful = np.flatnonzero((bits.astype(np.uint16) == 0x8000) | np.isnan(nearest))
+    doubtful = doubtful[nearest[doubtful] != flat[doubtful]]  # means often are exact ties
+    is_odd = bits >> 16
+    is_odd &= 1
+    bits += is_odd
+    bits += 0x7FFF
+    bits >>= 16
+    bits[doubtful] = float64_to_bfloat16(flat[doubtful])
+    return bits.reshape(values.shape)
 
 
 def map_tiles(
