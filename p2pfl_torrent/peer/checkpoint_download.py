@@ -13,9 +13,11 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.range_scheduler import RangeRequest, RangeScheduler, ReceivedRange
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
 from p2pfl_torrent.protocols.state_protocol import READ_BYTES, RangeNotSupportedError
+from p2pfl_torrent.store.partial_download import PartialDownload
 
 POLL_INTERVAL = 1.0  # seconds between two checks for new members and for parts to reassign
 RETRY_DELAY = 5.0  # seconds before a member that failed is asked again
+RECORDED_SHARE = 0.01  # of the file: at most this much is downloaded again after a kill
 
 RequestRange = Callable[[PeerId, int, int], AsyncGenerator[bytearray, None]]
 """Requests a range of bytes from a member, and yields them in parts of ``READ_BYTES``; yields
@@ -26,25 +28,34 @@ class CheckpointDownload:
     """The download of one checkpoint file.
 
     Args:
-        size: bytes of the file.
+        file: where the bytes go. It is complete after ``run`` has returned True, but not verified.
         request: requests a range of bytes from a member.
         on_progress: called after each part, and about once a second.
 
     Attributes:
-        data: the file, complete after ``run`` has returned True. It is not verified.
+        size: bytes of the file.
+        received: how many of them this download has received; the file may have had others.
         failed: members that did not send all that they were asked for.
         whole_only: members among them that can only send the whole file.
     """
 
     def __init__(
-        self, size: int, request: RequestRange, on_progress: Callable[[CheckpointDownload], object]
+        self,
+        file: PartialDownload,
+        request: RequestRange,
+        on_progress: Callable[[CheckpointDownload], object],
     ) -> None:
-        self.data = bytearray(size)
+        self.size = file.size
+        self.received = 0
         self.failed: set[PeerId] = set()
         self.whole_only: set[PeerId] = set()
         self._request = request
         self._on_progress = on_progress
-        self._scheduler = RangeScheduler(size, READ_BYTES)
+        self._file = file
+        self._disk_error: OSError | None = None
+        self._recorded = 0  # the value of `received` when the file last recorded what is missing
+        self._scheduler = RangeScheduler(file.size, READ_BYTES)
+        self._scheduler.continue_with(file.missing)
         self._active: dict[PeerId, trio.CancelScope] = {}
         self._retry_at: dict[PeerId, float] = {}
         self._part_finished = trio.Event()
@@ -73,9 +84,12 @@ class CheckpointDownload:
 
         Args:
             members: returns the members to ask; called about once a second.
+
+        Raises:
+            OSError: the disk is full or fails.
         """
         async with trio.open_nursery() as nursery:
-            while self.missing:
+            while self.missing and self._disk_error is None:
                 for peer in members():
                     if trio.current_time() >= self._retry_at.get(peer, -math.inf):
                         self._retry_at[peer] = math.inf
@@ -86,6 +100,8 @@ class CheckpointDownload:
                 await self._wait()
                 self._on_progress(self)
             nursery.cancel_scope.cancel()
+        if self._disk_error is not None:
+            raise self._disk_error
         return not self.missing
 
     async def _wait(self) -> None:
@@ -127,8 +143,8 @@ class CheckpointDownload:
                 async for data in stream:
                     if not self._scheduler.is_sending(peer):
                         return False  # another member has just replaced it
-                    offset = self._scheduler.add_received(peer, len(data), trio.current_time())
-                    self.data[offset : offset + len(data)] = data
+                    if not self._store(peer, data):
+                        return False
                     self._on_progress(self)
                     if not self._scheduler.is_sending(peer):
                         self._wake()
@@ -138,3 +154,18 @@ class CheckpointDownload:
         except (EdgeClosedError, RemoteProtocolError):
             pass  # other members are asked
         return False
+
+    def _store(self, peer: PeerId, data: bytearray) -> bool:
+        """Write a member's next bytes; return False if the disk has failed."""
+        if self._disk_error is not None:
+            return False  # a later record would count the lost bytes as stored
+        offset = self._scheduler.add_received(peer, len(data), trio.current_time())
+        self.received += len(data)
+        try:
+            self._file.write(offset, data)
+            if self.received - self._recorded >= RECORDED_SHARE * self.size:
+                self._recorded = self.received
+                self._file.record(self._scheduler.missing_ranges())
+        except OSError as error:
+            self._disk_error = error
+        return self._disk_error is None

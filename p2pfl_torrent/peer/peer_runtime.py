@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -126,6 +127,11 @@ class PeerRuntime:
         self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
     ) -> dict[str, Array] | None:
         """As ``Runtime.fetch_state``."""
+        if self._start_weights is not None and self._start_weights.hash == base_hash:
+            return self._start_weights.weights
+        if base_hash == self._initial:
+            with suppress(StoreError):  # unless they were downloaded before a restart
+                return await trio.to_thread.run_sync(self._checkpoints.load, 0, base_hash)
         return await self._state_fetcher.fetch_from_all(holders, base_hash, until)
 
     def bytes_sent(self) -> int:
@@ -171,9 +177,7 @@ class PeerRuntime:
         weights, initial = self._start_weights.weights, self._start_weights.hash
         if self._is_networked and initial != self._initial:
             initial = self._initial
-            weights = await self._state_fetcher.fetch_from_all(
-                self._holders_of_initial, initial, until
-            )
+            weights = await self.fetch_state(self._holders_of_initial, initial, until)
         if weights is None:
             return None
         await trio.to_thread.run_sync(self._checkpoints.save, 0, weights)

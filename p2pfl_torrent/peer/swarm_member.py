@@ -99,6 +99,7 @@ class SwarmMember:
         state_fetcher = StateFetcher(
             setup.spec,
             genesis.swarm_id,
+            self.checkpoints.directory,
             self.connection.open_state_stream,
             local.rng,
             local.feed.emit,
@@ -353,9 +354,9 @@ class CheckpointSource:
         size = self._checkpoint_size(max(0, round - 1))
         return None if size is None else (round, self._rounds.base_hash, size)
 
-    def kept_state(self, base_hash: bytes) -> tuple[int, int] | None:
-        """Return (round, bytes) of earlier start weights that others need to decode changes."""
-        if not self._rounds.keeps_bases:
+    def kept_state(self, base_hash: bytes, is_begun: bool = False) -> tuple[int, int] | None:
+        """Return (round, bytes) of earlier start weights, to decode changes or end a download."""
+        if not (self._rounds.keeps_bases or is_begun):
             return None
         saved_round = self._rounds.bases.round_of(base_hash)
         size = None if saved_round is None else self._checkpoint_size(saved_round)

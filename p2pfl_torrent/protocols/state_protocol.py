@@ -96,8 +96,12 @@ class StateSource(Protocol):
         """The fields of this member's claim: round, base hash and size. None while it has none."""
         ...
 
-    def kept_state(self, base_hash: bytes) -> tuple[int, int] | None:
-        """Round and size of an older checkpoint with these weights; None if it was deleted."""
+    def kept_state(self, base_hash: bytes, is_begun: bool, /) -> tuple[int, int] | None:
+        """Round and size of an older checkpoint with these weights; None if it is not served.
+
+        Args:
+            is_begun: whether the request continues a download.
+        """
         ...
 
     def read_state(self, round: int, offset: int, size: int) -> bytes:
@@ -166,7 +170,7 @@ def _choose_response(request: GetState, swarm: bytes, source: StateSource) -> _R
     if not request.send:
         return State(round, base_hash, size, follows=False)
     if request.expected not in (b"", base_hash):
-        older = source.kept_state(request.expected)
+        older = source.kept_state(request.expected, request.start > 0)
         if older is None:
             return State(round, base_hash, size, follows=False)
         (round, size), base_hash = older, request.expected

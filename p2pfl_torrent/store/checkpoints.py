@@ -116,25 +116,28 @@ class CheckpointWriter:
 class Checkpoints:
     """The checkpoints in one state directory.
 
+    Attributes:
+        directory: contains their files.
+
     Raises:
         StoreError: the directory cannot be written.
     """
 
     def __init__(self, state_dir: Path, spec: ModelSpec) -> None:
-        self._dir = state_dir / "checkpoints"
+        self.directory = state_dir / "checkpoints"
         self._layout = checkpoint_layout(spec)
         try:
-            self._dir.mkdir(parents=True, exist_ok=True)
-            for leftover in self._dir.glob("*.tmp"):  # from a crash during a write
+            self.directory.mkdir(parents=True, exist_ok=True)
+            for leftover in self.directory.glob("*.tmp"):  # from a crash during a write
                 leftover.unlink()
         except OSError as error:
             raise StoreError(
-                f"{self._dir} cannot be written ({error}): choose another storage.state_dir."
+                f"{self.directory} cannot be written ({error}): choose another storage.state_dir."
             ) from error
 
     def path(self, round: int) -> Path:
         """Path of the checkpoint after a round, whether it exists or not."""
-        return self._dir / f"round-{round}.safetensors"
+        return self.directory / f"round-{round}.safetensors"
 
     def rounds(self) -> list[int]:
         """Rounds that have a checkpoint, oldest first.
@@ -143,9 +146,9 @@ class Checkpoints:
             StoreError: the directory cannot be read.
         """
         try:
-            matches = [_NAME.fullmatch(entry.name) for entry in self._dir.iterdir()]
+            matches = [_NAME.fullmatch(entry.name) for entry in self.directory.iterdir()]
         except OSError as error:
-            raise storage_error(self._dir, error) from error
+            raise storage_error(self.directory, error) from error
         return sorted(int(match[1]) for match in matches if match)
 
     def save(self, round: int, arrays: Arrays) -> Path:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import mmap
 import os
 from pathlib import Path
+from typing import IO
 
 
 def map_file(path: Path, offset: int = 0, size: int | None = None) -> memoryview:
@@ -18,15 +19,18 @@ def map_file(path: Path, offset: int = 0, size: int | None = None) -> memoryview
         ValueError: the file is shorter than that, or empty.
     """
     with path.open("rb") as file:
-        length = file.seek(0, 2)
-        if size is None:
-            size = length - offset
-        if size <= 0 or offset + size > length:
-            raise ValueError(f"{length} bytes long instead of {offset + size}")
-        start = offset - offset % mmap.ALLOCATIONGRANULARITY
-        mapping = mmap.mmap(
-            file.fileno(), size + offset - start, access=mmap.ACCESS_READ, offset=start
-        )
+        return map_open_file(file, offset, size)
+
+
+def map_open_file(file: IO[bytes], offset: int = 0, size: int | None = None) -> memoryview:
+    """As ``map_file``. The view stays valid when the file is closed."""
+    length = file.seek(0, 2)
+    if size is None:
+        size = length - offset
+    if size <= 0 or offset + size > length:
+        raise ValueError(f"{length} bytes long instead of {offset + size}")
+    start = offset - offset % mmap.ALLOCATIONGRANULARITY
+    mapping = mmap.mmap(file.fileno(), size + offset - start, access=mmap.ACCESS_READ, offset=start)
     return memoryview(mapping)[offset - start :]
 
 

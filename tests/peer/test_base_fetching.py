@@ -37,7 +37,7 @@ class Owners(StateFetcher):
         async def unused(peer: PeerId) -> ByteStream:
             raise AssertionError(peer)
 
-        super().__init__(SPEC, b"", unused, random.Random(0))
+        super().__init__(SPEC, b"", Path(), unused, random.Random(0))
         self._responsive = responsive
 
     async def fetch(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import trio
 import trio.testing
@@ -12,6 +14,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
 from p2pfl_torrent.peer.checkpoint_download import CheckpointDownload
 from p2pfl_torrent.protocols.state_protocol import READ_BYTES, RangeNotSupportedError
+from p2pfl_torrent.store.partial_download import open_download
 
 FILE = bytes(range(256)) * 80_000  # 20 MB
 ROUND_TRIP = 0.1
@@ -53,12 +56,13 @@ class Member:
 async def seconds(**members: Member) -> float:
     """Download the file from these members, and return how long it took; -1 if it failed."""
     began = trio.current_time()
-    transfer = CheckpointDownload(
-        len(FILE), lambda peer, start, stop: members[peer].send(start, stop), lambda _: None
-    )
-    if not await transfer.run(lambda: [PeerId(name) for name in members]):
-        return -1.0
-    assert transfer.data == FILE
+    with open_download(Path(tempfile.gettempdir()), len(FILE)) as file:
+        transfer = CheckpointDownload(
+            file, lambda peer, start, stop: members[peer].send(start, stop), lambda _: None
+        )
+        if not await transfer.run(lambda: [PeerId(name) for name in members]):
+            return -1.0
+        assert bytes(file.view()) == FILE
     parts = sorted((part.start, part.stop) for part in transfer.parts)
     assert [0, *(stop for _, stop in parts)] == [*(start for start, _ in parts), len(FILE)]
     return trio.current_time() - began

@@ -87,7 +87,7 @@ class Member:
     def current_state(self) -> tuple[int, bytes, int] | None:
         return self._state
 
-    def kept_state(self, base_hash: bytes) -> tuple[int, int] | None:
+    def kept_state(self, base_hash: bytes, is_begun: bool) -> tuple[int, int] | None:
         return (2, len(self._data)) if base_hash == KEPT else None
 
     def read_state(self, round: int, offset: int, size: int) -> bytes:

@@ -14,7 +14,7 @@ from enum import Enum, auto
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, quorum_round
+from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, MAX_EXTENSIONS, quorum_round
 from p2pfl_torrent.core.user_events import WaitingForMembers
 
 PAUSE = 0.2  # seconds between two checks of the members
@@ -164,6 +164,7 @@ class Gatherer:
         self.is_restart = False
         self._asked_at = -math.inf
         self._is_answered = False
+        self._sent = runtime.bytes_sent(), -math.inf  # and when that number last grew
         self._reported = (0, -math.inf)  # number of members in the last report, and its time
 
     def here(self, own_round: int) -> Gathering:
@@ -183,10 +184,18 @@ class Gatherer:
         step = next_step(
             gathering, self.furthest, self.needed, self._terms, late=left <= 0, total=self._total
         )
+        if (patience := self._patience_with_downloads(now)) > 0 and step is Step.GIVE_UP:
+            step, left = Step.WAIT, patience
         if step is Step.WAIT:
             self.is_restart |= not gathering.ready and any(gathering.waiting)
             self._report(gathering, now, left)
         return step
+
+    def _patience_with_downloads(self, now: float) -> float:
+        """Seconds for which to wait on, because a peer is downloading the weights from this one."""
+        if (sent := self._runtime.bytes_sent()) > self._sent[0]:
+            self._sent = sent, now
+        return min(self._sent[1] + self._seconds, self.until + MAX_EXTENSIONS * self._seconds) - now
 
     async def wait(self, own_round: int) -> Step:
         """Wait until ``next_step`` is something else than to wait, and return it."""

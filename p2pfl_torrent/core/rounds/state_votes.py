@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pfl_torrent.core.peers import PeerId
 
+MAX_EXTENSIONS = 100  # how many times its time-out a download of weights may take, if it progresses
 ASK_PATIENCE = 10.0  # seconds to wait for a claim
 MAX_ASKED = 8  # members asked at once, a sufficient sample of a swarm of any size
 

@@ -7,6 +7,7 @@ sending loses the rest of its range.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.peers import PeerId
@@ -86,6 +87,15 @@ class RangeScheduler:
 
     def __post_init__(self) -> None:
         self._unassigned = [(0, self.missing)]
+
+    def continue_with(self, missing: Sequence[tuple[int, int]]) -> None:
+        """Download only these ranges, since the others are here. Call this before ``assign``."""
+        self._unassigned = list(missing)
+        self.missing = sum(stop - start for start, stop in missing)
+
+    def missing_ranges(self) -> list[tuple[int, int]]:
+        """The ranges that have not arrived yet."""
+        return [*self._unassigned, *((each.next_byte, each.stop) for each in self._active.values())]
 
     def assign(self, peer: PeerId, now: float) -> RangeRequest | None:
         """The range to request from an idle peer; None if the others will finish soon."""

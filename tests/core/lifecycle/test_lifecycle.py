@@ -48,6 +48,9 @@ class FakeRuntime:
         self.events: list[PeerEvent] = []
         self.members: Callable[[], list[PeerId]] = lambda: OTHERS
 
+    def bytes_sent(self) -> int:
+        return 0
+
     def now(self) -> float:
         return self.time
 
@@ -152,3 +155,13 @@ async def test_weights_that_do_not_come_are_replaced_by_others() -> None:
     assert taken is not None
     assert (taken.round, taken.base_hash, taken.arrays) == (3, b"y", WEIGHTS)
     assert runtime.fed == [ev.FetchingState(True), ev.FetchingState(False), ev.FetchingState(True)]
+
+
+@pytest.mark.parametrize(("download", "waited"), [(0, 10), (50, 60), (10**6, 1010)])
+async def test_a_lone_member_waits_while_its_start_weights_are_downloaded(download, waited):
+    runtime: Any = FakeRuntime()
+    began = runtime.time
+    runtime.members = list
+    runtime.bytes_sent = lambda: min(runtime.time - began, download)
+    assert await lifecycle(runtime).gatherer(10.0).wait(own_round=1) is Step.GIVE_UP
+    assert runtime.time - began == pytest.approx(waited, abs=0.5)
