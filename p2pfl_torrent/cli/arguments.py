@@ -61,6 +61,7 @@ def _parser(*, simulates: bool) -> CommandParser:
     _id(commands)
     _invite(commands)
     _report(commands)
+    _export(commands)
     _doctor(commands)
     _completion(commands)
     _simulate(commands, _scenarios() if simulates else {})
@@ -359,6 +360,19 @@ def _report(commands: Any) -> None:
     add("--out", metavar="DIR", help="directory to write to (RUN/report)")
     add("--open", action="store_true", help="open the page in the browser")
     _add_json_option(command, "the report's sentences and file names")
+
+
+def _export(commands: Any) -> None:
+    command = _add_command(
+        commands, "export", "write the model in a state directory as a safetensors file",
+        "p2pfl-torrent export state model.safetensors",
+    )  # fmt: skip
+    add = command.add_argument
+    add("state_dir", metavar="DIR", help="storage.state_dir of a peer, which may be running")
+    add("output", metavar="FILE",
+        help="file to write; adapter_model.safetensors gets a PEFT adapter's names")  # fmt: skip
+    add("--prefix", default="", metavar="NAME",
+        help="write only this submodule, with the names that it has by itself")  # fmt: skip
 
 
 def _whole_number(least: int, most: int = 1 << 31) -> Any:

@@ -36,6 +36,8 @@ def _load_command(name: str) -> Callable[[Namespace], int]:
         from p2pfl_torrent.cli.doctor_command import run
     elif name == "completion":
         return _print_completion
+    elif name == "export":
+        from p2pfl_torrent.cli.export_command import run
     elif name == "report":
         from p2pfl_torrent.cli.report_command import run
     else:

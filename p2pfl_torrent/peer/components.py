@@ -44,6 +44,7 @@ from p2pfl_torrent.store import (
     quarantine,
     save_genesis,
 )
+from p2pfl_torrent.store.stored_model import save_spec
 
 
 def open_store(
@@ -68,6 +69,7 @@ def open_store(
         store = _make_store(local, genesis, setup.layout)
     resources.enter_context(store)
     save_genesis(local.state_dir, genesis)
+    save_spec(local.state_dir, setup.spec)
     return store, Checkpoints(local.state_dir, setup.spec)
 
 

@@ -145,11 +145,7 @@ class Checkpoints:
         Raises:
             StoreError: the directory cannot be read.
         """
-        try:
-            matches = [_NAME.fullmatch(entry.name) for entry in self.directory.iterdir()]
-        except OSError as error:
-            raise storage_error(self.directory, error) from error
-        return sorted(int(match[1]) for match in matches if match)
+        return sorted(checkpoint_files(self.directory.parent))
 
     def save(self, round: int, arrays: Arrays) -> Path:
         """Write a checkpoint atomically and durably, without a second copy of the model in memory.
@@ -184,19 +180,7 @@ class Checkpoints:
         Raises:
             StoreError: there is no checkpoint, or it is damaged.
         """
-        path = self.path(round)
-        try:
-            values = decode_plain_chunk(self._layout, 0, map_file(path))
-        except (OSError, ValueError, RemoteProtocolError) as error:
-            raise StoreError(f"{path} cannot be read ({error}): {REMEDY}") from error
-        tensors = self._layout.spec.tensors
-        slices = self._layout.chunks[0].slices
-        arrays = {
-            tensors[part.tensor].name: array for part, array in zip(slices, values, strict=True)
-        }
-        if expected is not None and model_hash(self._layout.spec, arrays) != expected:
-            raise StoreError(f"{path} holds other weights than were saved: {REMEDY}")
-        return arrays
+        return _read(self.path(round), self._layout, expected)
 
     def prune(self, keep: int, *, keep_if: Callable[[int], bool] = lambda _: False) -> None:
         """Delete old checkpoints.
@@ -209,3 +193,31 @@ class Checkpoints:
         for round in rounds[: max(0, len(rounds) - keep)]:
             if not keep_if(round):
                 self.path(round).unlink(missing_ok=True)
+
+
+def checkpoint_files(state_dir: Path) -> dict[int, Path]:
+    """Return a state directory's checkpoints by round; StoreError if it cannot be read."""
+    directory = state_dir / "checkpoints"
+    try:
+        matches = [_NAME.fullmatch(entry.name) for entry in directory.iterdir()]
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    except OSError as error:
+        raise storage_error(directory, error) from error
+    return {int(match[1]): directory / match[0] for match in matches if match}
+
+
+def read_checkpoint(path: Path, spec: ModelSpec, expected: bytes | None) -> dict[str, Array]:
+    """As ``Checkpoints.load``, but without changing the directory, which a peer may be using."""
+    return _read(path, checkpoint_layout(spec), expected)
+
+
+def _read(path: Path, layout: Layout, expected: bytes | None) -> dict[str, Array]:
+    try:
+        values = decode_plain_chunk(layout, 0, map_file(path))
+    except (OSError, ValueError, RemoteProtocolError) as error:
+        raise StoreError(f"{path} cannot be read ({error}): {REMEDY}") from error
+    arrays = {tensor.name: array for tensor, array in zip(layout.spec.tensors, values, strict=True)}
+    if expected is not None and model_hash(layout.spec, arrays) != expected:
+        raise StoreError(f"{path} holds other weights than were saved: {REMEDY}")
+    return arrays

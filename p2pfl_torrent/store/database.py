@@ -155,8 +155,19 @@ def check_format(state_dir: Path) -> None:
         StoreError: a newer version has written it.
     """
     if has_database(state_dir):
-        with suppress(sqlite3.Error), closing(sqlite3.connect(state_dir / DATABASE_NAME)) as db:
+        path = state_dir / DATABASE_NAME  # locked while a peer runs, which has checked it
+        with suppress(sqlite3.Error), closing(sqlite3.connect(path, timeout=0)) as db:
             check_version(_version(db), state_dir)  # damage is detected when it is opened
+
+
+def recorded_hash(state_dir: Path, round: int) -> bytes | None:
+    """Return the hash of a round's model; None if it is unknown, or a peer is running."""
+    if has_database(state_dir):
+        path = state_dir / DATABASE_NAME
+        with suppress(sqlite3.Error), closing(sqlite3.connect(path, timeout=0)) as db:
+            for (found,) in db.execute("SELECT model_hash FROM rounds WHERE round = ?", (round,)):
+                return bytes(found)
+    return None
 
 
 def quarantine(state_dir: Path) -> None:

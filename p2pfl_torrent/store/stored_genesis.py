@@ -47,6 +47,7 @@ def delete_swarm(state_dir: Path) -> None:
         "updates/*",
         "checkpoints/*",
         "members.json",
+        "model.json",
         "genesis.json",
     )
     for pattern in names:

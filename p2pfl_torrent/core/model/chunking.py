@@ -287,6 +287,7 @@ def _pieces(spec: ModelSpec, target: int) -> Iterator[tuple[TensorSlice, int]]:
 
 def safetensors_header(
     tensors: Mapping[str, tuple[str, tuple[int, ...]]],
+    metadata: Mapping[str, str] | None = None,
 ) -> tuple[bytes, list[str]]:
     """Return a safetensors file's bytes before its values, and the names in file order.
 
@@ -294,7 +295,7 @@ def safetensors_header(
         tensors: name -> dtype and shape.
     """
     order = sorted(tensors, key=lambda name: (-NUMPY_DTYPES[tensors[name][0]].itemsize, name))
-    entries: dict[str, dict[str, object]] = {}
+    entries: dict[str, object] = {"__metadata__": metadata} if metadata else {}
     offset = 0
     for name in order:
         dtype, shape = tensors[name]

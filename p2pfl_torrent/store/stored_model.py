@@ -1,0 +1,72 @@
+"""``<state>/model.json``: names the tensors of the checkpoints, to read them without the model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.store.store_errors import StoreError
+
+
+class StoredModel(msgspec.Struct, frozen=True):
+    """The tensors of a checkpoint.
+
+    Attributes:
+        tensors, aliases: as in ``ModelSpec``.
+    """
+
+    version: int
+    tensors: tuple[TensorSpec, ...]
+    aliases: tuple[tuple[str, str], ...]
+
+
+def save_spec(state_dir: Path, spec: ModelSpec) -> None:
+    """Save the spec of the checkpoints, unless the file has it; StoreError if that fails."""
+    path, data = _path(state_dir), msgspec.json.encode(StoredModel(1, spec.tensors, spec.aliases))
+    if not path.exists() or path.read_bytes() != data:
+        replace_file(path, [data])
+
+
+def load_spec(state_dir: Path) -> ModelSpec | None:
+    """Load the spec of the checkpoints; None if a version without this file has written them.
+
+    Raises:
+        StoreError: the file is damaged.
+    """
+    path = _path(state_dir)
+    try:
+        stored = msgspec.json.decode(path.read_bytes(), type=StoredModel)
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise StoreError(
+            f"{path} cannot be read ({error}): start the peer once, and it writes the file again."
+        ) from error
+    return ModelSpec(stored.tensors, stored.aliases)
+
+
+def spec_of_file(path: Path) -> ModelSpec:
+    """Return the tensors that a checkpoint's header lists, without their order and tied names.
+
+    Raises:
+        StoreError: the file is damaged.
+    """
+    try:
+        with path.open("rb") as file:
+            size = min(int.from_bytes(file.read(8), "little"), path.stat().st_size)
+            entries = msgspec.json.decode(file.read(size), type=dict[str, _Entry])
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise StoreError(f"{path} cannot be read ({error}): use that of another peer.") from error
+    return ModelSpec(tuple(TensorSpec(name, e.dtype, e.shape) for name, e in entries.items()))
+
+
+class _Entry(msgspec.Struct):
+    dtype: str
+    shape: tuple[int, ...]
+
+
+def _path(state_dir: Path) -> Path:
+    return state_dir / "model.json"
