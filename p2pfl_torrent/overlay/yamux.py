@@ -150,8 +150,7 @@ class YamuxConn(IMuxedConn):
                     await self.secured_conn.receive_all(self)
                 except ProtocolError as error:
                     log.debug("the connection with %s ended: %s", self.peer_id, error)
-                    with trio.move_on_after(GO_AWAY_TIMEOUT):
-                        await self._go_away(PROTOCOL_ERROR)
+                    await self._go_away(PROTOCOL_ERROR)
                 except SessionBroken as error:
                     log.debug("the connection with %s ended: %s", self.peer_id, error)
                 except Exception:
@@ -183,9 +182,15 @@ class YamuxConn(IMuxedConn):
         await self._call_on_close()
 
     async def _go_away(self, reason: int) -> None:
-        """Tell the other side that the connection closes, with one of yamux's codes."""
+        """Tell the other side that the connection closes, with one of yamux's codes.
+
+        The wait has a limit of its own, because py-libp2p closes connections in a shielded scope.
+        """
+        if not self.event_started.is_set():  # the host stopped during the dial: no task will send
+            return
         self.send_queue.send_control(GO_AWAY, 0, 0, reason)
-        await self.send_queue.flush()
+        with trio.move_on_after(GO_AWAY_TIMEOUT):
+            await self.send_queue.flush()
 
     async def abort(self) -> None:
         """Close the socket without telling the other side, which does not respond."""

@@ -94,8 +94,8 @@ class Peer:
             self._model.architecture,
         )
         self._thread = threading.Thread(target=self._run, name="p2pfl-torrent", daemon=True)
-        self._ready = threading.Event()
-        self._ended = threading.Event()
+        self._ready = _Flag()
+        self._ended = _Flag()
         self._is_ending = False
         self._calls: trio.Nursery | None = None
         self._token: trio.lowlevel.TrioToken | None = None
@@ -226,8 +226,9 @@ class Peer:
                 self._token.run_sync_soon(stop)
             except trio.RunFinishedError:
                 pass
-        # Not Thread.join: on Python 3.11, after Ctrl-C interrupts it, the thread counts as ended.
+        # Not only Thread.join: on Python 3.11, the thread counts as ended if Ctrl-C interrupts it.
         _wait(self._ended)
+        self._thread.join()
 
     @property
     def peer_id(self) -> str:
@@ -310,7 +311,7 @@ class Peer:
 
     def snapshot(self) -> PeerStatistics | None:
         """``statistics``, or None if the peer is not running: for recorders in other threads."""
-        if self._token is None or not self._ready.is_set() or self._error is not None:
+        if self._token is None or not self._ready.is_set or self._error is not None:
             return None
         try:
             return self.statistics()
@@ -322,7 +323,29 @@ class Peer:
         return self._node.feed.subscribe(backlog)
 
 
-def _wait(event: threading.Event) -> None:
+class _Flag:
+    """A ``threading.Event`` that survives Ctrl-C.
+
+    KeyboardInterrupt can leave an event's lock held, after which all its methods block forever.
+    """
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._gate = threading.Lock()
+        self._gate.acquire()
+
+    def set(self) -> None:
+        if not self.is_set:
+            self.is_set = True
+            self._gate.release()
+
+    def wait(self, seconds: float) -> bool:
+        if not self.is_set:
+            self._gate.acquire(timeout=seconds)
+        return self.is_set
+
+
+def _wait(event: _Flag) -> None:
     """Wait for an event in the user's thread, and react to Ctrl-C meanwhile.
 
     Python runs signal handlers only in the main thread, between two instructions. If the kernel

@@ -25,12 +25,14 @@ class Subscription(Iterator[PeerEvent]):
     def __init__(self, backlog: int) -> None:
         self.missed = 0
         self._events: deque[tuple[float, PeerEvent]] = deque(maxlen=backlog)
-        self._changed = threading.Condition()
+        # Blocks enter the lock itself: Ctrl-C in a condition's ``__enter__`` can leave it held.
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._ended = False
 
     def put(self, event: PeerEvent, t: float) -> None:
         """Add an event that happened at Unix time ``t``. Called by the feed."""
-        with self._changed:
+        with self._lock:
             if len(self._events) == self._events.maxlen:
                 self.missed += 1
             self._events.append((t, event))
@@ -38,7 +40,7 @@ class Subscription(Iterator[PeerEvent]):
 
     def end(self) -> None:
         """No more events will come."""
-        with self._changed:
+        with self._lock:
             self._ended = True
             self._changed.notify_all()
 
@@ -48,13 +50,13 @@ class Subscription(Iterator[PeerEvent]):
 
     def drain_timed(self) -> list[tuple[float, PeerEvent]]:
         """As ``drain``, with the Unix time of each event."""
-        with self._changed:
+        with self._lock:
             events = list(self._events)
             self._events.clear()
             return events
 
     def __next__(self) -> PeerEvent:
-        with self._changed:
+        with self._lock:
             while not self._events:
                 if self._ended:
                     raise StopIteration

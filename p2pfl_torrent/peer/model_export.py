@@ -97,7 +97,7 @@ def _by_exported_name(spec: ModelSpec, prefix: str, *, is_adapter: bool) -> dict
     adapter = {_ADAPTER_NAME.sub("", n): t for n, t in found.items() if _ADAPTER_NAME.search(n)}
     if not adapter:
         raise ExportError(
-            f"The model has no PEFT adapter named 'default': give the file another name."
+            "The model has no PEFT adapter named 'default': give the file another name."
         )
     # Other tensors, such as trained biases, belong to the adapter unless the base travelled, too.
     has_base = any(name.endswith(".base_layer.weight") for name in found)
