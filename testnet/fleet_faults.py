@@ -15,6 +15,7 @@ from typing import Literal
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.fleetlog import FleetEvent, decode_fleet_event
 from p2pfl_torrent.runlog import LineTail
 from testnet import clocks, limited_disks, node_commands
@@ -43,7 +44,7 @@ class FaultRecord(FleetEvent):
                 "fault": self.fault, "what": self.what, "peers": self.peers,
                 "others": self.others, "value": self.value, "ends": self.ends,
             },
-            Action,
+            prepared(Action),
         )  # fmt: skip
 
 

@@ -26,6 +26,7 @@ from typing import Any
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.extras import install_command
 from testnet import process_tags
 from testnet.network.command import run_command
@@ -81,7 +82,7 @@ def import_ray() -> Any:
 def read(run_dir: Path) -> RayCluster | None:
     """Return the cluster of a run; None if it has none yet."""
     try:
-        return msgspec.json.decode(_file(run_dir).read_bytes(), type=RayCluster)
+        return msgspec.json.decode(_file(run_dir).read_bytes(), type=prepared(RayCluster))
     except OSError:
         return None
     except msgspec.DecodeError:

@@ -29,6 +29,7 @@ from typing import IO
 import msgspec
 
 from p2pfl_torrent import fleetlog
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.fleetlog import FleetEvent, runs_root
 from testnet.backends import BOOTSTRAP
@@ -127,7 +128,7 @@ class RunDir:
             RunError: there is none, or it cannot be read.
         """
         try:
-            return msgspec.json.decode(self.plan.read_bytes(), type=Plan)
+            return msgspec.json.decode(self.plan.read_bytes(), type=prepared(Plan))
         except FileNotFoundError:
             raise RunError(f"Run {self.name} has no plan: nothing of it was started.") from None
         except (OSError, msgspec.MsgspecError) as error:

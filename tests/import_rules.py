@@ -28,6 +28,7 @@ PURE_STDLIB = frozenset(
     weakref zlib
     """.split()
 )
+PURE_LOCK = ("threading", "RLock")  # for core.decoding; it starts no thread and decides nothing
 PURE_SAFETENSORS = frozenset({"safetensors", "safetensors.numpy"})
 PURE_NUMPY_RANDOM = frozenset(
     {"BitGenerator", "Generator", "PCG64", "Philox", "SeedSequence", "default_rng"}
@@ -207,7 +208,7 @@ def _module_violations(
         elif top in sys.stdlib_module_names:
             if top == "asyncio":
                 yield item.line, f"{name} imports asyncio: this library uses trio"
-            elif allowed.pure and top not in PURE_STDLIB:
+            elif allowed.pure and top not in PURE_STDLIB and (top, item.name) != PURE_LOCK:
                 yield item.line, f"{name} is sans-IO and may not import {item.module}"
         elif top not in allowed.third_party:
             yield item.line, f"{name} may not import {item.module}"

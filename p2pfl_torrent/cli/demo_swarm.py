@@ -11,6 +11,7 @@ import msgspec
 from p2pfl_torrent.cli.arguments import MAX_DEMO_PEERS
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, TaskSection, coerce, read_yaml
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError
 
 DEFAULT_PEERS = 6
@@ -92,7 +93,7 @@ def read_graph(path: Path) -> dict[int, list[int]]:
         if isinstance(data, dict) and key in data:
             data = data[key]
     try:
-        graph = msgspec.convert(coerce(data, dict[int, list[int]]), dict[int, list[int]])
+        graph = msgspec.convert(coerce(data, dict[int, list[int]]), prepared(dict[int, list[int]]))
     except msgspec.ValidationError as error:
         raise ConfigError(f"{path} must hold lines such as '1: [2, 3]' ({error}).") from error
     return graph

@@ -37,6 +37,7 @@ from p2pfl_torrent.config.privacy_settings import (
 )
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.genesis import RoundTerms, Terms, TopologyTerms
@@ -479,7 +480,7 @@ def _convert(kind: type[PeerConfig], data: object) -> tuple[dict[str, Any], Peer
     """Check the keys and types; return the data and the configuration, which is not validated."""
     plain = check_keys(kind, data)
     try:
-        return plain, msgspec.convert(plain, kind)
+        return plain, msgspec.convert(plain, prepared(kind))
     except msgspec.ValidationError as error:
         raise ConfigError(readable_error(kind, str(error), plain)) from error
 

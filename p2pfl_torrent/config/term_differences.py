@@ -7,6 +7,7 @@ import re
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.genesis import Terms, difference
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -182,7 +183,7 @@ def _tensor_text(tensor: TensorSpec) -> str:
 def _decode_outline(term: str) -> ModelOutline | None:
     """Decode another peer's term; None if it is not an outline."""
     try:
-        outline = msgspec.json.decode(term, type=ModelOutline)
+        outline = msgspec.json.decode(term, type=prepared(ModelOutline))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
     return outline if outline.first_tensors else None

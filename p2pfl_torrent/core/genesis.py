@@ -12,6 +12,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionTerms
 from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms
@@ -211,7 +212,7 @@ def decode_genesis(data: bytes) -> Genesis:
 def _canonical(value: Terms | Genesis) -> bytes:
     # A struct does not convert its values: 60 in place of 60.0 would give another swarm id.
     try:
-        checked = msgspec.convert(msgspec.to_builtins(value), type(value))
+        checked = msgspec.convert(msgspec.to_builtins(value), prepared(type(value)))
         return msgspec.json.encode(_with_defaults(checked), order="deterministic")
     except (msgspec.MsgspecError, UnicodeEncodeError) as error:
         raise LocalProtocolError(f"{type(value).__name__} out of bounds ({error})") from error
@@ -243,7 +244,7 @@ def _decode(data: bytes, kind: type[_T]) -> _T:
     if len(data) > MAX_GENESIS_BYTES:
         raise RemoteProtocolError(f"{kind.__name__} of {len(data)} bytes is too long")
     try:
-        return msgspec.json.decode(data, type=kind)
+        return msgspec.json.decode(data, type=prepared(kind))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"malformed {kind.__name__} ({error})") from error
 

@@ -20,6 +20,7 @@ from typing import TypeVar
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.runlog import EVENTS, LineTail, RunLogError, read_json, read_statistics
 
 FLEET = "fleet.json"
@@ -233,6 +234,6 @@ class FleetEventTail:
 def decode_fleet_event(line: bytes, kind: type[N]) -> N | None:
     """Decode a line as an event of class ``kind``; None if it is not one."""
     try:
-        return msgspec.json.decode(line, type=kind)
+        return msgspec.json.decode(line, type=prepared(kind))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None

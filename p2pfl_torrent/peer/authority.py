@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, RemoteProtocolError, quoted
 from p2pfl_torrent.core.membership.credentials import (
     MAX_DATE,
@@ -146,7 +147,7 @@ class Authority:
         try:
             content = self._log_path.read_bytes()
             lines = content.removeprefix(codecs.BOM_UTF8)  # an editor may have added one
-            records = msgspec.json.Decoder(IssuedCredential).decode_lines(lines)
+            records = msgspec.json.Decoder(prepared(IssuedCredential)).decode_lines(lines)
         except FileNotFoundError:
             return []
         except OSError as error:

@@ -10,6 +10,7 @@ from functools import partial
 import msgspec
 import trio
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -84,7 +85,7 @@ def recent_members(store: Store) -> list[int]:
     found = []
     for report in store.last_reports(RECENT_ROUNDS):
         with suppress(msgspec.MsgspecError):
-            found.append(msgspec.json.decode(report, type=_Finished).members)
+            found.append(msgspec.json.decode(report, type=prepared(_Finished)).members)
     return [members for members in found if members]
 
 

@@ -12,6 +12,7 @@ from typing import Annotated, Protocol
 import msgspec
 import trio
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.admission import MAX_REVOCATION_BYTES
 from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES, SwarmName
@@ -70,8 +71,8 @@ class Revoked(msgspec.Struct, frozen=True, array_like=True, tag=4):
 AdmissionRequest = Present | Revoked
 AdmissionResponse = Admitted | NotAdmitted | Revoked
 
-_decode_request = msgspec.msgpack.Decoder(AdmissionRequest).decode
-_decode_response = msgspec.msgpack.Decoder(AdmissionResponse).decode
+_decode_request = msgspec.msgpack.Decoder(prepared(AdmissionRequest)).decode
+_decode_response = msgspec.msgpack.Decoder(prepared(AdmissionResponse)).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 

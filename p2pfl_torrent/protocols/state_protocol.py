@@ -16,6 +16,7 @@ from typing import Annotated, Protocol, TypeVar
 import msgspec
 import trio
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND, Hash
@@ -80,8 +81,8 @@ class NoState(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 _Response = State | NoState
-_decode_request = msgspec.msgpack.Decoder(GetState).decode
-_decode_response = msgspec.msgpack.Decoder(_Response).decode
+_decode_request = msgspec.msgpack.Decoder(prepared(GetState)).decode
+_decode_response = msgspec.msgpack.Decoder(prepared(_Response)).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 

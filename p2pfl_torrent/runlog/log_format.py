@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import (
@@ -61,9 +62,9 @@ class _Head:
     schema: int = SCHEMA
 
 
-_HEAD = msgspec.json.Decoder(_Head)
+_HEAD = msgspec.json.Decoder(prepared(_Head))
 _KINDS: Mapping[str, msgspec.json.Decoder[Any]] = {
-    kind.__name__: msgspec.json.Decoder(kind) for kind in get_args(PeerEvent)
+    kind.__name__: msgspec.json.Decoder(prepared(kind)) for kind in get_args(PeerEvent)
 }
 
 
@@ -111,7 +112,7 @@ def _round_finished(line: bytes) -> RoundFinished:
         report["metrics"] = {
             name: math.nan if value is None else value for name, value in metrics.items()
         }
-    return msgspec.convert(fields, RoundFinished)
+    return msgspec.convert(fields, prepared(RoundFinished))
 
 
 class TransferTimer:

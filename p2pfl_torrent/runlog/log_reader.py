@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.user_events import PeerStatistics
 from p2pfl_torrent.runlog.log_format import (
     EVENTS,
@@ -25,7 +26,7 @@ MAX_LINE = 16 << 20  # bytes; enough for a round report with 50,000 owners
 OnUnreadable = Callable[[RunLogError], object]
 """Called with the error of each line that cannot be read; the line is skipped."""
 
-_SAMPLE = msgspec.json.Decoder(Sample)
+_SAMPLE = msgspec.json.Decoder(prepared(Sample))
 T = TypeVar("T")
 
 
@@ -96,7 +97,7 @@ def read_json(path: Path, kind: type[T]) -> T | None:
         RunLogError: the file cannot be read or is not valid.
     """
     try:
-        return msgspec.json.decode(path.read_bytes(), type=kind)
+        return msgspec.json.decode(path.read_bytes(), type=prepared(kind))
     except FileNotFoundError:
         return None
     except (OSError, msgspec.MsgspecError) as error:

@@ -14,6 +14,7 @@ from typing import IO, Any
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.user_events import (
     EdgeChanged,
     Joined,
@@ -178,8 +179,10 @@ class RunLogWriter:
     def _load_metrics(self) -> None:
         """Load the rounds that were finished before a restart."""
         try:
-            before = msgspec.json.decode((self._dir / METRICS).read_bytes(), type=dict[str, Any])
-            self._rounds = msgspec.convert(before.get("rounds", []), list[dict[str, Any]])
+            before = msgspec.json.decode(
+                (self._dir / METRICS).read_bytes(), type=prepared(dict[str, Any])
+            )
+            self._rounds = msgspec.convert(before.get("rounds", []), prepared(list[dict[str, Any]]))
         except FileNotFoundError:
             pass
         except msgspec.MsgspecError as error:

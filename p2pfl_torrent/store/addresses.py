@@ -7,9 +7,10 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.store.atomic_files import replace_file
 
-_decode = msgspec.json.Decoder(dict[str, list[str]]).decode
+_decode = msgspec.json.Decoder(prepared(dict[str, list[str]])).decode
 
 
 def load_addresses(state_dir: Path) -> dict[str, list[str]]:

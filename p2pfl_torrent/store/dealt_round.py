@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError
 
@@ -23,7 +24,7 @@ def load_dealt_round(state_dir: Path, swarm: bytes) -> int:
     """
     path = _path(state_dir)
     try:
-        stored = msgspec.json.decode(path.read_bytes(), type=_DealtRound)
+        stored = msgspec.json.decode(path.read_bytes(), type=prepared(_DealtRound))
     except FileNotFoundError:
         return 0
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:

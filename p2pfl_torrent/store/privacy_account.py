@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError
@@ -19,7 +20,7 @@ def load_account(state_dir: Path) -> PrivacyAccount:
     """
     path = _path(state_dir)
     try:
-        return msgspec.json.decode(path.read_bytes(), type=PrivacyAccount)
+        return msgspec.json.decode(path.read_bytes(), type=prepared(PrivacyAccount))
     except FileNotFoundError:
         return PrivacyAccount(0, 0.0)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:

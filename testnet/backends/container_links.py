@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from testnet.backends import BOOTSTRAP, PROBE
 from testnet.backends import containers as made
 from testnet.backends.container_queue import ContainerQueue
@@ -203,7 +204,7 @@ class ContainerLinks:
 
     def _request(self, node: str) -> LinkRequest:
         try:
-            return msgspec.json.decode(self._file(node).read_bytes(), type=LinkRequest)
+            return msgspec.json.decode(self._file(node).read_bytes(), type=prepared(LinkRequest))
         except FileNotFoundError:
             unlimited = node in (BOOTSTRAP, PROBE)
             return LinkRequest(LinkShape() if unlimited else self._plan.peer(node).link)

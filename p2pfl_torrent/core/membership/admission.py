@@ -14,6 +14,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import (
     MAX_CREDENTIAL_BYTES,
@@ -62,10 +63,12 @@ AdmissionEffect = AccessGranted | AccessRevoked | ShareRevocations
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_batch = msgspec.msgpack.Decoder(
-    Annotated[
-        tuple[Annotated[bytes, msgspec.Meta(max_length=MAX_CREDENTIAL_BYTES)], ...],
-        msgspec.Meta(max_length=MAX_REVOCATIONS),
-    ]
+    prepared(
+        Annotated[
+            tuple[Annotated[bytes, msgspec.Meta(max_length=MAX_CREDENTIAL_BYTES)], ...],
+            msgspec.Meta(max_length=MAX_REVOCATIONS),
+        ]
+    )
 ).decode
 
 NO_REVOCATIONS = _encode([])

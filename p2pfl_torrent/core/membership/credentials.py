@@ -15,6 +15,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
 from p2pfl_torrent.core.transfer.manifest import MAX_SIGNATURE_BYTES, Hash
@@ -101,9 +102,9 @@ class _Wire(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_wire = msgspec.msgpack.Decoder(_Wire).decode
-_decode_credential = msgspec.msgpack.Decoder(Invitation | AllowlistProof).decode
-_decode_revocation = msgspec.msgpack.Decoder(Revocation).decode
+_decode_wire = msgspec.msgpack.Decoder(prepared(_Wire)).decode
+_decode_credential = msgspec.msgpack.Decoder(prepared(Invitation | AllowlistProof)).decode
+_decode_revocation = msgspec.msgpack.Decoder(prepared(Revocation)).decode
 _MALFORMED = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 

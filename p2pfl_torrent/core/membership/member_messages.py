@@ -11,6 +11,7 @@ from typing import Annotated, Protocol
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
     MAX_GENESIS_BYTES,
@@ -119,8 +120,8 @@ MemberRequest = Join | Sync | Probe
 MemberResponse = Welcome | Mismatch | Refused | Statements | Alive
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_request = msgspec.msgpack.Decoder(MemberRequest).decode
-_decode_response = msgspec.msgpack.Decoder(MemberResponse).decode
+_decode_request = msgspec.msgpack.Decoder(prepared(MemberRequest)).decode
+_decode_response = msgspec.msgpack.Decoder(prepared(MemberResponse)).decode
 
 
 class ComparableStatements(Protocol):

@@ -15,6 +15,7 @@ from typing import Annotated
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
@@ -122,9 +123,9 @@ class SignedStatement:
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_batch = msgspec.msgpack.Decoder(
-    Annotated[tuple[_Wire, ...], msgspec.Meta(max_length=MAX_STATEMENTS)]
+    prepared(Annotated[tuple[_Wire, ...], msgspec.Meta(max_length=MAX_STATEMENTS)])
 ).decode
-_decode_statement = msgspec.msgpack.Decoder(Statement).decode
+_decode_statement = msgspec.msgpack.Decoder(prepared(Statement)).decode
 
 
 def sign_statement(statement: Statement, sign: Sign) -> SignedStatement:

@@ -6,6 +6,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.secure_sums.secret_sharing import SECRET_BYTES
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS
@@ -130,8 +131,12 @@ class Unavailable(_Record, frozen=True, tag=8):
 SumRequest = DealRequest | Ready | SignRequest | OpenRequest
 SumResponse = Deal | Ready | Signatures | Shares | Unavailable
 
-_request_decoder: msgspec.msgpack.Decoder[SumRequest] = msgspec.msgpack.Decoder(SumRequest)
-_response_decoder: msgspec.msgpack.Decoder[SumResponse] = msgspec.msgpack.Decoder(SumResponse)
+_request_decoder: msgspec.msgpack.Decoder[SumRequest] = msgspec.msgpack.Decoder(
+    prepared(SumRequest)
+)
+_response_decoder: msgspec.msgpack.Decoder[SumResponse] = msgspec.msgpack.Decoder(
+    prepared(SumResponse)
+)
 
 
 def max_sum_message(num_chunks: int) -> int:

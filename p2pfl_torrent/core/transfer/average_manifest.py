@@ -12,6 +12,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
@@ -75,9 +76,9 @@ class AveragedChunk(NamedTuple):
     weight: float = 0.0
 
 
-_header_decoder = msgspec.msgpack.Decoder(AverageHeader)
-_table_decoder = msgspec.msgpack.Decoder(_Table)
-_copy_table_decoder = msgspec.msgpack.Decoder(_CopyTable)
+_header_decoder = msgspec.msgpack.Decoder(prepared(AverageHeader))
+_table_decoder = msgspec.msgpack.Decoder(prepared(_Table))
+_copy_table_decoder = msgspec.msgpack.Decoder(prepared(_CopyTable))
 
 
 def max_average_bytes(layout: Layout) -> int:

@@ -18,6 +18,7 @@ from typing import Annotated, NewType, TypeVar
 import msgspec
 from blake3 import blake3
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
@@ -271,9 +272,9 @@ def make_manifest(
 
 
 _T = TypeVar("_T")
-_wire_decoder = msgspec.msgpack.Decoder(EncodedManifest)
-_header_decoder = msgspec.msgpack.Decoder(ManifestHeader)
-_table_decoder = msgspec.msgpack.Decoder(tuple[ChunkEntry, ...])
+_wire_decoder = msgspec.msgpack.Decoder(prepared(EncodedManifest))
+_header_decoder = msgspec.msgpack.Decoder(prepared(ManifestHeader))
+_table_decoder = msgspec.msgpack.Decoder(prepared(tuple[ChunkEntry, ...]))
 
 
 def decode_canonical(

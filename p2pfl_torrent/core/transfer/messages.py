@@ -13,6 +13,7 @@ from typing import Annotated
 
 import msgspec
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliases
@@ -236,7 +237,7 @@ TYPE_PIECE = 1
 PIECE_HEADER = struct.Struct("!I")
 MAX_PIECE_FRAME = PIECE_HEADER.size + MAX_REQUEST_BYTES
 
-_decode_control = msgspec.msgpack.Decoder(ControlMessage).decode
+_decode_control = msgspec.msgpack.Decoder(prepared(ControlMessage)).decode
 _encode_control = msgspec.msgpack.Encoder().encode
 
 
