@@ -299,7 +299,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "federate.clip_norm": 3.0, "federate.wait_timeout": 5.0,
         "storage.state_dir": "s", "storage.run_dir": "r", "storage.keep_rounds": 5,
         "metrics.prometheus_port": 9100, "metrics.prometheus_host": "::1",
-        "privacy.clip_norm": 1.0, "privacy.delta": 1e-6,
+        "privacy.clip_norm": 1.0, "privacy.delta": 1e-6, "federate.start_weights": "same",
         "metrics.tensorboard_dir": "t",
     }  # fmt: skip
     base = PeerConfig().with_values(federate__client_num=4, federate__min_members=2)
@@ -320,7 +320,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "federate.fragment_share", "topology.custom_graph", "topology.members",
         "chunk.importance_config.l2_norm.depth_boost",
         "chunk.importance_config.l2_norm.normalize_by_size",
-        "privacy.noise_multiplier", "privacy.conspirators",
+        "privacy.noise_multiplier", "privacy.conspirators", "privacy.max_epsilon",
         "federate.secure_sums", "federate.secure_absent", "federate.secure_range",
         "chunk.include", "chunk.exclude", "chunk.norm_policy", "chunk.topk_share",
         "security.admission", "security.allow", "security.authorities", "security.invitation",

@@ -302,6 +302,12 @@ class FederateSection:
         "whether the optimizer's state is kept after an average",
         "momentum need not build up again in each round",
     )
+    start_weights: Literal["first", "same"] = shared_key(
+        "first",
+        "`first`: the first peer sends its weights to all; `same`: every peer must have the same "
+        "already, and none are sent",
+        "needs no agreement; choose `same` with `secure_sums` or noise",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -723,6 +729,12 @@ class PrivacySection:
         "the delta for which reports give epsilon",
         "a common choice; keep it far below one over the number of records",
         Bounds(above=0, most=0.1),
+    )
+    max_epsilon: float = local_key(
+        0.0,
+        "this peer leaves the run before its `epsilon` would exceed this; 0: no limit",
+        "only you know the budget",
+        Bounds(0, 10**9),
     )
 
 

@@ -440,6 +440,7 @@ class PeerConfig:
             admission=self.admission_terms(),
             privacy=privacy_terms(self),
             secure_sums=secure_sums,
+            start_weights=federate.start_weights,
         )
         return terms.within_bounds()
 

@@ -38,6 +38,11 @@ def _check_noise(config: PeerConfig, aggregator: Aggregator) -> None:
             "privacy.noise_multiplier is set, but privacy.clip_norm is 0: set that too, since "
             "noise hides only a change of limited size."
         )
+    if privacy.max_epsilon and not privacy.noise_multiplier:
+        raise ConfigError(
+            "privacy.max_epsilon is set, but privacy.noise_multiplier is 0: set that too, since "
+            "without noise epsilon has no bound."
+        )
     if 0 < privacy.noise_multiplier < MIN_NOISE_MULTIPLIER:
         raise ConfigError(
             f"privacy.noise_multiplier is {privacy.noise_multiplier:g}, which protects nothing: "
@@ -120,7 +125,19 @@ def privacy_warnings(config: PeerConfig) -> Iterator[str]:
             "The privacy account is lost when this peer stops, so after a restart the reported "
             "epsilon would be too low: set storage.state_dir."
         )
-    if config.federate.secure_sums and max_conspirators(*_members_and_needed(config)) == 1:
+    if config.privacy.clip_norm and not config.bittorrent.enable:
+        yield (
+            "With bittorrent.enable: false, nothing is clipped and no noise is added, so the model "
+            "is not private. Turn it on, or remove the section privacy."
+        )
+    members, needed = _members_and_needed(config)
+    if config.federate.secure_sums and needed < members and not config.privacy.noise_multiplier:
+        yield (
+            "federate.secure_sums hides an update only until its site misses a round: members can "
+            "then compute it from the sums with and without it. Set federate.secure_absent to 0, "
+            "or add noise."
+        )
+    if config.federate.secure_sums and max_conspirators(members, needed) == 1:
         yield (
             "federate.secure_sums hides an update from any single member, but here two members "
             "together can read it. More members, or a lower federate.secure_absent, protect better."

@@ -24,6 +24,7 @@ _KEYS = {
     "collect_share": "federate.collect_share",
     "aggregator": "federate.aggregator",
     "overlap": "federate.overlap",
+    "start_weights": "federate.start_weights",
     "clip_norm": "federate.clip_norm",
     "compression": "chunk.compression",
     "architecture": "chunk.architecture",

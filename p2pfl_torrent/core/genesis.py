@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
@@ -130,6 +130,8 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         admission: which peers may take part; not encoded for an open swarm.
         privacy: how updates are clipped and get noise; None, for neither, is not encoded.
         secure_sums: None, if updates are not masked, is not encoded.
+        start_weights: "same" if every peer must bring the initial weights; "first", if the first
+            peer sends them, is not encoded.
     """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -150,6 +152,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     admission: AdmissionTerms = OPEN_ADMISSION
     privacy: PrivacyTerms | None = None
     secure_sums: SecureSumTerms | None = None
+    start_weights: Literal["first", "same"] = "first"
 
     def within_bounds(self) -> Terms:
         """Return a copy that fits into a genesis, with a hash in place of a long topology."""

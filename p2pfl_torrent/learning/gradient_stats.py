@@ -29,7 +29,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.importance import GradientMoments
 from p2pfl_torrent.learning.gradient_sums import DeviceSums, ParameterSlice, moment_sums, widen_half
 from p2pfl_torrent.learning.sample_gradients import LossFunction, SampleGradients, Weights
-from p2pfl_torrent.learning.wrappers import name_unwrapper, unwrap_model
+from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_model, unwrap_optimizer
 
 STEP_INTERVALS = {"magnitude": 64, "snip": 32, "fisher": 8}
 """Method -> number of steps per step that is used; keeps the cost of each method small."""
@@ -105,7 +105,7 @@ class GradientStats:
         self._history: dict[int, list[GradientMoments]] = {}
         self._scored: tuple[int, list[float]] | None = None  # the last scored round and its scores
         if optimizer is not None:
-            optimizer.register_step_pre_hook(self._before_step)
+            unwrap_optimizer(optimizer).register_step_pre_hook(self._before_step)
 
     @property
     def has_samples(self) -> bool:
@@ -146,9 +146,7 @@ class GradientStats:
         self._window, self._history, self._scored = history_window, {}, None
         self._uses_training = not (from_samples or (method == "fisher" and self.has_samples))
         self._step, self._has_gradients = 0, False
-        unwrapped = name_unwrapper(self._model)
-        parameters = self._model.named_parameters(remove_duplicate=False)
-        by_name = {unwrapped(name): (name, parameter) for name, parameter in parameters}
+        by_name = parameters_by_name(self._model)
         tracked: dict[int, _Tracked] = {}
         for chunk in layout.chunks:
             for part in chunk.slices:

@@ -13,7 +13,7 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.learning.sgd import SGD
-from p2pfl_torrent.learning.wrappers import name_unwrapper
+from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_optimizer
 
 
 @dataclass(slots=True)
@@ -48,6 +48,7 @@ class Scaffold:
     """
 
     def __init__(self, model: nn.Module, optimizer: optim.Optimizer | SGD) -> None:
+        optimizer = unwrap_optimizer(optimizer)
         for group in optimizer.param_groups:
             is_plain = isinstance(optimizer, (optim.SGD, SGD)) and not group["momentum"]
             if not is_plain or group.get("maximize"):
@@ -55,9 +56,7 @@ class Scaffold:
                     "Scaffold needs steps that are gradients times a learning rate: give it "
                     "torch.optim.SGD with momentum=0, not maximizing."
                 )
-        unwrapped = name_unwrapper(model)
-        parameters = model.named_parameters(remove_duplicate=False)
-        self._parameters = {unwrapped(name): parameter for name, parameter in parameters}
+        self._parameters = {name: each for name, (_, each) in parameters_by_name(model).items()}
         self._tracked: dict[nn.Parameter, _TrackedParameter] = {}
         self._server: dict[str, Array] = {}
         self._own: dict[str, Array] = {}

@@ -20,11 +20,12 @@ from p2pfl_torrent.core.model.tensors import (
     MAX_DIMENSIONS,
     Array,
     Arrays,
+    ModelHasher,
     ModelSpec,
     TensorSpec,
     check_arrays,
 )
-from p2pfl_torrent.learning.norm_layers import NormPolicy, local_only_names
+from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, NormPolicy, local_only_names
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 Module = nn.Module
@@ -148,6 +149,18 @@ def snapshot(model: nn.Module, spec: ModelSpec) -> dict[str, Array]:
         aliasing = found.untyped_storage().data_ptr() == source.untyped_storage().data_ptr()
         arrays[tensor.name] = _to_array(found.clone() if aliasing else found)
     return arrays
+
+
+def weights_hash(model: nn.Module, spec: ModelSpec) -> bytes:
+    """Return the ``model_hash`` of the model's tensors, of which one at a time is on the CPU.
+
+    Raises:
+        ConfigError: the model does not fit the spec.
+    """
+    state, hasher = _checked_state(model, spec), ModelHasher(spec)
+    for tensor in spec.tensors:
+        hasher.add(_to_array(_on_cpu(state[tensor.name])))
+    return hasher.digest()
 
 
 @torch.no_grad()
@@ -303,3 +316,15 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 def _suggestion(name: str, state: Mapping[str, torch.Tensor]) -> str:
     close = difflib.get_close_matches(name, state, n=1)
     return f" (did you mean {close[0]!r}?)" if close else ""
+
+
+def changing_names(model: nn.Module, spec: ModelSpec) -> list[str]:
+    """Return the names of the tensors that training changes, and that are not exchanged.
+
+    These are trainable parameters and running statistics.
+    """
+    exchanged = {tensor.name for tensor in spec.tensors} | {alias for alias, _ in spec.aliases}
+    unwrapped = name_unwrapper(model)
+    trainable = [name for name, each in model.named_parameters() if each.requires_grad]
+    statistics = [n for n, _ in model.named_buffers() if n.rpartition(".")[2] in RUNNING_STATISTICS]
+    return [name for name in map(unwrapped, (*trainable, *statistics)) if name not in exchanged]

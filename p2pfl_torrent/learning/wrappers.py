@@ -2,14 +2,21 @@
 
 ``torch.compile`` adds ``_orig_mod.`` to the names in a state_dict; ``nn.DataParallel`` and
 ``DistributedDataParallel`` add ``module.``. Without these, peers that compile their model or use
-several accelerators can train with peers that do not.
+several accelerators can train with peers that do not. Opacus adds ``_module.``, which swarms that
+were started with it have in their names.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from typing import TypeVar
 
 from torch import nn
+
+OPACUS_PREFIX = "_module."
+
+_T = TypeVar("_T")
 
 # By class name, because importing torch's OptimizedModule takes long.
 _WRAPPERS = {
@@ -51,3 +58,39 @@ def name_unwrapper(model: nn.Module) -> Callable[[str], str]:
         return name
 
     return unwrapped
+
+
+def without_opacus(model: nn.Module, patterns: Sequence[str] = ()) -> nn.Module:
+    """Return the module that Opacus has wrapped; ``model`` if it is no such wrapper.
+
+    Args:
+        patterns: glob patterns of tensors' names. If one needs the wrapper's prefix, the wrapper is
+            kept.
+    """
+    if all(kind.__name__ != "AbstractGradSampleModule" for kind in type(model).__mro__):
+        return model
+    inner = model.get_submodule(OPACUS_PREFIX[:-1])
+    needs_prefix = any(
+        fnmatchcase(OPACUS_PREFIX + name, pattern) and not fnmatchcase(name, pattern)
+        for name in inner.state_dict()
+        for pattern in patterns
+    )
+    return model if needs_prefix else inner
+
+
+def parameters_by_name(model: nn.Module) -> dict[str, tuple[str, nn.Parameter]]:
+    """Return each parameter and its path in ``model``, under each name that a swarm may use."""
+    unwrapped = name_unwrapper(model)
+    found = {
+        unwrapped(path): (path, parameter)
+        for path, parameter in model.named_parameters(remove_duplicate=False)
+    }
+    return {name.removeprefix(OPACUS_PREFIX): entry for name, entry in found.items()} | found
+
+
+def unwrap_optimizer(optimizer: _T) -> _T:
+    """Return the optimizer inside the wrappers of Opacus and Accelerate, which take no hooks."""
+    for attribute in ("original_optimizer", "optimizer"):
+        if (inner := getattr(optimizer, attribute, None)) is not None:
+            return unwrap_optimizer(inner)  # type: ignore[no-any-return]
+    return optimizer

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.user_events import PeerStatistics, RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module, Optimizer
-from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
+from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
 from p2pfl_torrent.peer.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.node import Node
@@ -60,6 +60,7 @@ class AsyncPeer:
         on_address: Callable[[str], object] | None = None,
     ) -> None:
         config = config.checked()
+        feed = EventFeed()
         self._model = LocalModel(
             config,
             model,
@@ -67,6 +68,7 @@ class AsyncPeer:
             optimizer=optimizer,
             calibration=calibration,
             controls=controls,
+            emit=feed.emit,
         )
         self._node = Node(
             config,
@@ -75,6 +77,7 @@ class AsyncPeer:
             on_address,
             gradients,
             self._model.architecture,
+            feed,
         )
         self._stack = AsyncExitStack()
 
@@ -82,14 +85,14 @@ class AsyncPeer:
         await self._stack.__aenter__()
         try:
             await self._stack.enter_async_context(open_node(self._node))
+            node = self._node
             await trio.to_thread.run_sync(
-                self._model.load, self._node.start_weights(), self._node.own_controls()
+                self._model.begin, node.round, node.start_weights(), node.own_controls()
             )
             self._node.feed.warnings.issue()
         except BaseException as error:
             # The block is never entered, so __aexit__ will not be called.
-            with trio.CancelScope(shield=True):
-                await self._stack.__aexit__(type(error), error, error.__traceback__)
+            await self._stack.__aexit__(type(error), error, error.__traceback__)
             raise
         return self
 
@@ -101,7 +104,9 @@ class AsyncPeer:
     ) -> bool | None:
         result = await self._stack.__aexit__(kind, error, trace)
         if self._node.final_weights is not None:
-            await trio.to_thread.run_sync(self._model.load_final, self._node.final_weights)
+            end = partial(self._model.end, self._node.final_weights, has_failed=kind is not None)
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(end)
         self._node.feed.warnings.issue()
         return result
 
@@ -117,9 +122,8 @@ class AsyncPeer:
 
     async def rounds(self) -> AsyncGenerator[int, None]:
         """Yield the number of each round to train; call ``exchange`` once for each."""
-        self._node.warn_if_finished()
-        while self._node.round <= self._node.total_rounds:
-            yield self._node.round
+        for round in self._node.rounds():
+            yield round
 
     async def exchange(
         self, num_samples: int, metrics: Mapping[str, float] | None = None

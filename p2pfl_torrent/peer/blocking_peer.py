@@ -18,7 +18,7 @@ from p2pfl_torrent.core.user_events import PeerStatistics, RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module, Optimizer
-from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
+from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
 from p2pfl_torrent.peer.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.node import Node
@@ -40,8 +40,9 @@ class Peer:
     ``with Peer(...)`` joins the swarm and loads the common start weights into ``model``. The
     network runs in its own thread, so the peer also uploads while the loop trains. At the end of
     the block, the peer uploads what its neighbours still need, then leaves the swarm. If the block
-    raises an exception, such as KeyboardInterrupt or SystemExit, it leaves at once. If the members
-    ended the last round with different models, ``model`` then holds the most common one.
+    raises an exception, such as KeyboardInterrupt or SystemExit, it leaves at once. Otherwise
+    ``model`` then holds the swarm's last aggregate, also if the loop ended early, or a
+    `P2PFLWarning` says what it holds instead.
 
     Args:
         config: this peer's configuration.
@@ -50,7 +51,8 @@ class Peer:
         evaluate: returns the model's scores, which the report shows for before and after each
             merge. It is called in the thread that calls ``exchange``, which also raises its errors.
             An error after the merge does not undo the round.
-        optimizer: required by ``federate.on_merge: reset``.
+        optimizer: required by ``federate.on_merge: reset``. The peer also warns if it has copies of
+            the weights, with which it would undo each average.
         calibration: batches, required by ``chunk.norm_policy: recalibrate``.
         gradients: `GradientStats` of the model and optimizer. Required by the importance methods
             ``magnitude``, ``snip`` and ``fisher``, and by ``adaptive`` if it uses one of them. With
@@ -77,6 +79,7 @@ class Peer:
         on_address: Callable[[str], object] | None = None,
     ) -> None:
         config = config.checked()
+        feed = EventFeed()
         self._model = LocalModel(
             config,
             model,
@@ -84,6 +87,7 @@ class Peer:
             optimizer=optimizer,
             calibration=calibration,
             controls=controls,
+            emit=feed.emit,
         )
         self._node = Node(
             config,
@@ -92,6 +96,7 @@ class Peer:
             on_address,
             gradients,
             self._model.architecture,
+            feed,
         )
         self._thread = threading.Thread(target=self._run, name="p2pfl-torrent", daemon=True)
         self._ready = _Flag()
@@ -187,7 +192,8 @@ class Peer:
             while not self._ready.wait(SIGNAL_LATENCY):
                 self._issue_warnings()  # joining can take a day
             if self._error is None:
-                self._model.load(self._node.start_weights(), self._node.own_controls())
+                node = self._node
+                self._model.begin(node.round, node.start_weights(), node.own_controls())
             self._issue_warnings()
         except BaseException:  # such as Ctrl-C; the block is not entered, so no __exit__ follows
             self._end(self._scope.cancel)
@@ -212,7 +218,7 @@ class Peer:
         if kind is None and self._error is not None:
             raise self._stopped_error() from self._error
         if self._node.final_weights is not None:
-            self._model.load_final(self._node.final_weights)
+            self._model.end(self._node.final_weights, has_failed=kind is not None)
         self._issue_warnings()
 
     def _issue_warnings(self) -> None:
@@ -249,11 +255,9 @@ class Peer:
         """Yield the number of each round to train, until the last. Call ``exchange`` once for each.
 
         Numbers are skipped when this peer catches up with the others. A number is repeated if no
-        other member took part.
+        other member took part. The rounds end early if ``privacy.max_epsilon`` is reached.
         """
-        self._node.warn_if_finished()
-        while self._node.round <= self._node.total_rounds:
-            yield self._node.round
+        return self._node.rounds()
 
     def exchange(self, num_samples: int, metrics: Mapping[str, float] | None = None) -> RoundReport:
         """Share the model's weights, and replace them in place by the swarm's aggregate.

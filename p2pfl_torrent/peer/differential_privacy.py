@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
+import msgspec
 import trio
 
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
-from p2pfl_torrent.core.user_events import PrivacyLoss
+from p2pfl_torrent.core.user_events import PrivacyLoss, RoundReport, WarningIssued
 from p2pfl_torrent.exchange.disk_writer import DiskWriter
+from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.peer_runtime import TAKEN
 from p2pfl_torrent.peer.update_publisher import UpdateError
 from p2pfl_torrent.store import load_account, save_account
+from p2pfl_torrent.wording import in_rounds
 
 
 class DifferentialPrivacy:
     """Turns trained weights into weights that may leave this peer.
 
     Args:
-        delta: for which epsilon is reported.
+        swarm: the swarm's id.
 
     Raises:
         StoreError: the stored account cannot be read.
@@ -29,27 +33,79 @@ class DifferentialPrivacy:
     def __init__(
         self,
         terms: PrivacyTerms,
-        delta: float,
+        local: LocalPeer,
+        swarm: bytes,
         spec: ModelSpec,
-        state_dir: Path,
         disk_writer: DiskWriter,
     ) -> None:
         self._terms = terms
-        self._delta = delta
+        self._delta = local.config.privacy.delta
+        self._max_epsilon = local.config.privacy.max_epsilon
+        self._swarm = swarm.hex()
         self._spec = spec
-        self._state_dir = state_dir
+        self._state_dir = local.state_dir
+        self._emit = local.feed.emit
         self._disk_writer = disk_writer
-        self._account = load_account(state_dir)
+        self._account = load_account(local.state_dir)
+        self._is_resumed = False
+        self._first_round = 0  # since this start, until a round is finished
+
+    async def resume(self, round: int, finished: int) -> None:
+        """Count an update for each round between the account's last one and ``round``.
+
+        An account from a backup looks like that of a site that was away.
+
+        Args:
+            finished: the last round that the state directory has.
+        """
+        if self._terms.noise_multiplier:
+            first = self._account.last_round(self._swarm, finished) + 1
+            await self._disk_writer.run_in_thread(self._count, max(0, round - first), round - 1)
+            self._warn_of(range(first, round))
+            self._is_resumed, self._first_round = True, round
+
+    def review(self, report: RoundReport) -> RoundReport:
+        """Add the privacy loss to the report of a round."""
+        if self._first_round and not (report.underway or report.solo):
+            if report.closed_by == TAKEN:  # the others were ahead, and this site may have been too
+                skipped = range(self._first_round, report.next_round)
+                self._count(len(skipped), skipped[-1])
+                self._warn_of(skipped)
+            self._first_round = 0
+        return replace(report, privacy=self.loss())
+
+    def _warn_of(self, unknown: range) -> None:
+        if unknown:
+            message = (
+                f"The privacy account does not show what this site sent {in_rounds(unknown)}, so "
+                "epsilon counts an update for each round. It is too high only if none was sent."
+            )
+            self._emit(WarningIssued("privacy account", message))
+
+    def record_round(self, round: int) -> None:
+        """Store that this peer has sent no other updates than the counted ones up to a round."""
+        if self._is_resumed and round > self._account.round:
+            self._count(0, round)
+
+    def allows_update(self, round: int) -> bool:
+        """Whether epsilon stays within ``privacy.max_epsilon`` with the update of a round."""
+        return self._account.round >= round or self._allows_another_update()
+
+    def _allows_another_update(self) -> bool:
+        if not self._max_epsilon:
+            return True
+        account = self._account.with_update(self._terms.noise_multiplier)
+        return account.epsilon(self._delta) <= self._max_epsilon
 
     async def privatize(
-        self, arrays: Arrays, start: Arrays, *, as_change: bool = False
+        self, round: int, arrays: Arrays, start: Arrays, *, as_change: bool = False
     ) -> dict[str, Array]:
         """Return the weights or changes to share; see ``private_change.privatize``.
 
         The update is on the stored account before it exists, so a crash cannot hide it.
 
         Raises:
-            UpdateError: training has changed a buffer.
+            UpdateError: training has changed a buffer, or the update would exceed the budget.
         """
         name = await trio.to_thread.run_sync(changed_buffer, self._spec, arrays, start)
         if name is not None:
@@ -58,15 +114,22 @@ class DifferentialPrivacy:
                 "protect, so this update was not shared: set chunk.norm_policy to local, or list "
                 "the buffer in chunk.exclude, at every peer."
             )
+        if not self._allows_another_update():
+            raise UpdateError(
+                "Another update would exceed privacy.max_epsilon, so this one was not shared: end "
+                "the loop when peer.rounds() ends, or raise the limit."
+            )
         if self._terms.noise_multiplier:
-            await self._disk_writer.run_in_thread(self._count_update)
+            await self._disk_writer.run_in_thread(self._count, 1, round)
         add_noise = partial(privatize, as_change=as_change)
         return await trio.to_thread.run_sync(
             add_noise, self._spec, arrays, start, self._terms, os.urandom
         )
 
-    def _count_update(self) -> None:
-        account = self._account.with_update(self._terms.noise_multiplier)
+    def _count(self, updates: int, round: int) -> None:
+        account = self._account.with_update(self._terms.noise_multiplier, updates)
+        round = max(round, account.last_round(self._swarm, 0))
+        account = msgspec.structs.replace(account, swarm=self._swarm, round=round)
         save_account(self._state_dir, account)
         self._account = account
 

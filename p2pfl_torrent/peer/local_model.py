@@ -3,32 +3,60 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.config import ChunkSection, PeerConfig, learning_warnings, privacy_warnings
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
-from p2pfl_torrent.core.user_events import RoundReport
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.user_events import RoundReport, WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
-from p2pfl_torrent.learning.norm_layers import recalibrate
+from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import (
     Module,
     Optimizer,
+    changing_names,
     describe,
     load_arrays,
     snapshot,
     to_arrays,
+    weights_hash,
 )
+from p2pfl_torrent.learning.weight_copies import copy_in_state, trains_copies
+from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, without_opacus
+from p2pfl_torrent.peer.event_logging import log_event
 from p2pfl_torrent.peer.inputs import scores
-from p2pfl_torrent.peer.round_exchange import ExchangeResult
+from p2pfl_torrent.peer.round_exchange import ExchangeResult, FinalWeights
 from p2pfl_torrent.peer.user_warnings import warn_user
+from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.wording import joined
 
 Evaluate = Callable[[Module], Mapping[str, float]]
 """Scores a model. Reports show ``loss`` and ``accuracy`` from before and after each merge."""
+
+MAX_NAMED = 4  # tensors in a warning
+
+COPY_BACK = (
+    "If it writes its own copies into the model, its next step undoes each average, and this site "
+    "trains alone. After each exchange, copy the model's weights into them."
+)
+CHANGED = (
+    "The model was changed after the last exchange, so it differs from the swarm's. To end with "
+    "the swarm's model, leave the loop right after exchange, and train further outside the block."
+)
+DISCARDED = (
+    "The model was changed after the last exchange. Epsilon does not cover that, so the swarm's "
+    "last weights were loaded again. To keep such changes, make them outside the block."
+)
+NOT_AVERAGED = (
+    "The last round has no average, so the model holds this site's own training, and differs from "
+    "the other sites' models. Start all peers again, with more rounds if none is left."
+)
 
 
 class LocalModel:
@@ -40,6 +68,7 @@ class LocalModel:
         calibration: batches, required by ``chunk.norm_policy: recalibrate``: tensors, or tuples
             that begin with the input.
         controls: corrects the gradients, for ``federate.aggregator: scaffold``.
+        emit: takes warnings, in any thread.
 
     Raises:
         ConfigError: the configuration requires an argument that is missing.
@@ -54,6 +83,7 @@ class LocalModel:
         optimizer: Optimizer | None,
         calibration: Iterable[Any] | None,
         controls: Scaffold | None = None,
+        emit: Callable[[WarningIssued], object] = log_event,
     ) -> None:
         aggregator = config.federate.aggregator
         if make_aggregator(aggregator).has_controls != (controls is not None):
@@ -72,38 +102,90 @@ class LocalModel:
         for warning in (*learning_warnings(config), *privacy_warnings(config)):
             warn_user(warning)
         self.model = model
-        self.spec, self.architecture = _describe(config.chunk, model)
+        self._exchanged = _exchanged_module(config, model)
+        self.spec, self.architecture = _describe(config.chunk, self._exchanged)
+        if optimizer is not None and trains_copies(optimizer, self._exchanged, self.spec):
+            warn_user(f"The optimizer's parameters are not the model's. {COPY_BACK}")
+        self._emit = emit
         self._evaluate = evaluate
-        self._optimizer = optimizer if config.federate.on_merge == "reset" else None
-        self._recalibrates = config.chunk.norm_policy == "recalibrate"
-        self._calibration = calibration
+        self._optimizer = optimizer
+        self._resets_optimizer = config.federate.on_merge == "reset"
+        self._calibration = calibration if config.chunk.norm_policy == "recalibrate" else None
         self._controls = controls
+        self._given = b""  # hash of the weights that the user last got from the peer
 
     def arrays(self) -> dict[str, Array]:
         """Return the exchanged tensors. CPU tensors are views of the model, not copies."""
-        arrays = to_arrays(self.model, self.spec)
+        arrays = to_arrays(self._exchanged, self.spec)
         return arrays if self._controls is None else {**arrays, **self._controls.controls()}
 
     def copy(self) -> dict[str, Array]:
         """Return a copy of the exchanged tensors."""
-        return snapshot(self.model, self.spec)
+        return snapshot(self._exchanged, self.spec)
 
-    def load(self, arrays: Arrays, own_controls: Arrays | None = None) -> None:
-        """Write the start of a round into the model, in place.
+    def begin(self, round: int, arrays: Arrays, own_controls: Arrays | None) -> None:
+        """Write the weights with which this peer joins into the model.
 
         Args:
             arrays: the weights, and the swarm's control variates if it has any.
             own_controls: this peer's control variates; None for zeros.
         """
+        self.load(arrays, own_controls)
+        if round == 1:
+            return
+        self._recalibrate()
+        local = changing_names(self._exchanged, self.spec)
+        if self._calibration is not None:
+            local = [name for name in local if name.rpartition(".")[2] not in RUNNING_STATISTICS]
+        if local:
+            more = [f"{len(local) - MAX_NAMED} more"] if len(local) > MAX_NAMED else []
+            message = (
+                f"The model has the swarm's weights of round {round - 1}, except for "
+                f"{joined([*local[:MAX_NAMED], *more])}: what is not exchanged is not restored. "
+                "Unless your program loads it from a file of its own, it has its initial values."
+            )
+            self._emit(WarningIssued("not restored", message))
+
+    def end(self, final: FinalWeights, *, has_failed: bool) -> None:
+        """Write the swarm's last weights into the model, or warn that it holds others.
+
+        What the user has trained since the last exchange is kept, unless it lacks noise.
+
+        Args:
+            has_failed: whether the block raised an error, which tells the user enough.
+        """
+        if has_failed and not final.has_noise:
+            return
+        held = self._hash()
+        if held == model_hash(self.spec, final.weights):
+            return
+        is_changed = held != self._given
+        is_newer = is_changed or not final.is_average
+        if held is not None and (final.has_noise or not is_newer):
+            self.load(final.weights)
+            self._recalibrate()
+            if is_changed:
+                self._emit(WarningIssued("final model", DISCARDED))
+        else:
+            self._emit(WarningIssued("final model", CHANGED if is_changed else NOT_AVERAGED))
+
+    def load(self, arrays: Arrays, own_controls: Arrays | None = None) -> None:
+        """Write weights into the model, in place; the arguments are those of ``begin``."""
         weights = {tensor.name: arrays[tensor.name] for tensor in self.spec.tensors}
-        load_arrays(self.model, self.spec, weights)
+        load_arrays(self._exchanged, self.spec, weights)
+        self._given = model_hash(self.spec, weights)
         if self._controls is not None:
             self._controls.begin(arrays, own_controls)
 
-    def load_final(self, weights: Arrays) -> None:
-        """Write the final weights of the run into the model, as after a merge."""
-        self.load(weights)
-        if self._recalibrates and self._calibration is not None:
+    def _hash(self) -> bytes | None:
+        """Return the hash of the model's weights; None if its tensors are no longer the swarm's."""
+        try:
+            return weights_hash(self._exchanged, self.spec)
+        except ConfigError:
+            return None
+
+    def _recalibrate(self) -> None:
+        if self._calibration is not None:
             recalibrate(self.model, self._calibration)
 
     def score(self) -> tuple[float | None, float | None]:
@@ -126,22 +208,54 @@ class LocalModel:
                 error: the round is over all the same.
         """
         report = replace(result.report, loss_before=before[0], accuracy_before=before[1])
-        if result.weights is not None:
-            self.load(result.weights, result.own_controls)
         try:
-            if result.weights is not None:
-                report = self._add_scores(report)
+            if result.weights is None:
+                self._given = self._hash() or b""
+            else:
+                self._prepare_optimizer()
+                try:
+                    report = self._score_aggregate(result, report)
+                finally:
+                    self.load(result.weights, result.own_controls)
+                self._recalibrate()
+                if result.aggregate is None:
+                    report = self._with_scores(report)
         finally:
             on_report(report)
         return report
 
-    def _add_scores(self, report: RoundReport) -> RoundReport:
-        if self._optimizer is not None:
+    def _prepare_optimizer(self) -> None:
+        """Clear the optimizer's state, or warn if that state would undo the average."""
+        if self._optimizer is None:
+            return
+        if self._resets_optimizer:
             self._optimizer.state.clear()
-        if self._recalibrates and self._calibration is not None:
-            recalibrate(self.model, self._calibration)
+        elif (key := copy_in_state(self._optimizer)) is not None:
+            message = f"The optimizer's state has a copy of the weights, {key!r}. {COPY_BACK}"
+            self._emit(WarningIssued("copies of the weights", message))
+
+    def _score_aggregate(self, result: ExchangeResult, report: RoundReport) -> RoundReport:
+        """Score the round's aggregate, if the model gets other weights than that."""
+        if result.aggregate is None or self._evaluate is None:
+            return report
+        self.load(result.aggregate, result.own_controls)
+        self._recalibrate()
+        return self._with_scores(report)
+
+    def _with_scores(self, report: RoundReport) -> RoundReport:
         loss, accuracy = self.score()
         return replace(report, loss_after=loss, accuracy_after=accuracy)
+
+
+def _exchanged_module(config: PeerConfig, model: Module) -> Module:
+    """Return the model without the wrapper of Opacus, unless a stored run has it in its names."""
+    inner = without_opacus(model, [*config.chunk.include, *config.chunk.exclude])
+    if inner is not model and config.storage.state_dir:
+        with suppress(StoreError):  # reported when the peer starts
+            stored = load_genesis(Path(config.storage.state_dir))
+            if stored is not None and f'"{OPACUS_PREFIX}' in stored.terms.model:
+                return model
+    return inner
 
 
 def _describe(chunk: ChunkSection, model: Module) -> tuple[ModelSpec, Architecture]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import trio
 
@@ -19,7 +19,7 @@ from p2pfl_torrent.peer.connectivity import describe_unreachable
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.peer.round_exchange import ExchangeResult
+from p2pfl_torrent.peer.round_exchange import ExchangeResult, FinalWeights
 from p2pfl_torrent.peer.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.swarm_member import SwarmMember
 from p2pfl_torrent.peer.swarm_search import SwarmSearch
@@ -53,9 +53,10 @@ class Node:
         on_address: Callable[[str], object] | None = None,
         gradients: GradientSource | None = None,
         architecture: Architecture | None = None,
+        feed: EventFeed | None = None,
     ) -> None:
         self.config = config
-        self.feed = EventFeed()
+        self.feed = feed or EventFeed()
         self.total_rounds = config.federate.total_round_num
         self._method = choose_method(config.chunk, architecture, gradients)
         self._gradients = gradients
@@ -159,8 +160,8 @@ class Node:
         return self.member.round
 
     @property
-    def final_weights(self) -> dict[str, Array] | None:
-        """The weights that most members ended with; None if this peer has the same."""
+    def final_weights(self) -> FinalWeights | None:
+        """The swarm's weights when this peer left; None before, or if nothing is exchanged."""
         return None if self._member is None else self._member.final_weights
 
     def start_weights(self) -> dict[str, Array]:
@@ -181,14 +182,20 @@ class Node:
         """Report a finished round. Call this when the model has its result."""
         self.member.report_round(report)
 
-    def warn_if_finished(self) -> None:
-        """Warn a program that asks for rounds to train if there were none left at the start."""
+    def rounds(self) -> Iterator[int]:
+        """Yield the number of each round to train, and warn if there were none at the start.
+
+        Call this in the user's thread.
+        """
         if self.member.was_finished:
             warn_user(
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "
                 "federate.total_round_num at every peer."
             )
+        while self.member.has_next_round():
+            yield self.round
+        self.feed.warnings.issue()
 
     def progress(self, done: int, total: int, loss: float | None) -> None:
         """Report the progress of training."""

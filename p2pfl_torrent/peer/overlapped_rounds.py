@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import trio
@@ -92,22 +92,21 @@ class OverlappedRounds:
             new_weights = own if previous is not None else None
             if solo is None and self._rounds.round < self._total:
                 self._start_in_background(own, metrics)
-                report = self._report(started_at, metrics) if previous is None else previous.report
-                return ExchangeResult(new_weights, report)
+                if previous is None:
+                    return ExchangeResult(None, self._report(started_at, metrics))
+                aggregate = previous.aggregate or previous.weights
+                return ExchangeResult(own, previous.report, aggregate=aggregate)
             self._background = None
             if previous is not None:
                 self._on_report(previous.report)
             if solo is None:
-                solo = await self._rounds.close(metrics)
-                new_weights = solo.weights
-            return ExchangeResult(new_weights, solo.report)
+                return await self._rounds.close(metrics)
+            return replace(solo, weights=solo.weights or new_weights)
 
     async def drain(self) -> None:
         """Wait for the exchange in the background, if there is one, and report its result."""
-        if self._background is not None:
-            await self._background.ended.wait()
-            if self._background.result is not None:
-                self._on_report(self._background.result.report)
+        if (previous := await self._previous_result()) is not None:
+            self._on_report(previous.report)
 
     def _start_in_background(self, start: Arrays, metrics: Mapping[str, float]) -> None:
         self._background = _Background(start, metrics)

@@ -47,14 +47,33 @@ class ExchangeResult:
     """What an exchange left: the weights of the next round's start, and the report.
 
     Attributes:
-        weights: read-only views of the mapped checkpoint; None after a solo round: the model stays
-            as it is.
+        weights: to train the next round from; None if the model stays as it is.
         own_controls: this peer's control variates to train the next round with; None for zeros.
+        aggregate: the weights that the report is about, if ``weights`` also contain changes of this
+            peer that are in no average yet.
     """
 
     weights: dict[str, Array] | None
     report: RoundReport
     own_controls: Arrays | None = None
+    aggregate: dict[str, Array] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class FinalWeights:
+    """The swarm's weights when this peer leaves.
+
+    Attributes:
+        round: the last round that this peer has finished; 0 if there is none.
+        is_average: whether that round has averaged anything. If not, the user's model may have
+            learned more than these weights.
+        has_noise: whether the privacy account covers only these weights.
+    """
+
+    weights: dict[str, Array]
+    round: int
+    is_average: bool
+    has_noise: bool
 
 
 @dataclass(slots=True)
@@ -269,7 +288,7 @@ class RoundExchange:
         """
         round, sums, start = self.round, self.life.sums, self._checkpoints.load(self.round - 1)
         if self._privacy is not None:
-            arrays = await self._privacy.privatize(arrays, start, as_change=sums is not None)
+            arrays = await self._privacy.privatize(round, arrays, start, as_change=sums is not None)
             num_samples = 1
         if sums is None:
             ranks = range(len(self._layout.chunks))
@@ -306,8 +325,7 @@ class RoundExchange:
             close, report = merged[-1]
             weights = self.weights(self._checkpoints.load(self.round - 1))
             counted: Collection[int] = counted_chunks(close, self._local)
-            weights = await self._carry_over(weights, round, start, counted)
-            return ExchangeResult(weights, report, self.own_controls())
+            return await self._result(report, weights, start, counted)
         report = report_without_merging(
             round=round,
             next_round=taken.round,
@@ -323,14 +341,27 @@ class RoundExchange:
         )
         own = self._exchange.machine.registry.find(self._local, round)
         counted = averaged_chunks(self._exchange.machine.registry, own) if own else ()
-        weights = await self._carry_over(self.weights(taken.arrays), round, start, counted)
-        return ExchangeResult(weights, report, self.own_controls())
+        return await self._result(report, self.weights(taken.arrays), start, counted)
+
+    async def _result(
+        self,
+        report: RoundReport,
+        aggregate: dict[str, Array],
+        start: Arrays,
+        counted: Collection[int],
+    ) -> ExchangeResult:
+        """Return a round's result, with what this peer learned in chunks that were not counted."""
+        weights, has_average = aggregate, report.untouched < len(self._layout.chunks)
+        if self.round <= self.life.total or not has_average:  # the final average stays common
+            weights = await self._carry_over(aggregate, report.round, start, counted)
+        differs = weights is not aggregate and has_average
+        return ExchangeResult(weights, report, self.own_controls(), aggregate if differs else None)
 
     async def _carry_over(
         self, weights: dict[str, Array], round: int, start: Arrays, counted: Collection[int]
     ) -> dict[str, Array]:
         """Add what this peer learned in a round to the weights, where the averages lack it."""
-        is_needed = self._exchange.machine.mode.has_committees and self.round <= self.life.total
+        is_needed = self._exchange.machine.mode.has_committees
         if not is_needed or len(counted) == len(self._layout.chunks):
             return weights
         if self._hides_updates:  # it would add mostly noise, or put one change into two sums
@@ -419,6 +450,11 @@ class RoundExchange:
     ) -> ExchangeResult:
         """Report a round without an exchange, and finish it if it is over."""
         round, base_hash = self.round, self.base_hash
+        start = None
+        if self._hides_updates and self.life.is_networked:
+            # Noise does not cover what was trained alone. And a member that trained twice would
+            # stand out in the next sum.
+            start = self.weights(self._checkpoints.load(round - 1))
         if self.life.is_over_alone:
             if self._hides_updates:
                 arrays = {}  # other members can download a checkpoint
@@ -440,7 +476,7 @@ class RoundExchange:
             model_hash=base_hash.hex(),
             metrics=metrics,
         )
-        return ExchangeResult(None, report)
+        return ExchangeResult(start, report, self.own_controls())
 
     def weights(self, state: Arrays) -> dict[str, Array]:
         """The part of what a round starts from that peers exchange."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import astuple, replace
 
 import trio
@@ -21,6 +21,7 @@ from p2pfl_torrent.core.user_events import (
     PeerStatistics,
     RoundFinished,
     RoundReport,
+    WarningIssued,
 )
 from p2pfl_torrent.peer.average_worker import AverageWorker
 from p2pfl_torrent.peer.base_models import Residuals
@@ -38,14 +39,16 @@ from p2pfl_torrent.peer.importance_scorer import GradientSource
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.overlapped_rounds import OverlappedRounds
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime, kept_checkpoints
-from p2pfl_torrent.peer.round_exchange import ExchangeResult, RoundExchange
+from p2pfl_torrent.peer.round_exchange import ExchangeResult, FinalWeights, RoundExchange
+from p2pfl_torrent.peer.round_warnings import round_warnings
 from p2pfl_torrent.peer.secure_sums import SecureSums
 from p2pfl_torrent.peer.snapshot import take_statistics
+from p2pfl_torrent.peer.start_weights import check_start_weights
 from p2pfl_torrent.peer.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.swarm_search import SwarmSearch
-from p2pfl_torrent.store import Checkpoints, delete_swarm
+from p2pfl_torrent.store import Checkpoints, StoreError, delete_swarm
 
 
 class SwarmMember:
@@ -59,8 +62,7 @@ class SwarmMember:
 
     Attributes:
         was_finished: whether this peer had finished all rounds before it was started.
-        final_weights: the weights that most members have after the last round; None if this peer
-            has the same.
+        final_weights: the swarm's weights after ``leave``; None if nothing is exchanged.
     """
 
     def __init__(
@@ -75,10 +77,11 @@ class SwarmMember:
         config, setup = local.config, search.setup
         self.genesis = genesis = swarm.genesis
         self.layout = layout = setup.layout
-        self.final_weights: dict[str, Array] | None = None
+        self.final_weights: FinalWeights | None = None
         self._local = local
         self._swarm = swarm
         self._has_bootstrap = bool(config.network.bootstrap or local.lan or search.known_members)
+        check_start_weights(local, genesis, setup.start)
         self._resources = local.resources.enter_context(ExitStack())
         self.store, self.checkpoints = open_store(local, genesis, setup, self._resources)
         last = self.store.last_round()
@@ -128,7 +131,7 @@ class SwarmMember:
         self._privacy: DifferentialPrivacy | None = None
         if (privacy := genesis.terms.privacy) is not None:
             self._privacy = DifferentialPrivacy(
-                privacy, config.privacy.delta, layout.spec, local.state_dir, exchange.disk_writer
+                privacy, local, genesis.swarm_id, layout.spec, exchange.disk_writer
             )
         self.rounds = RoundExchange(
             life=self.life,
@@ -153,13 +156,14 @@ class SwarmMember:
                 spec=setup.model,
                 total=config.federate.total_round_num,
                 nursery=nursery,
-                on_report=lambda report: self.report_round(self._with_privacy(report)),
+                on_report=lambda report: self.report_round(self._review(report)),
             )
         self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints)
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
         self._last_report: RoundReport | None = None
+        self._has_adopted = False  # whether most members had other final weights
         if exchange.machine.mode.has_committees:
             worker = AverageWorker(
                 genesis=genesis,
@@ -204,6 +208,8 @@ class SwarmMember:
             if self._join_result is not None:
                 return self._join_result
         self.was_finished = self.life.round > self.life.total
+        if self._privacy is not None and self.life.is_networked:
+            await self._privacy.resume(self.life.round, 0 if own is None else own.round - 1)
         return None
 
     def _interrupt_joining(self, result: SwarmInfo | JoinError) -> None:
@@ -256,6 +262,19 @@ class SwarmMember:
             return self._overlapped.round
         return self.life.round
 
+    def has_next_round(self) -> bool:
+        """Whether there is a round to train. If the privacy budget is used up, warn of that."""
+        if self.round > self.life.total:
+            return False
+        if self._privacy is None or self._privacy.allows_update(self.round):
+            return True
+        message = (
+            f"This peer stops before round {self.round}, because another update would exceed "
+            "privacy.max_epsilon. To train on, raise it and start the peer again."
+        )
+        self._local.feed.emit(WarningIssued("privacy budget", message))
+        return False
+
     def start_weights(self) -> dict[str, Array]:
         """Load the weights that this round starts from, with the swarm's control variates."""
         return self.rounds.weights(self.checkpoints.load(self.life.round - 1))
@@ -268,13 +287,19 @@ class SwarmMember:
         await self.life.prepare_exchange(has_data=num_samples != 0)
         rounds = self.rounds if self._overlapped is None else self._overlapped
         result = await rounds.exchange(arrays, num_samples, metrics, started_at)
-        return replace(result, report=self._with_privacy(result.report))
+        return replace(result, report=self._review(result.report))
 
-    def _with_privacy(self, report: RoundReport) -> RoundReport:
-        """Add to a report what differential privacy and secure sums know of its round."""
+    def _review(self, report: RoundReport) -> RoundReport:
+        """Add what noise and secure sums know of a round to its report, and warn of problems."""
         if self._privacy is not None:
-            report = replace(report, privacy=self._privacy.loss())
-        return report if self._secure_sums is None else self._secure_sums.add_warnings(report)
+            report = self._privacy.review(report)
+        if self._secure_sums is not None:
+            report = self._secure_sums.add_warnings(report)
+        if self.life.is_networked:
+            terms, local, live = self.genesis.terms, self._local, self.life.machine.live
+            for warning in round_warnings(report, terms, local.id, live, len(self.layout.chunks)):
+                local.feed.emit(warning)
+        return report
 
     def report_round(self, report: RoundReport) -> None:
         """Report a finished round to the user. Call this when the model has its result."""
@@ -305,30 +330,41 @@ class SwarmMember:
 
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
-        linger = self._local.config.bittorrent.linger
         if self._overlapped is not None:
-            with trio.move_on_after(linger):
-                await self._overlapped.drain()
+            await self._overlapped.drain()
         self.life.phase = "seeding"
-        if self.life.round > self.life.total and self._local.config.bittorrent.enable:
+        if self.life.is_networked and (self.was_finished or self._last_report is not None):
             await self._hand_over()
         await self.leave()
 
     async def _hand_over(self) -> None:
-        """Stay until the others have the final model, and adopt the most common one."""
+        """Stay until the others have finished this peer's last round, and adopt their model."""
         mode = self.connection.exchange.machine.mode
         handover = FinalHandover(self.life, is_shared=mode.has_common_model)
         taken = await handover.run(is_restart=self.was_finished)
-        if taken is None:
-            return
-        self.final_weights = self.rounds.weights(taken.arrays)
-        if self._last_report is not None:
+        if taken is not None and self._last_report is not None:
+            self._has_adopted = True
             report = replace(self._last_report, model_hash=taken.base_hash.hex(), attested=True)
             self._local.feed.emit(RoundFinished(report))
 
     async def leave(self) -> None:
         """Announce that this peer leaves. Takes two seconds at most."""
+        if self.life.round and self.life.is_networked:
+            with suppress(StoreError):  # after a disk has failed, which the user knows already
+                self.final_weights = self._final_weights()
+                if self._privacy is not None:
+                    self._privacy.record_round(self.life.round - 1)
         await self.connection.membership.leave()
+
+    def _final_weights(self) -> FinalWeights:
+        last, privacy = self._last_report, self.genesis.terms.privacy
+        is_empty = last is not None and (last.solo or last.untouched == len(self.layout.chunks))
+        return FinalWeights(
+            self.start_weights(),
+            self.life.round - 1,
+            is_average=self._has_adopted or not is_empty,
+            has_noise=privacy is not None and privacy.noise_multiplier > 0,
+        )
 
 
 class CheckpointSource:

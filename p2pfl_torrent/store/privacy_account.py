@@ -26,7 +26,7 @@ def load_account(state_dir: Path) -> PrivacyAccount:
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise StoreError(
             f"The privacy account {path} cannot be read ({error}): restore it from a backup, or "
-            "delete it, after which reports no longer count the updates that were sent before."
+            "delete it, after which reports count only the rounds of this run."
         ) from error
 
 

@@ -89,7 +89,8 @@ def test_a_difference_names_the_key() -> None:
 
 
 def test_only_groups_that_two_members_can_read_get_a_warning() -> None:
-    warned = [members for members in (3, 4, 5, 7, 48) if list(privacy_warnings(secure(members)))]
+    texts = {members: " ".join(privacy_warnings(secure(members))) for members in (3, 4, 5, 7, 48)}
+    warned = [members for members, text in texts.items() if "two members together" in text]
     assert warned == [3, 4]
 
 

@@ -64,7 +64,8 @@ async def test_the_account_continues_after_a_restart(tmp_path: Path) -> None:
         assert report.privacy.updates == total
         assert members[0].events_of(RoundFinished)[-1].report.privacy == report.privacy
     account = PrivacyAccount(2, 2.0)
-    assert load_account(tmp_path / "1") == account
+    stored = load_account(tmp_path / "1")
+    assert (stored.updates, stored.cost, stored.round) == (2, 2.0, 2)
     assert report.privacy is not None
     assert report.privacy.epsilon == account.epsilon(1e-5)
     assert report.privacy.record_epsilon == account.epsilon(1e-5, 2.0)
@@ -119,6 +120,7 @@ async def test_a_changed_buffer_is_not_shared(monkeypatch: pytest.MonkeyPatch) -
     assert [m.reports[0].privacy and m.reports[0].privacy.updates for m in members] == [1, 1]
 
 
+@pytest.mark.filterwarnings("ignore:With bittorrent.enable")
 async def test_a_solo_round_stores_no_weights_that_others_could_download(tmp_path: Path) -> None:
     async with swarm(
         1,

@@ -22,9 +22,9 @@ def most_common(final_hashes: Iterable[bytes]) -> bytes:
 class FinalHandover:
     """What a peer does between its last round and leaving.
 
-    It serves its updates and weights until the others have finished the run, too. If most of them
-    have other final weights, it takes those over. In a large swarm, each peer asks and waits for
-    only the neighbours to which it is connected.
+    It serves its updates and weights until the others have finished that round, too, also if the
+    run has more. If most of them have other weights, it takes those over. In a large swarm, each
+    peer asks and waits for only the neighbours to which it is connected.
 
     Args:
         is_shared: whether all members have the same model after a round.
@@ -35,6 +35,7 @@ class FinalHandover:
         self._runtime = life.runtime
         self._is_shared = is_shared
         self._final: dict[PeerId, bytes] = {}  # hashes of the final weights of finished members
+        self._ahead: set[PeerId] = set()  # members that have finished a later round
         self._progress: object = None  # what `_has_progressed` saw last
 
     async def run(self, *, is_restart: bool) -> TakenState | None:
@@ -68,12 +69,13 @@ class FinalHandover:
     def _others(self) -> list[PeerId]:
         """The members that this peer waits for."""
         others = self._runtime.others()
-        return others if len(others) <= MAX_ASKED else self._runtime.neighbours()
+        asked = others if len(others) <= MAX_ASKED else self._runtime.neighbours()
+        return [peer for peer in asked if peer not in self._ahead]
 
     def _is_done(self, others: Collection[PeerId], *, is_restart: bool) -> bool:
         """Whether no other member needs this peer any more."""
         if not others:
-            return not is_restart
+            return not is_restart or bool(self._ahead)
         if not self._is_shared:
             return all(peer in self._final for peer in others)
         return all(self._final.get(peer) == self._life.base_hash for peer in others)
@@ -83,8 +85,10 @@ class FinalHandover:
         different = [peer for peer in others if self._final.get(peer) != self._life.base_hash]
         claims = await self._runtime.ask_claims(different, ASK_PATIENCE)
         for peer, (round, base_hash) in claims.items():
-            if round > self._life.total:
+            if round == self._life.round:
                 self._final[peer] = base_hash
+            elif round > self._life.round:
+                self._ahead.add(peer)
 
     async def _adopt_majority(self) -> TakenState | None:
         """Take over the final weights that most members have, if this peer has others."""
@@ -97,7 +101,7 @@ class FinalHandover:
         arrays = await self._runtime.fetch_state(holders.copy, final, until)
         if arrays is None:
             return None
-        taken = TakenState(self._life.total + 1, final, arrays, attested=True)
+        taken = TakenState(self._life.round, final, arrays, attested=True)
         await self._runtime.store_taken(taken)
         self._life.base_hash = final
         return taken

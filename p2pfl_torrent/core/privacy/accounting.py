@@ -19,14 +19,30 @@ class PrivacyAccount(msgspec.Struct, frozen=True):
     Attributes:
         updates: their number.
         cost: the sum of 1 / noise_multiplier**2 over them.
+        swarm, round: the account has all updates up to this round of this swarm, whose id is in
+            hex. The id is empty in an account of version 1.
     """
 
     updates: Annotated[int, msgspec.Meta(ge=0)]
     cost: Annotated[float, msgspec.Meta(ge=0)]
+    swarm: str = ""
+    round: Annotated[int, msgspec.Meta(ge=0)] = 0
 
-    def with_update(self, noise_multiplier: float) -> PrivacyAccount:
-        """Return the account after one more update."""
-        return PrivacyAccount(self.updates + 1, self.cost + noise_multiplier**-2)
+    def with_update(self, noise_multiplier: float, count: int = 1) -> PrivacyAccount:
+        """Return the account after ``count`` more updates."""
+        cost = self.cost + count * noise_multiplier**-2
+        return msgspec.structs.replace(self, updates=self.updates + count, cost=cost)
+
+    def last_round(self, swarm: str, finished: int) -> int:
+        """Return the round of a swarm up to which the account is complete.
+
+        Args:
+            finished: the last round that the state directory has; an account of version 1 does not
+                know its own.
+        """
+        if self.swarm == swarm:
+            return self.round
+        return finished if self.updates and not self.swarm else 0
 
     def epsilon(self, delta: float, sensitivity: float = 1.0) -> float:
         """Return the smallest epsilon that holds with ``delta``, rounded up.

@@ -1,0 +1,70 @@
+"""Models and optimizers that Opacus has wrapped."""
+
+import pytest
+import torch
+from opacus import GradSampleModule
+from opacus.optimizers import DPOptimizer
+from torch import nn
+
+from p2pfl_torrent import GradientStats
+from tests.peer.sites import Sites
+
+
+def model_of(number, wrapped=(0, 1)):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(64, 100), nn.Linear(100, 64))
+    return GradSampleModule(model) if number in wrapped else model
+
+
+def have_equal_parameters(one, other):
+    return all(map(torch.equal, one.model.parameters(), other.model.parameters()))
+
+
+async def test_wrapped_and_plain_models_share_a_swarm(tmp_path):
+    one, other = await Sites(tmp_path, 2).run(lambda number: model_of(number, wrapped=[0]))
+
+    assert have_equal_parameters(one, other)
+
+
+@pytest.mark.parametrize("pattern", ["1.*", "_module.1.*"])
+async def test_patterns_name_tensors_with_or_without_the_wrapper(tmp_path, pattern):
+    one, other = await Sites(tmp_path, 2, {"chunk": {"exclude": [pattern]}}).run(model_of)
+
+    assert torch.equal(one.final["_module.0.bias"], other.final["_module.0.bias"])
+    assert not torch.equal(one.final["_module.1.bias"], other.final["_module.1.bias"])
+
+
+async def test_a_stored_run_keeps_the_wrapper_in_its_names(tmp_path):
+    sites = Sites(tmp_path, 2)
+    await sites.run(model_of, changes=lambda _: {"chunk": {"include": ["_module.*"]}})
+    sites.settings["federate"]["total_round_num"] = 3
+
+    one, other = await sites.run(model_of)
+
+    assert list(one.reports) == [3]
+    assert have_equal_parameters(one, other)
+
+
+async def test_gradient_stats_read_the_private_gradients(tmp_path):
+    optimizers = {}
+
+    def options(site):
+        optimizer = optimizers[site.number] = DPOptimizer(
+            torch.optim.SGD(site.model.parameters(), lr=0.1),
+            noise_multiplier=1.0,
+            max_grad_norm=1.0,
+            expected_batch_size=4,
+        )
+        return {"gradients": GradientStats(site.model, optimizer), "optimizer": optimizer}
+
+    async def train(site, round):
+        optimizers[site.number].zero_grad()
+        site.model(torch.ones(4, 64)).mean().backward()
+        optimizers[site.number].step()
+
+    sites = Sites(tmp_path, 2, {"chunk": {"importance_method": "magnitude"}})
+
+    one, other = await sites.run(model_of, train, options=options)
+
+    assert one.reports[2].importance_method == "magnitude"
+    assert have_equal_parameters(one, other)

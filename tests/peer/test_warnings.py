@@ -1,0 +1,81 @@
+"""Warnings reach the user's program once, and only if something is wrong."""
+
+import pytest
+import torch
+from torch import nn
+
+from p2pfl_torrent import Peer, PeerConfig
+from tests.peer.sites import NOISE, OVERLAP, REDUCE, SECURE, STOP, Sites, merged, nudge
+
+SAME = {"federate": {"start_weights": "same"}}
+ALONE = PeerConfig.from_mapping({"bittorrent": {"enable": False}})
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{}, OVERLAP, REDUCE, {"federate": {"mode": "neighbour"}}, merged(SECURE, NOISE, SAME)],
+    ids=["swarm", "overlap", "reduce", "neighbour", "private"],
+)
+async def test_a_calm_run_has_no_warning(tmp_path, settings):
+    sites = Sites(tmp_path, 4, settings)
+
+    await sites.run(nn.Linear(64, 100))
+
+    assert sites.warnings == []
+
+
+async def test_a_site_without_data_is_no_reason_for_a_warning(tmp_path):
+    sites = Sites(tmp_path, 3)
+
+    await sites.run(nn.Linear(4, 2), samples=lambda number, round: number)
+
+    assert sites.warnings == []
+
+
+async def test_each_site_is_warned_once_of_a_member_that_is_gone(tmp_path):
+    async def train(site, round):
+        return STOP if (site.number, round) == (2, 2) else await nudge(site, round)
+
+    sites = Sites(tmp_path, 3, {"federate": {"total_round_num": 4}})
+
+    await sites.run(nn.Linear(4, 2), train)
+
+    assert len(sites.warned(f"lacks members that were not running: {sites.ids[2]}")) == 2
+
+
+def test_an_optimizer_of_float32_copies_is_named():
+    model = nn.Linear(4, 2).bfloat16()
+    copies = [each.detach().float().requires_grad_() for each in model.parameters()]
+
+    with pytest.warns(UserWarning, match="parameters are not the model's") as caught:
+        Peer(ALONE, model, optimizer=torch.optim.SGD(copies))
+
+    assert caught[0].filename == __file__
+
+
+def test_an_optimizer_may_train_more_or_less_than_is_exchanged():
+    model = nn.Sequential(nn.Linear(4, 2), nn.Linear(2, 2))
+
+    assert Peer(ALONE, model[0], optimizer=torch.optim.SGD(model.parameters())).model is model[0]
+    assert Peer(ALONE, model, optimizer=torch.optim.SGD(model[0].parameters())).model is model
+
+
+@pytest.mark.parametrize("has_copies", [True, False])
+async def test_copies_of_the_weights_in_an_optimizers_state_are_named(tmp_path, has_copies):
+    optimizers = {}
+
+    def options(site):
+        optimizers[site.number] = torch.optim.Adam(site.model.parameters())
+        return {"optimizer": optimizers[site.number]}
+
+    async def train(site, round):
+        site.model(torch.ones(4)).sum().backward()
+        optimizers[site.number].step()
+        for parameter in site.model.parameters() if has_copies else ():
+            optimizers[site.number].state[parameter]["master"] = parameter.detach().double()
+
+    sites = Sites(tmp_path, 2)
+
+    await sites.run(nn.Linear(4, 2), train, options=options)
+
+    assert len(sites.warned("has a copy of the weights, 'master'")) == 2 * has_copies
