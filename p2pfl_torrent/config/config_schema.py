@@ -753,9 +753,10 @@ class StorageSection:
     )
     keep_rounds: int = local_key(
         2,
-        "rounds whose updates are kept for slower peers, at least `federate.max_staleness`",
+        "rounds whose updates are kept for slower peers, at least `federate.max_staleness`; 0 in "
+        "the mode `reduce`: only the last averages, and two checkpoints",
         "late peers can still get them",
-        Bounds(1, 1000),
+        Bounds(0, 1000),
     )
 
 

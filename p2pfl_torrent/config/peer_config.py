@@ -46,7 +46,7 @@ from p2pfl_torrent.core.membership.groups import count_groups
 from p2pfl_torrent.core.membership.overlay_topology import min_neighbours
 from p2pfl_torrent.core.membership.overlay_topology import validate_topology as validate_topology
 from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
-from p2pfl_torrent.core.model.chunking import MIN_CHUNK_BYTES, Layout, cut_model
+from p2pfl_torrent.core.model.chunking import MIN_CHUNK_BYTES, Layout, cut_model, cut_with_limit
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
@@ -363,11 +363,14 @@ class PeerConfig:
             allowed=merkle_root(security.allow) if security.allow else "",
         )
 
-    def plan_layout(self, spec: ModelSpec, architecture: Architecture | None = None) -> Layout:
+    def plan_layout(
+        self, spec: ModelSpec, architecture: Architecture | None = None, *, has_limit: bool = True
+    ) -> Layout:
         """Split a model into chunks as the section ``chunk`` says; a tiny model gets fewer chunks.
 
         Args:
             architecture: the model's layers; without it, all chunks get about the same size.
+            has_limit: False for a swarm that was started before uniform chunks had a largest size.
         """
         spec = make_aggregator(self.federate.aggregator).update_spec(spec)
         for_members = 0
@@ -378,7 +381,10 @@ class PeerConfig:
         block_size = self.chunk.block_size
         chosen = "uniform" if for_members else self.chunk.architecture
         if architecture is None or chosen == "uniform":
-            plain = cut_model(spec, num_chunks=num_chunks, block_size=block_size)
+            # In the mode swarm, peers of earlier versions must arrive at the same cut.
+            is_limited = has_limit and self.federate.mode not in ("swarm", "distributed")
+            cut = cut_with_limit if is_limited else cut_model
+            plain = cut(spec, num_chunks=num_chunks, block_size=block_size)
         else:
             if chosen != "auto":
                 architecture = replace(architecture, family=chosen)

@@ -19,6 +19,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.group_machine import machine_class
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
+from p2pfl_torrent.core.rounds.exchange_modes import MODES
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
@@ -70,11 +71,12 @@ def open_store(
     resources.enter_context(store)
     save_genesis(local.state_dir, genesis)
     save_spec(local.state_dir, setup.spec)
-    return store, Checkpoints(local.state_dir, setup.spec)
+    return store, Checkpoints(local.state_dir, setup.spec, saves_space=store.saves_space)
 
 
 def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
     terms = genesis.terms.rounds
+    is_reduced = MODES[genesis.terms.mode].has_committees  # which replaces no missing chunk
 
     def decode(data: bytes) -> Manifest:
         return machine_class(genesis.terms).decode_manifest(
@@ -91,8 +93,9 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
         swarm=genesis.swarm_id,
         # Updates that may still be merged are needed, even with a lower storage.keep_rounds.
         keep_rounds=max(local.config.storage.keep_rounds, terms.max_staleness),
-        fill_max_age=local.config.bittorrent.fill_max_age,
+        fill_max_age=0 if is_reduced else local.config.bittorrent.fill_max_age,
         decode=decode,
+        saves_space=is_reduced and not local.config.storage.keep_rounds,
     )
 
 

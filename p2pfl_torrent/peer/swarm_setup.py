@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from itertools import product
 
 import msgspec
 
@@ -54,17 +55,19 @@ def make_setup(
     weights: Arrays,
     *,
     use_old_rules: bool = False,
+    has_limit: bool = True,
 ) -> SwarmSetup:
     """Derive the swarm's terms from this peer's configuration and model.
 
     Args:
         weights: of the model; arrays with other names are ignored.
         use_old_rules: use the rules of such an old swarm; see `SwarmSetup`.
+        has_limit: as in ``PeerConfig.plan_layout``.
 
     Raises:
         ConfigError: the configuration does not fit the model.
     """
-    terms, layout = _terms(config, model, architecture, use_old_rules)
+    terms, layout = _terms(config, model, architecture, use_old_rules, has_limit)
     aggregator = make_aggregator(config.federate.aggregator)
     spec = aggregator.state_spec(layout.spec)
     spec.validate()
@@ -77,7 +80,7 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     """Adapt this peer's setup to the terms of an existing swarm; None if they are incompatible.
 
     They are compatible if they differ only in the order of the tensors, in the Unicode form of the
-    name, or in being an old swarm with other rules for buffers and ``int8``.
+    name, or in being an old swarm with other rules for buffers, ``int8`` and chunk sizes.
     """
     order = tensor_order_in_swarm(ours.model, theirs.model)
     if order is None:
@@ -85,21 +88,32 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     model, architecture = reorder_spec(ours.model, order), ours.architecture
     if architecture is not None:
         architecture = reorder_architecture(architecture, order)
-    for use_old_rules in (False, True):
-        terms, _ = _terms(config, model, architecture, use_old_rules)
+    for use_old_rules, has_limit in product((False, True), (True, False)):
+        terms, _ = _terms(config, model, architecture, use_old_rules, has_limit)
         if terms == msgspec.structs.replace(theirs, name=normalize_name(theirs.name)):
             weights = ours.start.weights
-            found = make_setup(config, model, architecture, weights, use_old_rules=use_old_rules)
+            found = make_setup(
+                config,
+                model,
+                architecture,
+                weights,
+                use_old_rules=use_old_rules,
+                has_limit=has_limit,
+            )
             return replace(found, terms=theirs)
     return None
 
 
 def _terms(
-    config: PeerConfig, model: ModelSpec, architecture: Architecture | None, use_old_rules: bool
+    config: PeerConfig,
+    model: ModelSpec,
+    architecture: Architecture | None,
+    use_old_rules: bool,
+    has_limit: bool,
 ) -> tuple[Terms, Layout]:
     if use_old_rules:
         model = msgspec.structs.replace(model, buffers=frozenset())
-    layout = config.plan_layout(model, architecture)
+    layout = config.plan_layout(model, architecture, has_limit=has_limit)
     if use_old_rules:
         layout = replace(layout, compression=replace(layout.compression, one_scale=True))
     return config.terms(model, layout), layout

@@ -116,6 +116,9 @@ class CheckpointWriter:
 class Checkpoints:
     """The checkpoints in one state directory.
 
+    Args:
+        saves_space: whether to delete all checkpoints but the newest before another is written.
+
     Attributes:
         directory: contains their files.
 
@@ -123,7 +126,8 @@ class Checkpoints:
         StoreError: the directory cannot be written.
     """
 
-    def __init__(self, state_dir: Path, spec: ModelSpec) -> None:
+    def __init__(self, state_dir: Path, spec: ModelSpec, *, saves_space: bool = False) -> None:
+        self._saves_space = saves_space
         self.directory = state_dir / "checkpoints"
         self._layout = checkpoint_layout(spec)
         try:
@@ -166,6 +170,9 @@ class Checkpoints:
             StoreError: the disk is full or fails. After this or any other error in the block, an
                 older file of that round is unchanged.
         """
+        if self._saves_space:
+            for old in [each for each in self.rounds() if each < round][:-1]:
+                self.path(old).unlink(missing_ok=True)
         with atomic_file(self.path(round)) as file:
             writer = CheckpointWriter(self._layout, file)
             yield writer

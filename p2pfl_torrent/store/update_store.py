@@ -26,7 +26,7 @@ from blake3 import blake3
 from p2pfl_torrent.core.errors import DiskFullError, LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.update_retention import expired
+from p2pfl_torrent.core.rounds.update_retention import averaged, expired
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.store.atomic_files import sync_directory
@@ -55,6 +55,8 @@ class Store:
         keep_rounds: finished rounds whose updates are kept for other peers; at least max_staleness,
             so that a late update can still be merged.
         fill_max_age: rounds for which an owner's last received chunk may replace a missing one.
+        saves_space: whether to delete updates when their round's averages are stored, and to keep
+            no files for reuse.
 
     Raises:
         DamagedError: the database is damaged; call ``quarantine`` to start with a new one.
@@ -70,8 +72,10 @@ class Store:
         keep_rounds: int,
         fill_max_age: int,
         decode: Decode,
+        saves_space: bool = False,
     ) -> None:
         self.layout = layout
+        self.saves_space = saves_space
         self._dir = state_dir
         self._updates_dir = state_dir / "updates"
         self._keep_rounds = max(1, keep_rounds)
@@ -430,10 +434,12 @@ class Store:
 
         To be called when the round begins. Returns the deleted updates.
         """
-        updates = ((manifest, self._complete[u]) for u, manifest in self._manifests.items())
+        updates = [(manifest, self._complete[u]) for u, manifest in self._manifests.items()]
         pruned = expired(updates, round, self._keep_rounds, self._fill_max_age)
+        if self.saves_space:
+            pruned = list(dict.fromkeys([*pruned, *averaged(updates, round)]))
         self._delete_spare_files()  # they were not needed for a whole round
-        self._forget(pruned, self._keep_for_reuse)
+        self._forget(pruned, self._delete if self.saves_space else self._keep_for_reuse)
         return pruned
 
     def forget(self, updates: Iterable[UpdateId]) -> None:

@@ -30,6 +30,7 @@ from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelS
 
 MAX_CHUNKS = 1 << 16  # a chunk's index is 16 bits on the wire
 MIN_CHUNK_BYTES = 8 << 10  # smaller chunks do not pay: requesting and sending one takes 2 ms of CPU
+MAX_CHUNK_BYTES = 16 << 20  # of a uniform cut, in new swarms; averaging holds chunks in memory
 MAX_HEADER_PER_SLICE = 2 << 10  # JSON of one entry, with a name of up to 256 escaped characters
 MAX_HEADER_FIXED = 1 << 10  # braces, metadata and padding
 MASKED_VALUE_BYTES = 4  # of a value of any dtype, with secure sums
@@ -237,6 +238,15 @@ def cut_model(spec: ModelSpec, *, num_chunks: int, block_size: int) -> Layout:
         chunks[-1].append(part)
         filled += nbytes
     return checked_layout(spec, chunks, block_size)
+
+
+def cut_with_limit(spec: ModelSpec, *, num_chunks: int, block_size: int) -> Layout:
+    """As ``cut_model``, but with more chunks if one would exceed ``MAX_CHUNK_BYTES``.
+
+    A chunk can have 1.5 times the size aimed for, and more only because rows are never divided.
+    """
+    needed = -(-3 * spec.nbytes // (2 * MAX_CHUNK_BYTES))
+    return cut_model(spec, num_chunks=max(num_chunks, needed), block_size=block_size)
 
 
 def checked_layout(

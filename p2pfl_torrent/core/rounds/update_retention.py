@@ -39,3 +39,27 @@ def expired(
         for manifest, chunks in held
         if manifest.round < round - keep_rounds and not can_substitute(manifest, chunks)
     ]
+
+
+def averaged(held: Iterable[tuple[Manifest, Iterable[int]]], round: int) -> list[UpdateId]:
+    """The updates from before ``round`` whose stored chunks are all in stored averages.
+
+    In the mode ``reduce``, a slower member can take those averages instead.
+
+    Args:
+        held: as in ``expired``.
+    """
+    held = list(held)
+    in_averages = {
+        (update, chunk)
+        for manifest, chunks in held
+        for chunk in chunks
+        for update in manifest.sources.get(chunk, ())
+    }
+    return [
+        manifest.update
+        for manifest, chunks in held
+        if manifest.round < round
+        and not manifest.has_averages
+        and all((manifest.update, chunk) in in_averages for chunk in chunks)
+    ]
