@@ -2,6 +2,9 @@
 
 ``Terms`` are the settings that each peer derives from its own configuration and model. A
 ``Genesis`` adds what the first peer of the swarm chooses: a random run id and the initial weights.
+
+The number of rounds and the time-outs are the *schedule*. All members may change it at a restart.
+The genesis then keeps the first schedule, so that the swarm keeps its id.
 """
 
 from __future__ import annotations
@@ -153,6 +156,21 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     privacy: PrivacyTerms | None = None
     secure_sums: SecureSumTerms | None = None
     start_weights: Literal["first", "same"] = "first"
+
+    def with_schedule(self, rounds: RoundTerms) -> Terms:
+        """Return a copy with the number of rounds and the time-outs of ``rounds``."""
+        changed = msgspec.structs.replace(
+            self.rounds,
+            total=rounds.total,
+            join_timeout=rounds.join_timeout,
+            train_timeout=rounds.train_timeout,
+            exchange_timeout=rounds.exchange_timeout,
+        )
+        return msgspec.structs.replace(self, rounds=changed)
+
+    def is_compatible(self, other: Terms) -> bool:
+        """Whether other terms are the same, apart from the schedule."""
+        return self.with_schedule(other.rounds) == other
 
     def within_bounds(self) -> Terms:
         """Return a copy that fits into a genesis, with a hash in place of a long topology."""

@@ -13,12 +13,13 @@ from typing import Protocol
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, encode_terms
+from p2pfl_torrent.core.genesis import Genesis, Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.member_messages import (
     Alive,
     Join,
     MemberRequest,
     MemberResponse,
+    Mismatch,
     Probe,
     Refused,
     Statements,
@@ -27,6 +28,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     answer_sync,
     check_terms,
     first_sync,
+    has_other_schedule,
     second_sync,
 )
 from p2pfl_torrent.core.membership.membership_effects import (
@@ -89,10 +91,11 @@ class MembershipDriver:
     """Runs the membership machine of one peer.
 
     Args:
+        terms: those of the genesis, with the schedule that is configured now.
         on_change: called for every change to report to the user. Must return quickly and not raise.
         on_roster: called with every new roster. Must return quickly and not raise.
         on_fault: called with a peer that violated the protocol, and the reason.
-        on_other_swarm: called when another peer is in, or knows, another swarm with the same terms.
+        on_other_swarm: called when a peer is in, or knows, another swarm with compatible terms.
         on_shared_identity: called with the addresses of another process that uses this peer's key.
 
     Attributes:
@@ -105,6 +108,7 @@ class MembershipDriver:
         genesis: Genesis,
         network: MemberNetwork,
         *,
+        terms: Terms | None = None,
         on_change: Callable[[MemberChanged], None],
         on_roster: Callable[[tuple[Member, ...]], None],
         on_fault: Callable[[PeerId, str], None] = _ignore_fault,
@@ -114,6 +118,7 @@ class MembershipDriver:
     ) -> None:
         self.machine = machine
         self._genesis = genesis
+        self._terms = terms or genesis.terms
         self._network = network
         self._on_change = on_change
         self._on_roster = on_roster
@@ -220,14 +225,15 @@ class MembershipDriver:
         return Alive(self.machine.record())
 
     def _answer_join(self, join: Join, sender: PeerId) -> MemberResponse:
-        refusal = check_terms(join, self._genesis.terms)
-        if refusal is not None:
+        refusal = check_terms(join, self._terms, self._genesis)
+        if not self._terms.is_compatible(decode_terms(join.terms)):
+            assert refusal is not None
             return refusal
         if join.genesis == self._genesis.encode():
             self._apply(self.machine.receive_statements(join.record, sender, self._clock()))
         elif join.record:  # a member of the other swarm, not a newcomer that proposes one
             self._on_other_swarm(Welcome(join.genesis, join.record), sender)
-        return Welcome(self._genesis.encode(), self.machine.statements())
+        return refusal or Welcome(self._genesis.encode(), self.machine.statements())
 
     # --- applying effects ----------------------------------------------------------------------
 
@@ -319,6 +325,9 @@ class MembershipDriver:
         genesis = self._genesis.encode()
         join = Join(encode_terms(self._genesis.terms), genesis, self.machine.record())
         response = await self._request(effect.peer, effect.addrs, join, effect.timeout)
+        if isinstance(response, Mismatch) and has_other_schedule(response, self._terms):
+            join = Join(response.terms, b"", b"")
+            response = await self._request(effect.peer, effect.addrs, join, effect.timeout)
         if isinstance(response, Welcome):
             if response.genesis == genesis:
                 self._receive(response.statements, effect.peer)

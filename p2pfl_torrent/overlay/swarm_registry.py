@@ -24,6 +24,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     Sync,
     Welcome,
     answer_sync,
+    replaces,
     swarm_rank,
 )
 from p2pfl_torrent.core.membership.member_table import MemberTable
@@ -157,9 +158,10 @@ class SwarmRegistry:
                 return Refused("this bootstrap node cannot hold more swarms")
         elif (refusal := self._refusal(swarm.admission, sender)) is not None:
             return refusal
+        if swarm.genesis.terms.is_compatible(terms):
+            swarm = self._choose_swarm(join, swarm, sender)
         if swarm.genesis.terms != terms:
             return Mismatch(encode_terms(swarm.genesis.terms))
-        swarm = self._choose_swarm(join, swarm, sender)
         if join.genesis == swarm.genesis.encode():
             swarm.member_table.merge(join.record)
         self._note_contact(swarm, sender)
@@ -170,20 +172,16 @@ class SwarmRegistry:
         if not join.genesis or not join.record:
             return swarm
         other = decode_genesis(join.genesis)
-        if other.terms != swarm.genesis.terms:
+        if other.terms != decode_terms(join.terms):
             raise RemoteProtocolError("the proposed genesis has other terms than the request")
         if other == swarm.genesis:
             return swarm
         member_table = MemberTable(other.swarm_id, self._verify, swarm.admission.verify_member)
         member_table.merge(join.record)
-        known_rank, other_rank = (
-            swarm_rank(swarm.genesis, swarm.member_table),
-            swarm_rank(other, member_table),
-        )
-        has_begun = not known_rank[0]
-        if has_begun or known_rank <= other_rank:
-            return swarm
-        return self._register(other)
+        known_rank = swarm_rank(swarm.genesis, swarm.member_table)
+        if replaces(other, swarm_rank(other, member_table), swarm.genesis, known_rank):
+            return self._register(other)
+        return swarm
 
     def _start_swarm(self, genesis: Genesis, old: _Swarm | None) -> _Swarm | None:
         if old is not None and old.genesis == genesis:

@@ -99,7 +99,7 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
     )
 
 
-def make_exchange_machine(local: LocalPeer, genesis: Genesis, layout: Layout) -> ExchangeMachine:
+def make_exchange_machine(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -> ExchangeMachine:
     """Create the state machine that exchanges updates."""
     torrent = local.config.bittorrent
     policy = ExchangePolicy(
@@ -115,8 +115,8 @@ def make_exchange_machine(local: LocalPeer, genesis: Genesis, layout: Layout) ->
     return machine_class(genesis.terms)(
         local=local.id,
         genesis=genesis,
-        total=local.config.federate.total_round_num,
-        layout=layout,
+        rounds=setup.terms.rounds,
+        layout=setup.layout,
         policy=policy,
         verify=verify,
         rng=local.rng,
@@ -178,7 +178,6 @@ def make_lifecycle(
             members=config.federate.wait_timeout,
             linger=config.bittorrent.linger,
         ),
-        total=config.federate.total_round_num,
         is_networked=config.bittorrent.enable,
         recent_members=partial(recent_members, store),
         sums=sums,

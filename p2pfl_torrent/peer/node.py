@@ -119,6 +119,7 @@ class Node:
     async def join(self, nursery: trio.Nursery, swarm: SwarmInfo) -> SwarmInfo | None:
         """Join a swarm, and return when there is a round to train. As ``SwarmMember.join``."""
         assert self._search is not None
+        await self._search.prepare_to_join(self.local, swarm)
         self._member = SwarmMember(
             self.local, swarm, self._search, self._method, self._gradients, nursery
         )

@@ -143,7 +143,7 @@ class RoundExchange:
         self._scorer = scorer
         self._feed = feed
         initial = bytes.fromhex(genesis.initial_hash)
-        fetch_timeout = FETCH_SHARE * genesis.terms.rounds.exchange_timeout
+        fetch_timeout = FETCH_SHARE * life.terms.exchange_timeout
         self.bases = BaseModels(store, checkpoints, state_fetcher, initial, fetch_timeout)
         self._controls = controls
         self._privacy = privacy

@@ -69,7 +69,7 @@ class SecureSums:
         self.rounds = SecureRounds(
             self._driver,
             FixedPoint(layout, len(members), terms.range),
-            genesis.terms.rounds.exchange_timeout,
+            connection.exchange.machine.terms.exchange_timeout,
         )
 
     async def run(self) -> None:

@@ -70,6 +70,7 @@ class SwarmConnection:
             membership,
             genesis,
             HostMemberNetwork(local.host, local.gossip, self._topics.members),
+            terms=genesis.terms.with_schedule(exchange.terms),
             on_change=self._report_member_change,
             on_roster=self._update_roster,
             on_fault=self._ban,

@@ -34,9 +34,12 @@ from p2pfl_torrent.core.membership.member_messages import (
     Refused,
     SwarmRank,
     Welcome,
+    has_other_schedule,
+    replaces,
     swarm_rank,
 )
 from p2pfl_torrent.core.membership.member_table import MemberTable
+from p2pfl_torrent.core.membership.statements import LEFT
 from p2pfl_torrent.core.peers import CIRCUIT, PeerId
 from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError, NotAdmittedError
@@ -97,6 +100,10 @@ class SwarmInfo:
     def has_started(self) -> bool:
         """Whether enough members are ready for round 1, or a round has already been finished."""
         return not self.rank[0]
+
+    def replaces(self, other: SwarmInfo) -> bool:
+        """Whether the members of the other swarm move to this one."""
+        return replaces(self.genesis, self.rank, other.genesis, other.rank)
 
 
 class HostMemberNetwork:
@@ -211,11 +218,13 @@ async def find_swarm(
     """Find the swarm with these terms. If no bootstrap node knows one, start it with ``proposed``.
 
     All bootstrap nodes are asked before anything is proposed: otherwise a slow or restarting one
-    would lead to a second swarm.
+    would lead to a second swarm. The genesis that is found may have another schedule; see
+    ``find_other_schedule``.
 
     Args:
         is_restart: ``proposed`` is this peer's swarm from before a restart. It needs no
-            confirmation, and is abandoned only for another swarm that has started.
+            confirmation. Another swarm is returned only if that has started, and no node knows
+            this one.
 
     Raises:
         ConfigError: an address is malformed.
@@ -231,14 +240,20 @@ async def _find_known(
     host: Host, addresses: Sequence[str], terms: Terms, known: Genesis
 ) -> SwarmInfo:
     try:
-        found = await _find_new(host, addresses, terms, known, attempts=1)
+        found = await _find_new(host, addresses, terms, known, attempts=1, is_restart=True)
     except BootstrapUnreachableError:
         return new_swarm(known)
     return found if found.genesis == known or found.has_started else new_swarm(known)
 
 
 async def _find_new(
-    host: Host, bootstrap: Sequence[str], terms: Terms, proposed: Genesis, attempts: int
+    host: Host,
+    bootstrap: Sequence[str],
+    terms: Terms,
+    proposed: Genesis,
+    attempts: int,
+    *,
+    is_restart: bool = False,
 ) -> SwarmInfo:
     listed = group_by_peer(parse_bootstrap(bootstrap))
     # Sorted, so that peers which propose a swarm at the same time do so at the same bootstrap node.
@@ -249,10 +264,11 @@ async def _find_new(
     for attempt in range(attempts):
         if attempt:
             await trio.sleep(RETRY_PAUSE * 2 ** (attempt - 1))
-        answers = await _ask_all(host, nodes, request, failures)
+        answers = await _ask_with_any_schedule(host, nodes, request, failures)
         found = _swarms_in(answers, terms, failures)
+        own = [swarm for swarm in found if is_restart and swarm.genesis == proposed]
         if found:
-            return _lowest_ranked(found)
+            return _lowest_ranked(own or found)
         reached = list(answers)
         if len(reached) == len(nodes):
             break
@@ -301,13 +317,51 @@ async def _propose(
     refusals: dict[str, str] = {}
     for node in nodes:
         genesis = found[0].genesis if found else proposed
-        request = Join(encode_terms(terms), genesis.encode(), b"")
-        answers = await _ask_all(host, [node], request, refusals)
+        request = Join(encode_terms(genesis.terms), genesis.encode(), b"")
+        answers = await _ask_with_any_schedule(host, [node], request, refusals)
         found += _swarms_in(answers, terms, refusals)
     if nodes and not found:
         reasons = "; ".join(f"{address} refused: {reason}" for address, reason in refusals.items())
         raise JoinError(reasons)
     return _lowest_ranked(found) if found else new_swarm(proposed)
+
+
+async def find_other_schedule(
+    host: Host, swarm: SwarmInfo, terms: Terms, *, is_newcomer: bool
+) -> Terms | None:
+    """Ask members for their schedule. Returns their terms if none that answers has this peer's.
+
+    A genesis has the schedule with which the swarm began, and a bootstrap node knows no other.
+    """
+    table = MemberTable(swarm.genesis.swarm_id, verify)
+    table.merge(swarm.statements)
+    nodes = [
+        (PeerId(record.peer), record.addrs)
+        for record in table
+        if record.status != LEFT and record.addrs and record.peer != host.peer_id
+    ]
+    if is_newcomer and not swarm.statements and swarm.via is not None:
+        nodes = [(swarm.via, (f"/p2p/{swarm.via}",))]
+    nodes.sort(key=lambda node: node[0] != swarm.via)
+    answers = await _ask_all(host, nodes[:MAX_ASKED], Join(encode_terms(terms), b"", b""), {})
+    if any(isinstance(answer, Welcome) for answer in answers.values()):
+        return None
+    mismatches = (answer for answer in answers.values() if isinstance(answer, Mismatch))
+    return next((decode_terms(m.terms) for m in mismatches if has_other_schedule(m, terms)), None)
+
+
+async def _ask_with_any_schedule(
+    host: Host, nodes: Sequence[_BootstrapNode], request: Join, failures: dict[str, str]
+) -> dict[_BootstrapNode, MemberResponse]:
+    """Ask all nodes. If one has a swarm with another schedule, ask it again for that swarm."""
+    answers = await _ask_all(host, nodes, request, failures)
+    terms = decode_terms(request.terms)
+    for node, answer in answers.items():
+        if isinstance(answer, Mismatch) and has_other_schedule(answer, terms):
+            again = await _ask_all(host, [node], Join(answer.terms, request.genesis, b""), {})
+            if isinstance(again.get(node), Welcome):
+                answers[node] = again[node]
+    return answers
 
 
 async def _ask_all(
@@ -355,14 +409,7 @@ def _swarms_in(
             if isinstance(answer, Welcome):
                 found.append(read_welcome(answer, peer, terms))
             elif isinstance(answer, Mismatch):
-                theirs = decode_terms(answer.terms)
-                differing = explain_differences(terms, theirs)
-                mismatch = GenesisMismatchError(
-                    f"The swarm {terms.name!r} at {address} has other terms: {differing}. Use the "
-                    "same configuration and model as its members, or another swarm.name for a "
-                    "swarm of your own.",
-                    theirs,
-                )
+                mismatch = mismatch_error(terms, decode_terms(answer.terms), address)
             elif isinstance(answer, Refused):
                 failures[address] = answer.reason
             else:
@@ -374,10 +421,20 @@ def _swarms_in(
     return found
 
 
+def mismatch_error(ours: Terms, theirs: Terms, where: str) -> GenesisMismatchError:
+    """Create the error for a swarm with the same name and other terms."""
+    return GenesisMismatchError(
+        f"The swarm {ours.name!r} at {where} has other terms: {explain_differences(ours, theirs)}. "
+        "Use the same configuration and model as its members, or another swarm.name for a swarm of "
+        "your own.",
+        theirs,
+    )
+
+
 def read_welcome(answer: Welcome, peer: PeerId, terms: Terms) -> SwarmInfo:
-    """Read the swarm that a peer described; RemoteProtocolError if its terms are not ``terms``."""
+    """Read the swarm that a peer described; RemoteProtocolError if its terms are incompatible."""
     genesis = decode_genesis(answer.genesis)
-    if genesis.terms != terms:
+    if not terms.is_compatible(genesis.terms):
         raise RemoteProtocolError("answered with a swarm that has other terms", peer)
     member_table = MemberTable(genesis.swarm_id, verify)
     member_table.merge(answer.statements)

@@ -90,7 +90,7 @@ class SwarmMember:
             genesis,
             layout,
             self.store,
-            make_exchange_machine(local, genesis, layout),
+            make_exchange_machine(local, genesis, setup),
             make_membership_machine(
                 local, genesis, search.known_members, 1 if last is None else last[0] + 1
             ),
@@ -230,7 +230,7 @@ class SwarmMember:
             self.connection.exchange.ban_for_violation(error.with_peer(via))
             return
         ours = SwarmInfo.create(self.genesis, self.connection.membership.machine.member_table)
-        if not ours.has_started and other.rank < ours.rank:
+        if other.replaces(ours):
             self._interrupt_joining(other)
 
     def _report_shared_identity(self, addrs: Sequence[str]) -> None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-import msgspec
+from msgspec.structs import replace
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import PeerConfig, explain_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis
 from p2pfl_torrent.core.membership.member_messages import (
@@ -30,15 +30,17 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.swarm_discovery import (
     BootstrapUnreachableError,
     SwarmInfo,
+    find_other_schedule,
     find_swarm,
     load_known_members,
     members_handler,
+    mismatch_error,
     new_swarm,
     sample_addresses,
 )
 from p2pfl_torrent.peer.swarm_setup import SwarmSetup, adapt_setup
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
-from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
 from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis
 
 OLD_RULES_WARNING = (
@@ -47,6 +49,7 @@ OLD_RULES_WARNING = (
     "ruin the model. Begin a new swarm, with another swarm.name and storage.state_dir at every "
     "peer."
 )
+NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
 
 
 class SwarmSearch:
@@ -61,6 +64,8 @@ class SwarmSearch:
         self.setup = setup
         self.known_members: Mapping[PeerId, Sequence[str]] = {}
         self._config = config
+        self._stored: Genesis | None = None  # in the state directory
+        self._has_rounds = False  # whether this peer has finished a round of that swarm
 
     async def run(self, local: LocalPeer) -> SwarmInfo:
         """Return the swarm to join.
@@ -68,14 +73,15 @@ class SwarmSearch:
         Raises:
             GenesisMismatchError: the swarm with this name has other terms.
             JoinError: no other peer can be reached.
-            StoreError: the stored genesis is damaged, and no other peer knows the swarm.
+            StoreError: the stored genesis is damaged, and no other peer knows the swarm; or this
+                peer has finished rounds with other terms.
         """
         damage: StoreError | None = None
-        previous: Genesis | None = None
         try:
-            previous = self._load_previous(local)
+            self._stored = load_genesis(local.state_dir)
         except StoreError as error:
             damage = error
+        previous = self._resume(local)
         if previous is not None:
             self.known_members = load_known_members(local.state_dir)
         proposed = previous or self._propose(local)
@@ -90,12 +96,13 @@ class SwarmSearch:
                 find_swarm_and_respond, local.host, addresses, attempts=attempts, lan=local.lan
             )
             try:
-                found = await find(proposed, is_restart=previous is not None)
+                found = await find(self.setup.terms, proposed, is_restart=previous is not None)
             except GenesisMismatchError as error:
-                if not isinstance(error.theirs, Terms) or not self._adapt_to(error.theirs):
+                theirs = error.theirs
+                if self._has_rounds or not isinstance(theirs, Terms) or not self._adapt_to(theirs):
                     raise
                 proposed = self._propose(local)
-                found = await find(proposed, is_restart=False)
+                found = await find(self.setup.terms, proposed, is_restart=False)
         if damage is not None:
             if found.genesis == proposed:  # no other peer knows which swarm it was
                 raise damage
@@ -105,22 +112,70 @@ class SwarmSearch:
             local.feed.emit(WarningIssued("old rules", OLD_RULES_WARNING))
         return found
 
-    def _load_previous(self, local: LocalPeer) -> Genesis | None:
-        """Load the genesis of the swarm from before a restart, if it still fits the configuration.
+    async def prepare_to_join(self, local: LocalPeer, swarm: SwarmInfo) -> None:
+        """Check the swarm's schedule, and delete the files of another swarm without a result.
 
-        Only the number of rounds may have changed.
+        Raises:
+            GenesisMismatchError: this peer has finished no round, and the members have another
+                schedule.
+            StoreError: this peer has finished rounds in another swarm.
         """
-        genesis = load_genesis(local.state_dir)
-        if genesis is None:
-            return None
+        is_newcomer = swarm.genesis != self._stored
+        if is_newcomer and self._has_rounds:
+            raise StoreError(
+                f"{local.state_dir} holds the state of another swarm or an earlier run than the "
+                f"one that {swarm.via} has begun. If the peers there have lost their state, stop "
+                "them, delete their state directories except identity.key, and start this peer "
+                f"before them. To give up this peer's rounds instead, {NEW_DIRECTORY}."
+            )
+        if swarm.genesis.terms != self.setup.terms:
+            await self._compare_schedules(local, swarm, is_newcomer=is_newcomer)
+        if is_newcomer and self._stored is not None:
+            delete_swarm(local.state_dir)
+            self._stored = None
+
+    async def _compare_schedules(
+        self, local: LocalPeer, swarm: SwarmInfo, *, is_newcomer: bool
+    ) -> None:
         ours = self.setup.terms
-        upgraded = upgrade_genesis(genesis, ours)
-        rounds = msgspec.structs.replace(upgraded.terms.rounds, total=ours.rounds.total)
-        terms = msgspec.structs.replace(upgraded.terms, rounds=rounds)
-        if terms != ours and not self._adapt_to(terms):
+        theirs = await find_other_schedule(local.host, swarm, ours, is_newcomer=is_newcomer)
+        if theirs is None:
+            return
+        if not self._has_rounds:
+            listed = (a for a in self._config.network.bootstrap if a.endswith(f"/{swarm.via}"))
+            raise mismatch_error(ours, theirs, next(listed, str(swarm.via)))
+        # Members of older versions answer with the first number of rounds, whatever they have.
+        theirs = theirs.with_schedule(replace(theirs.rounds, total=ours.rounds.total))
+        if theirs != ours:
+            message = (
+                f"Other members have other time-outs: {explain_differences(ours, theirs)}. Rounds "
+                "can then end with different models. Start all peers with the same values."
+            )
+            local.feed.emit(WarningIssued("time-outs", message))
+
+    def _resume(self, local: LocalPeer) -> Genesis | None:
+        """Return the stored genesis if it fits the configuration, apart from the schedule.
+
+        Raises:
+            StoreError: it does not fit, and this peer has finished a round.
+        """
+        if self._stored is None:
             return None
-        if upgraded != genesis:
-            upgrade_directory(local.state_dir, genesis, upgraded)
+        self._has_rounds = has_finished_round(local.state_dir)
+        ours = self.setup.terms
+        upgraded = upgrade_genesis(self._stored, ours)
+        if not ours.is_compatible(upgraded.terms) and not self._adapt_to(upgraded.terms):
+            if not self._has_rounds:
+                return None
+            differences = explain_differences(ours, upgraded.terms.with_schedule(ours.rounds))
+            raise StoreError(
+                f"{local.state_dir} holds the state of another swarm or an earlier run, which had "
+                f"other terms: {differences}. To continue that run, use its values. For a new run, "
+                f"{NEW_DIRECTORY}."
+            )
+        if upgraded != self._stored:
+            upgrade_directory(local.state_dir, self._stored, upgraded)
+            self._stored = upgraded
         return upgraded
 
     def _propose(self, local: LocalPeer) -> Genesis:
@@ -130,6 +185,7 @@ class SwarmSearch:
 
     def _adapt_to(self, theirs: Terms) -> bool:
         """Adopt the terms of an existing swarm; return False if they are incompatible."""
+        theirs = theirs.with_schedule(self.setup.terms.rounds)
         adapted = adapt_setup(self._config, self.setup, theirs)
         if adapted is None:
             return False
@@ -141,6 +197,7 @@ class JoinResponder:
     """Answers requests of the members protocol for a peer that has not joined its swarm yet.
 
     Args:
+        terms: as configured.
         proposed: the swarm that this peer would start, or was in before a restart.
         is_restart: whether it is the latter. Then no proposal of another peer replaces it.
 
@@ -148,7 +205,8 @@ class JoinResponder:
         announced: the genesis that this peer has sent to others; None if it has sent none.
     """
 
-    def __init__(self, proposed: Genesis, *, is_restart: bool) -> None:
+    def __init__(self, terms: Terms, proposed: Genesis, *, is_restart: bool) -> None:
+        self._terms = terms
         self._proposed = proposed
         self._is_restart = is_restart
         self.announced: Genesis | None = proposed if is_restart else None
@@ -164,12 +222,12 @@ class JoinResponder:
         """
         if not isinstance(request, Join):
             return Refused("this peer is still looking for its swarm")
-        refusal = check_terms(request, self._proposed.terms)
+        refusal = check_terms(request, self._terms, self._proposed)
         if refusal is not None:
             return refusal
         if request.genesis and not self._is_restart:
             theirs = decode_genesis(request.genesis)
-            if theirs.terms != self._proposed.terms:
+            if not self._terms.is_compatible(theirs.terms):
                 reason = "proposed a genesis whose terms are not those of its request"
                 raise RemoteProtocolError(reason, sender)
             ours = self.announced or self._proposed
@@ -182,6 +240,7 @@ class JoinResponder:
 async def find_swarm_and_respond(
     host: Host,
     addresses: Sequence[str],
+    terms: Terms,
     proposed: Genesis,
     *,
     attempts: int,
@@ -193,9 +252,8 @@ async def find_swarm_and_respond(
     Args and raises: as ``find_swarm``. The peers that ``lan`` finds are asked as well. If there are
     no other addresses and none of them answers, this peer starts the swarm.
     """
-    responder = JoinResponder(proposed, is_restart=is_restart)
+    responder = JoinResponder(terms, proposed, is_restart=is_restart)
     host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
-    terms = proposed.terms
     asked = [*addresses, *(await lan.first_addresses() if lan else ())]
     try:
         found = await find_swarm(host, asked, terms, proposed, attempts, is_restart=is_restart)
@@ -203,6 +261,6 @@ async def find_swarm_and_respond(
         if addresses and responder.announced is None:  # no other peer has reached this one, either
             raise JoinError(str(error)) from None
         return new_swarm(responder.announced or proposed)
-    if responder.announced is None:
+    if responder.announced is None or is_restart:
         return found
     return min(found, new_swarm(responder.announced), key=lambda swarm: swarm.rank)

@@ -125,7 +125,6 @@ class VirtualPeer:
             process.membership,
             self._network.genesis,
             PATIENCE,
-            total=terms.rounds.total,
             is_networked=True,
             recent_members=lambda: self.disk.recent_members(),
             sums=None if self.sums is None else self.sums.rounds,

@@ -12,7 +12,12 @@ from p2pfl_torrent.store.dealt_round import load_dealt_round, save_dealt_round
 from p2pfl_torrent.store.lock import locked
 from p2pfl_torrent.store.privacy_account import load_account, save_account
 from p2pfl_torrent.store.store_errors import DamagedError, StoreError
-from p2pfl_torrent.store.stored_genesis import delete_swarm, load_genesis, save_genesis
+from p2pfl_torrent.store.stored_genesis import (
+    delete_swarm,
+    has_finished_round,
+    load_genesis,
+    save_genesis,
+)
 from p2pfl_torrent.store.update_store import Store
 
 __all__ = [
@@ -23,6 +28,7 @@ __all__ = [
     "check_format",
     "delete_swarm",
     "has_database",
+    "has_finished_round",
     "load_account",
     "save_account",
     "load_dealt_round",

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, decode_genesis
 from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.store.database import DATABASE_NAME, QUARANTINED_NAME, has_database
 from p2pfl_torrent.store.store_errors import StoreError
 
 
@@ -39,6 +42,21 @@ def save_genesis(state_dir: Path, genesis: Genesis) -> None:
         replace_file(path, [data])
 
 
+def has_finished_round(state_dir: Path) -> bool:
+    """Whether a directory may hold the result of a round. The store must be closed."""
+    checkpoints = {path.name for path in state_dir.glob("checkpoints/*.safetensors")}
+    if checkpoints - {"round-0.safetensors"} or (state_dir / QUARANTINED_NAME).exists():
+        return True
+    if not has_database(state_dir):
+        return False
+    try:
+        with closing(sqlite3.connect(state_dir / DATABASE_NAME)) as db:
+            db.execute("PRAGMA locking_mode = EXCLUSIVE")  # as in ``Database``
+            return db.execute("SELECT 1 FROM rounds").fetchone() is not None
+    except sqlite3.Error:
+        return False  # it is damaged, and there is no checkpoint to go on from
+
+
 def delete_swarm(state_dir: Path) -> None:
     """Delete all files that belong to a swarm. The store must be closed."""
     names = (
@@ -46,6 +64,8 @@ def delete_swarm(state_dir: Path) -> None:
         "published.manifest",
         "updates/*",
         "checkpoints/*",
+        "unsent/checkpoints/*",
+        "controls/checkpoints/*",
         "members.json",
         "model.json",
         "genesis.json",

@@ -13,9 +13,10 @@ import pytest
 import trio
 from torch import nn
 
-from p2pfl_torrent import AsyncPeer, PeerConfig, RoundReport
-from p2pfl_torrent.core.user_events import Joined, WaitingForMembers
+from p2pfl_torrent import AsyncPeer, P2PFLError, PeerConfig, RoundReport
+from p2pfl_torrent.core.user_events import DeadlineSet, Joined, WaitingForMembers
 from p2pfl_torrent.peer.peer_identity import identity_of
+from tests.peer.test_several_bootstraps import bootstrap_node
 
 TEST_TIMEOUT = 100.0
 FIRST_ROUNDS = 2  # number of rounds before all members stop
@@ -165,3 +166,85 @@ async def test_a_peer_can_be_cancelled_while_it_starts(tmp_path: Path) -> None:
         async with Site(tmp_path, 1).peer([], 2):
             pytest.fail("it has started")
     assert scope.cancelled_caught
+
+
+# --- other settings at a restart -----------------------------------------------------------------
+
+
+def lose_disk(site: Site) -> None:
+    key = (site.state_dir / "identity.key").read_bytes()
+    shutil.rmtree(site.state_dir)
+    site.state_dir.mkdir()
+    (site.state_dir / "identity.key").touch(0o600)
+    (site.state_dir / "identity.key").write_bytes(key)
+
+
+async def test_all_members_can_change_the_time_outs(tmp_path: Path) -> None:
+    sites = [Site(tmp_path, number) for number in (1, 2)]
+    await run_first_rounds(sites)
+    addresses = [site.address for site in sites]
+    peers = [
+        site.peer(addresses, 2, {"timeout": 777.0}, join_timeout=80.0, train_timeout=500.0)
+        for site in sites
+    ]
+    events = peers[0].events(backlog=10_000)
+    with trio.fail_after(TEST_TIMEOUT):
+        async with trio.open_nursery() as nursery:
+            for site, peer in zip(sites, peers, strict=True):
+                nursery.start_soon(site.take_part, peer)
+    assert [report.round for report in sites[0].reports] == [1, 2, 3, 4]
+    deadlines = [event.in_seconds for event in events.drain() if isinstance(event, DeadlineSet)]
+    assert deadlines == pytest.approx([777.0, 777.0])
+
+
+async def test_a_member_whose_time_out_differs_is_warned(tmp_path: Path) -> None:
+    first, second = sites = [Site(tmp_path, number) for number in (1, 2)]
+    await run_first_rounds(sites)
+    with trio.fail_after(TEST_TIMEOUT):
+        async with trio.open_nursery() as nursery:
+            unchanged = first.peer([], 2)
+            nursery.start_soon(first.take_part, unchanged)
+            await until_joined(unchanged)
+            with pytest.warns(UserWarning, match="bittorrent.timeout is 777.0 here and 100.0"):
+                await second.take_part(second.peer([first.address], 2, {"timeout": 777.0}))
+
+
+async def test_another_changed_key_is_named_and_the_rounds_are_kept(tmp_path: Path) -> None:
+    first, _ = sites = [Site(tmp_path, number) for number in (1, 2)]
+    await run_first_rounds(sites)
+    with pytest.raises(P2PFLError, match=r"federate\.quorum is 0\.9 here and 0\.5 there"):
+        await first.take_part(first.peer([], 2, quorum=0.9))
+    assert (first.state_dir / "checkpoints" / f"round-{FIRST_ROUNDS}.safetensors").exists()
+
+
+async def test_a_directory_without_a_finished_round_is_used_again(tmp_path: Path) -> None:
+    sites = [Site(tmp_path, number) for number in (1, 2)]
+    for site in sites:
+        await site.take_part(site.peer([], 1), until=0)
+    addresses = [site.address for site in sites]
+    with trio.fail_after(TEST_TIMEOUT):
+        async with trio.open_nursery() as nursery:
+            for site in sites:
+                nursery.start_soon(site.take_part, site.peer(addresses, 2), 1)
+    assert [len(site.reports) for site in sites] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "is_first", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["last", "first"]
+)
+@pytest.mark.parametrize("has_node", [False, True], ids=["members", "bootstrap node"])
+async def test_a_member_that_lost_its_disk_joins_a_run_with_more_rounds(
+    tmp_path: Path, is_first: bool, has_node: bool
+) -> None:
+    *others, restored = sites = [Site(tmp_path, number) for number in (1, 2, 3)]
+    await run_first_rounds(sites)
+    lose_disk(restored)
+    with trio.fail_after(TEST_TIMEOUT):
+        async with bootstrap_node() as node, trio.open_nursery() as nursery:
+            addresses = [node.address] if has_node else [site.address for site in sites]
+            for site in (restored, *others) if is_first else sites:
+                peer = site.peer(addresses, 3, total_round_num=ROUNDS + 1)
+                nursery.start_soon(site.take_part, peer, ROUNDS + 1)
+                await until_joined(peer)
+    assert [report.round for report in others[0].reports] == [1, 2, 3, 4, 5]
+    assert restored.reports[-1].model_hash == others[0].reports[-1].model_hash

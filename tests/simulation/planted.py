@@ -149,8 +149,7 @@ BUGS = (
     Bug("waiting: a run begins without waiting for members", "partition", 0,
         (Lifecycle, "gatherer"),
         lambda right: lambda self, seconds: Gatherer(
-            self.runtime, self.membership, self.terms, total=self.total, needed=1,
-            seconds=seconds)),
+            self.runtime, self.membership, self.terms, needed=1, seconds=seconds)),
     Bug("waiting: a peer that is alone does not wait for others", "farewell", 15,
         (Lifecycle, "_needs_members"), lambda right: property(lambda self: False)),
     Bug("closing: a second update is signed after a restart", "churn", 8,

@@ -95,13 +95,7 @@ class Gathering:
 
 
 def next_step(
-    gathering: Gathering,
-    furthest: int,
-    needed: int,
-    terms: RoundTerms,
-    *,
-    late: bool,
-    total: int | None = None,
+    gathering: Gathering, furthest: int, needed: int, terms: RoundTerms, *, late: bool
 ) -> Step:
     """Decide what a peer does next that is not in a round yet.
 
@@ -109,9 +103,8 @@ def next_step(
         furthest: the round that a quorum of the members has reached; 0 if they are in none.
         needed: number of members to wait for, see ``members_needed``.
         late: whether the time to wait for them is over.
-        total: number of rounds in the run, if it is no longer that of ``terms``.
     """
-    own, total = gathering.own, total or terms.total
+    own, total = gathering.own, terms.total
     if furthest:
         return Step.RESUME if own >= furthest else Step.TAKE_OVER
     # A peer that is behind the others waits until they have begun, then downloads their weights.
@@ -132,7 +125,6 @@ class Gatherer:
     """Waits until there are enough members to begin, or the run turns out to be in progress.
 
     Args:
-        total: number of rounds in the run.
         needed: number of members to wait for, including this peer.
         seconds: time after which fewer members are enough.
 
@@ -149,14 +141,12 @@ class Gatherer:
         membership: Membership,
         terms: RoundTerms,
         *,
-        total: int,
         needed: int,
         seconds: float,
     ) -> None:
         self._runtime = runtime
         self._membership = membership
         self._terms = terms
-        self._total = total
         self.needed = needed
         self._seconds = seconds
         self.until = runtime.now() + seconds
@@ -181,9 +171,7 @@ class Gatherer:
         # A peer without weights waits for others to begin, and they may have started later.
         is_behind = own_round == 0 and gathering.is_restart
         left = self.until + (self._seconds if is_behind else 0.0) - now
-        step = next_step(
-            gathering, self.furthest, self.needed, self._terms, late=left <= 0, total=self._total
-        )
+        step = next_step(gathering, self.furthest, self.needed, self._terms, late=left <= 0)
         if (patience := self._patience_with_downloads(now)) > 0 and step is Step.GIVE_UP:
             step, left = Step.WAIT, patience
         if step is Step.WAIT:

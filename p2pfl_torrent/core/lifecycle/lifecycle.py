@@ -61,11 +61,12 @@ class Lifecycle:
     """The state of a peer in a run, and the steps from one phase to the next.
 
     Args:
-        total: number of rounds in the run; the user may have added some to those of the genesis.
         is_networked: whether updates are exchanged at all.
         recent_members: returns the number of live members in each of the last finished rounds.
 
     Attributes:
+        terms: of the rounds, with the schedule that is configured now.
+        total: number of rounds in the run.
         round: number of the current round; 0 before the first, ``total`` + 1 after the last.
         base_hash: hash of the weights that the round starts from.
         phase: as ``PeerStatistics.phase``.
@@ -82,7 +83,6 @@ class Lifecycle:
         genesis: Genesis,
         patience: Patience,
         *,
-        total: int,
         is_networked: bool,
         recent_members: Callable[[], list[int]],
         sums: SecureRounds | None = None,
@@ -90,9 +90,9 @@ class Lifecycle:
         self.runtime = runtime
         self.machine = machine
         self.membership = membership
-        self.terms = genesis.terms.rounds
+        self.terms = machine.terms
         self.patience = patience
-        self.total = total
+        self.total = machine.terms.total
         self.sums = sums
         self.is_networked = is_networked
         self.round = 0
@@ -156,14 +156,7 @@ class Lifecycle:
     def gatherer(self, seconds: float) -> Gatherer:
         """Create the object that waits for members; after these seconds, fewer are enough."""
         needed = members_needed(self.terms, self._recent_members())
-        return Gatherer(
-            self.runtime,
-            self.membership,
-            self.terms,
-            total=self.total,
-            needed=needed,
-            seconds=seconds,
-        )
+        return Gatherer(self.runtime, self.membership, self.terms, needed=needed, seconds=seconds)
 
     async def prepare_exchange(self, *, has_data: bool) -> None:
         """If too few members are left, wait for others before this peer publishes its update.

@@ -163,8 +163,11 @@ def decode_member_response(data: bytes | bytearray) -> MemberResponse:
     return response
 
 
-def check_terms(join: Join, ours: Terms) -> Refused | Mismatch | None:
-    """Return the refusal of a Join whose terms differ from this member's; None if they are equal.
+def check_terms(join: Join, ours: Terms, genesis: Genesis) -> Refused | Mismatch | None:
+    """Return the refusal of a Join with other terms than this member's and its genesis's.
+
+    Args:
+        ours: the terms with the schedule that is configured now.
 
     Raises:
         RemoteProtocolError: the terms in the request are malformed.
@@ -173,7 +176,15 @@ def check_terms(join: Join, ours: Terms) -> Refused | Mismatch | None:
     if theirs.name != ours.name:
         reason = f"this peer is in the swarm {ours.name}, not in {theirs.name}"
         return Refused(reason[:MAX_REFUSAL])
-    return Mismatch(encode_terms(ours)) if theirs != ours else None
+    return None if theirs in (ours, genesis.terms) else Mismatch(encode_terms(ours))
+
+
+def has_other_schedule(mismatch: Mismatch, ours: Terms) -> bool:
+    """Whether a Mismatch has valid terms that differ from these in the schedule only."""
+    try:
+        return ours.is_compatible(decode_terms(mismatch.terms))
+    except RemoteProtocolError:
+        return False
 
 
 SwarmRank = tuple[bool, bool, bytes]
@@ -192,6 +203,16 @@ def swarm_rank(genesis: Genesis, member_table: MemberTable) -> SwarmRank:
     has_begun = ready >= genesis.terms.rounds.client_num or has_finished_rounds
     is_empty = all(record.status == LEFT for record in member_table)
     return not has_begun, is_empty, genesis.swarm_id
+
+
+def replaces(new: Genesis, new_rank: SwarmRank, old: Genesis, old_rank: SwarmRank) -> bool:
+    """Whether the members of a swarm move to another one with compatible terms.
+
+    They move only before their swarm has begun. If the schedules differ, the other one must have
+    begun, since its members may have changed the schedule to the same as here.
+    """
+    has_begun, new_has_begun = not old_rank[0], not new_rank[0]
+    return not has_begun and new_rank < old_rank and (new_has_begun or new.terms == old.terms)
 
 
 def first_sync(swarm: bytes, member_table: ComparableStatements, news: bytes) -> Sync:

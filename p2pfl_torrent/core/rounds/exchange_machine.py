@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Literal
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, TopologyTerms
+from p2pfl_torrent.core.genesis import Genesis, RoundTerms, TopologyTerms
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -152,7 +152,7 @@ class ExchangeMachine:
 
     Args:
         topology: the topology of the genesis, with the graph of which that may contain only a hash.
-        total: number of rounds in the run, if it is no longer that of the genesis.
+        rounds: those of the genesis, with the schedule that is configured now.
 
     Attributes:
         round: number of the current round; 0 before the first.
@@ -182,11 +182,11 @@ class ExchangeMachine:
         verify: Verify,
         rng: random.Random,
         topology: TopologyTerms | None = None,
-        total: int | None = None,
+        rounds: RoundTerms | None = None,
     ) -> None:
         self.local = local
-        self.terms = genesis.terms.rounds
-        self.total = total or self.terms.total
+        self.terms = rounds or genesis.terms.rounds
+        self.total = self.terms.total
         self.layout = layout
         self.round = 0
         self.phase: Phase = "training"

@@ -88,14 +88,13 @@ def lifecycle(runtime: Any) -> Lifecycle:
         joining=frozenset,
         member_table={},
     )
-    machine: Any = SimpleNamespace(local=PeerId("e"))
+    machine: Any = SimpleNamespace(local=PeerId("e"), terms=genesis("run").terms.rounds)
     return Lifecycle(
         runtime,
         machine,
         membership,
         genesis("run"),
         Patience(edges=1.0, members=1.0, linger=1.0),
-        total=3,
         is_networked=True,
         recent_members=list,
     )
