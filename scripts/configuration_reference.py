@@ -29,7 +29,8 @@ default, and an unknown key is an error.
 | *local* | each peer may have its own value |
 
 Values may be written as people type them: `1e-3` and `"7"` are numbers, `MESH` is `mesh`, and a
-single value is a list of one. Relative paths count from the directory in which the configuration
+single value is a list of one. Times, rates, sizes and shares may have units: `10 min`, `30 Mbit`,
+`64 KiB`, `80 %`. Relative paths count from the directory in which the configuration
 was read, and `~` is the home directory. Files are UTF-8 or UTF-16 text of at most 1 MiB. YAML's
 merge keys (`<<: *base`) work. If you load two files, a key in the later one replaces the
 same key of the earlier one.

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl_torrent.config import coerce
+from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import quoted
 from testnet import profiles, units
 from testnet.fleet_schema import FleetTable, read_toml
@@ -150,9 +151,9 @@ def from_mapping(data: Mapping[str, Any], name: str = "fleet", **changes: object
         topology=table.choice("topology", TOPOLOGIES, "mesh"),
         connections=table.integer("connections", 1, MAX_PEERS, 3),
         rounds=table.integer("rounds", 1, MAX_ROUNDS, 3),
-        deadline=table.quantity("deadline", units.TIME, 0.1, WEEK, DEADLINE),
+        deadline=table.quantity("deadline", quantities.TIME, 0.1, WEEK, DEADLINE),
         network_simulation=table.boolean("network_simulation", True),
-        tolerance=table.quantity("tolerance", units.SHARE, 0.001, 10.0, TOLERANCE),
+        tolerance=table.quantity("tolerance", quantities.SHARE, 0.001, 10.0, TOLERANCE),
         congestion=_congestion(table),
         swarm=_sections(table),
         task=_own_keys(table.table("task"), "task"),
@@ -242,7 +243,7 @@ def _devices(
                 )
             numbers = list(apportion_peers(numbers, peers))
     else:
-        parts = [inner.quantity(name, units.SHARE, 0.0, 1.0, 0.0) for name in raw]
+        parts = [inner.quantity(name, quantities.SHARE, 0.0, 1.0, 0.0) for name in raw]
         if abs(sum(parts) - 1) > 1e-3:  # allows for rounded thirds
             raise table.error(
                 "devices",

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl_torrent.config import coerce, read_text
+from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.quantities import QuantityKind
 from p2pfl_torrent.core.user_input import match_word
 from testnet import units
 from testnet.testnet_errors import DescriptionError
-from testnet.units import QuantityKind
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -78,7 +79,7 @@ class FleetTable:
         if key not in self.data:
             return default
         try:
-            value = units.read(self.data[key], kind)
+            value = quantities.parse_quantity(self.data[key], kind)
         except ValueError as error:
             raise self.error(key, str(error)) from None
         if not least <= value <= most:

@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import quoted
-from testnet import sites, units
+from testnet import sites
 from testnet.fleet_schema import FleetTable, read_toml, suggestion
 from testnet.plan import LinkShape
 from testnet.testnet_errors import DescriptionError
@@ -92,16 +93,16 @@ def _profile(
 
 
 def _read(table: FleetTable, base: Profile) -> Profile:
-    memory = table.quantity("memory", units.SIZE, LEAST_MEMORY, MOST_MEMORY, base.memory)
-    disk = table.quantity("disk", units.SIZE, LEAST_DISK, MOST_MEMORY, base.disk)
+    memory = table.quantity("memory", quantities.SIZE, LEAST_MEMORY, MOST_MEMORY, base.memory)
+    disk = table.quantity("disk", quantities.SIZE, LEAST_DISK, MOST_MEMORY, base.disk)
     return Profile(
-        cpus=table.quantity("cpus", units.NUMBER, LEAST_CPUS, MOST_CPUS, base.cpus),
+        cpus=table.quantity("cpus", quantities.NUMBER, LEAST_CPUS, MOST_CPUS, base.cpus),
         memory=None if memory is None else round(memory),
-        up=table.quantity("up", units.RATE, LEAST_RATE, MOST_RATE, base.up),
-        down=table.quantity("down", units.RATE, LEAST_RATE, MOST_RATE, base.down),
-        delay=table.quantity("delay", units.TIME, 0.0, MOST_DELAY, base.delay),
-        loss=table.quantity("loss", units.SHARE, 0.0, MOST_LOSS, base.loss),
-        gpu=table.quantity("gpu", units.SHARE, 0.0, 1.0, base.gpu),
+        up=table.quantity("up", quantities.RATE, LEAST_RATE, MOST_RATE, base.up),
+        down=table.quantity("down", quantities.RATE, LEAST_RATE, MOST_RATE, base.down),
+        delay=table.quantity("delay", quantities.TIME, 0.0, MOST_DELAY, base.delay),
+        loss=table.quantity("loss", quantities.SHARE, 0.0, MOST_LOSS, base.loss),
+        gpu=table.quantity("gpu", quantities.SHARE, 0.0, 1.0, base.gpu),
         disk=None if disk is None else round(disk),
         site=table.choice("site", ("", *sites.KINDS), base.site),
     )

@@ -418,3 +418,46 @@ def test_large_files_are_read_fast_or_refused(tmp_path: Path) -> None:
     assert yaml_file._PARSER is yaml.CSafeLoader
     with pytest.raises(ConfigError, match="larger than 1 MiB"):
         load(tmp_path, "a: " + "x" * (1 << 20))
+
+
+@pytest.mark.parametrize(
+    ("section", "key", "written", "value"),
+    [
+        ("bittorrent", "timeout", "10 min", 600),
+        ("federate", "join_timeout", "1.5d", 129_600),
+        ("federate", "quorum", "75 %", 0.75),
+        ("network", "uplink", "30 Mbit", 30),
+        ("network", "uplink", "1 Gbit/s", 1000),
+        ("network", "uplink", "30", 30),
+        ("chunk", "block_size", "16 KiB", 16_384),
+        ("chunk", "block_size", "0xFFFF", 65_535),
+    ],
+)
+def test_a_value_may_have_a_unit(section: str, key: str, written: str, value: float) -> None:
+    config = PeerConfig.from_mapping({section: {key: written}})
+    assert config == PeerConfig.from_mapping({section: {key: value}})
+
+
+def test_every_key_in_seconds_takes_units() -> None:
+    for row in list_keys():
+        if row.meaning.startswith("seconds"):
+            PeerConfig().with_values(**{row.path.replace(".", "__"): "1 min"})
+
+
+def test_a_unit_of_another_kind_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"network\.uplink has the unit 'MB': units of a rate"):
+        PeerConfig.from_mapping({"network": {"uplink": "30 MB"}})
+
+
+@pytest.mark.parametrize(
+    ("data", "hint"),
+    [
+        ({"federate": {"num_rounds": 3}}, "did you mean federate.total_round_num?"),
+        ({"num-server-rounds": 3}, "did you mean federate.total_round_num?"),
+        ({"federate": {"num_clients": 3}}, "did you mean federate.client_num?"),
+        ({"federate": {"colour": 3}}, "see docs/reference/configuration.md."),
+    ],
+)
+def test_a_key_of_another_library_gets_the_right_hint(data: dict[str, Any], hint: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(hint)):
+        PeerConfig.from_mapping(data)

@@ -12,6 +12,7 @@ from typing import Any
 from p2pfl_torrent import __version__
 from p2pfl_torrent.cli.argument_parser import CommandParser
 from p2pfl_torrent.core.errors import quoted
+from p2pfl_torrent.core.quantities import RATE, SIZE, TIME, parse_quantity
 from p2pfl_torrent.core.user_input import parse_float, parse_int
 from p2pfl_torrent.learning.recipes import RECIPES
 
@@ -21,6 +22,7 @@ MAX_SIMULATED = 1000
 MAX_DEMO_PEERS = 500  # processes of a demo; `simulate` handles more
 WEEK_SECONDS, CENTURY_DAYS = 604_800, 36_500  # in seconds, in days
 MAX_MODEL_MB, MAX_MBITS = 1e7, 1e6  # in MB, in Mbit/s: above any real model and link
+UNITS = {"seconds": (TIME, "s"), "days": (TIME, "d"), "MB": (SIZE, "MB"), "Mbit/s": (RATE, "Mbit")}
 SHELLS = ("bash", "zsh", "fish")
 
 EPILOG = """\
@@ -131,7 +133,7 @@ def _init(commands: Any) -> None:
     add("--authority", metavar="DIR",
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds")
-    add("--uplink", type=float, metavar="MBIT",
+    add("--uplink", type=_megabits, metavar="MBIT",
         help="Mbit/s that a typical peer can send; init then chooses the mode")  # fmt: skip
     add("--mode", choices=("swarm", "reduce", "neighbour", "fragment"), help="who receives what")
     add("--topology", choices=TOPOLOGIES[:-1], help="how the peers are connected")
@@ -389,7 +391,7 @@ def _whole_number(least: int, most: int = 1 << 31) -> Any:
 
 def _positive_number(unit: str, most: float) -> Any:
     def amount(text: str) -> float:
-        value = parse_float(text)
+        value = _amount(text, unit)
         if value is None:
             raise argparse.ArgumentTypeError(f"{quoted(text)} is not a number of {unit}")
         if not 0 < value <= most:
@@ -399,10 +401,22 @@ def _positive_number(unit: str, most: float) -> Any:
     return amount
 
 
+def _amount(text: str, unit: str) -> float | None:
+    """Parse a number of this unit, or a number with another unit of its kind; None for others."""
+    if (number := parse_float(text)) is not None:
+        return number
+    kind, name = UNITS[unit]
+    try:
+        return parse_quantity(text, kind) / kind.units[name]
+    except ValueError:
+        return None
+
+
 def _megabits(text: str) -> float:
-    if not re.fullmatch(r"\d{1,6}(\.\d{1,3})?", text):
+    value = _amount(text, "Mbit/s")
+    if value is None or not 0 <= value <= MAX_MBITS:
         raise argparse.ArgumentTypeError(f"{quoted(text)} is not a number of Mbit/s, such as 100")
-    return float(text)
+    return value
 
 
 def _data_part(text: str) -> tuple[int, int]:

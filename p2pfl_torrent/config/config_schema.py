@@ -15,6 +15,7 @@ from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.compression import MAX_ZSTD_LEVEL, Codec
 from p2pfl_torrent.core.model.importance import MAX_METHOD_NAME, importance_methods
+from p2pfl_torrent.core.quantities import MEGABITS, SHARE, SIZE, TIME, QuantityKind
 from p2pfl_torrent.core.user_input import match_word, normalize_name
 
 GENESIS, LOCAL = "genesis", "local"
@@ -63,6 +64,7 @@ def config_key(
     why: str,
     bounds: Bounds = Bounds(),
     normalize: Callable[[str], str] | None = None,
+    unit: QuantityKind | None = None,
 ) -> Any:
     """Define a configuration key.
 
@@ -71,9 +73,11 @@ def config_key(
         meaning: what the key does, for the reference page.
         why: the reason for the default.
         normalize: converts a string to a standard form, such as an absolute path.
+        unit: the kind of quantity, if a value may be written with a unit.
     """
     metadata = {
         "scope": scope, "meaning": meaning, "why": why, "bounds": bounds, "normalize": normalize,
+        "unit": unit,
     }  # fmt: skip
     if isinstance(default, (list, dict)):
         return field(default_factory=lambda: type(default)(default), metadata=metadata)
@@ -171,12 +175,14 @@ class FederateSection:
         "for mode `fragment`: the share of each neighbour's chunks that a peer receives",
         "with four neighbours, two thirds of the model are updated in each round",
         Bounds(above=0, most=1),
+        unit=SHARE,
     )
     collect_share: float = shared_key(
         0.65,
         "for mode `reduce`: the share of `bittorrent.timeout` in which updates are collected",
         "uplinks are slower than downlinks; the rest is for spreading the averages",
         Bounds(0.1, 0.9),
+        unit=SHARE,
     )
     overlap: bool = shared_key(
         False,
@@ -197,6 +203,7 @@ class FederateSection:
         "for `trimmed_mean`: the share of the versions that is left out on each side",
         "withstands one bad update in five",
         Bounds(0, 0.5),
+        unit=SHARE,
     )
     byzantine: int = shared_key(
         1,
@@ -245,6 +252,7 @@ class FederateSection:
         "seconds that round 1 waits for `client_num` members; then `min_members` are enough",
         "time to start the other peers by hand",
         Bounds(above=0, most=WEEK),
+        unit=TIME,
     )
     wait_timeout: float = local_key(
         120.0,
@@ -252,18 +260,21 @@ class FederateSection:
         "report says `solo`",
         "enough for a restart; training alone gains nothing",
         Bounds(0, WEEK),
+        unit=TIME,
     )
     train_timeout: float = shared_key(
         3600.0,
         "seconds of training after which the exchange begins, however few have published",
         "an hour is a long round; set it to a little more than yours takes",
         Bounds(above=0, most=WEEK),
+        unit=TIME,
     )
     quorum: float = shared_key(
         0.5,
         "share of live members that must publish before a round's time-out starts",
         "one early or dishonest peer cannot start it",
         Bounds(0, 1),
+        unit=SHARE,
     )
     max_staleness: int = shared_key(
         2,
@@ -354,6 +365,7 @@ class TopologySection:
         "seconds to connect to the neighbours; then training starts anyway",
         "a neighbour that cannot be reached must not stop the others",
         Bounds(above=0, most=WEEK),
+        unit=TIME,
     )
     max_connection_attempts: int = local_key(
         5,
@@ -378,6 +390,7 @@ class BittorrentSection:
         "updates are here",
         "enough for most links; `p2pfl-torrent topology` computes what yours needs",
         Bounds(above=0, most=WEEK),
+        unit=TIME,
     )
     chunk_selection: Literal["rarest_first", "importance", "random"] = local_key(
         "rarest_first",
@@ -390,6 +403,7 @@ class BittorrentSection:
         "the round is viable",
         "a round with most chunks is a good round",
         Bounds(0, 1),
+        unit=SHARE,
     )
     critical_share: float = shared_key(
         CRITICAL_SHARE,
@@ -397,6 +411,7 @@ class BittorrentSection:
         "members to make a round viable",
         "the rest adds little",
         Bounds(above=0, most=1),
+        unit=SHARE,
     )
     active_requests: int = local_key(
         10, "open requests per neighbour", "keeps a fast link busy", Bounds(1, 64)
@@ -441,6 +456,7 @@ class BittorrentSection:
         "model",
         "members on slow links get it, too",
         Bounds(0, WEEK),
+        unit=TIME,
     )
 
 
@@ -559,6 +575,7 @@ class ChunkSection:
         "bytes that are verified at a time",
         "takes 4 s on a link of 128 kbit/s; checksums add 0.05 % to the bytes",
         Bounds(1024, 262144),
+        unit=SIZE,
     )
     importance_method: str = local_key(
         "auto",
@@ -597,6 +614,7 @@ class ChunkSection:
         "for `topk`: the share of the changes that is sent; the rest is added to the next round's",
         "a fifth of the bytes, since each also needs its position",
         Bounds(above=0, most=1),
+        unit=SHARE,
     )
     zstd_level: int = shared_key(
         0,
@@ -664,6 +682,7 @@ class NetworkSection:
         "for mode `reduce`: how many Mbit/s this peer can send; 0: as many as most others",
         "right for equal links; on others, faster peers should do more of the averaging",
         Bounds(0, 1e6),
+        unit=MEGABITS,
     )
 
 

@@ -11,6 +11,21 @@ from typing import Any, cast, get_args, get_type_hints
 from p2pfl_torrent.config.config_schema import iterate_keys
 from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
+from p2pfl_torrent.core.quantities import QuantityKind, parse_quantity
+from p2pfl_torrent.core.user_input import parse_int
+
+_WITH_UNIT = re.compile(r"\s*[0-9.]+\s*[A-Za-zµμ%/]+\s*")
+
+_OTHER_NAMES = {
+    "federate.total_round_num": "rounds num_rounds n_rounds total_rounds num_server_rounds",
+    "federate.client_num": "clients num_clients n_clients peers num_peers num_supernodes",
+    "federate.min_members": "min_clients min_available_clients min_fit_clients",
+    "federate.aggregator": "strategy",
+    "bittorrent.timeout": "deadline round_timeout",
+    "task.epochs": "local_epochs",
+    "task.lr": "learning_rate",
+}
+"""What fleets' files and other libraries call a key."""
 
 
 def check_keys(root: type[Any], data: object) -> dict[str, Any]:
@@ -29,7 +44,7 @@ def _check_section(root: type[Any], kind: type[Any], data: object, prefix: str) 
         where = prefix.rstrip(".") or "the file"
         raise ConfigError(f"{where} must hold keys with values, as in 'key: value'.")
     hints = get_type_hints(kind)
-    normalizers = {item.name: item.metadata.get("normalize") for item in fields(kind)}
+    metadata = {item.name: item.metadata for item in fields(kind)}
     result: dict[str, Any] = {}
     for name, value in data.items():
         path = f"{prefix}{name}"
@@ -38,14 +53,26 @@ def _check_section(root: type[Any], kind: type[Any], data: object, prefix: str) 
         if is_dataclass(hints[name]):
             value = _check_section(root, cast("type[Any]", hints[name]), value, f"{path}.")
         else:
-            value = coerce(value, hints[name])
-            normalize = normalizers[name]
+            value = coerce(_without_unit(path, value, metadata[name]["unit"]), hints[name])
+            normalize = metadata[name]["normalize"]
             if normalize is not None and isinstance(value, list):
                 value = [normalize(each) if isinstance(each, str) else each for each in value]
             elif normalize is not None and isinstance(value, str):
                 value = normalize(value)
         result[name] = value
     return result
+
+
+def _without_unit(path: str, value: object, kind: QuantityKind | None) -> object:
+    """Convert a value such as ``10 min`` to a number, and return any other value unchanged."""
+    if kind is None or not isinstance(value, str) or parse_int(value) is not None:
+        return value
+    if not _WITH_UNIT.fullmatch(value):
+        return value
+    try:
+        return parse_quantity(value, kind)
+    except ValueError as error:
+        raise ConfigError(f"{path} {error}.") from None
 
 
 def merge_keys(
@@ -67,11 +94,17 @@ def _unknown_key(root: type[Any], path: str) -> str:
     beside = [key for key in known if key.rpartition(".")[0] == parent]
     if not parent:  # the top level has only sections
         beside = sorted({key.partition(".")[0] for key in known})
-    close = difflib.get_close_matches(path, beside, n=1, cutoff=0.75)
-    close = close or [key for key in known if key.rpartition(".")[2] == name]
-    close = close or difflib.get_close_matches(path, known, n=1, cutoff=0.6)
+    close = [key for key, names in _OTHER_NAMES.items() if name.replace("-", "_") in names.split()]
+    close = close or _similar(name, beside, 0.7) or _similar(name, known, 0.75)
+    close = close or ([] if parent else difflib.get_close_matches(path, known, n=1, cutoff=0.6))
     hint = f"did you mean {close[0]}?" if close else "see docs/reference/configuration.md."
     return f"{shorten(path)} is not a key; {hint}"
+
+
+def _similar(name: str, keys: list[str], cutoff: float) -> list[str]:
+    """Return the keys whose last part is most like a name. Equal sections would make all alike."""
+    close = difflib.get_close_matches(name, {key.rpartition(".")[2] for key in keys}, 1, cutoff)
+    return [key for key in keys if key.rpartition(".")[2] in close]
 
 
 _WORDS = {

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl_torrent.core import quantities
 from testnet import description, units
 from testnet.description import Fleet, apportion_peers, from_mapping
 from testnet.fault_schema import FaultTable
@@ -45,22 +46,24 @@ def test_with_equal_remainders_kinds_without_peers_come_first() -> None:
 @pytest.mark.parametrize(
     ("text", "kind", "value"),
     [
-        ("50 Mbit", units.RATE, 50e6), ("128kbit/s", units.RATE, 128e3), (2e6, units.RATE, 2e6),
-        ("1 Gbps", units.RATE, 1e9), ("2 GB", units.SIZE, 2e9), ("512 MiB", units.SIZE, 2**29),
-        ("20 ms", units.TIME, 0.02), (" 1.5 min ", units.TIME, 90), ("2 %", units.SHARE, 0.02),
-        ("0.1 %", units.SHARE, 0.001), ("0.25", units.SHARE, 0.25), (3, units.NUMBER, 3),
+        ("50 Mbit", quantities.RATE, 50e6), ("128kbit/s", quantities.RATE, 128e3), (2e6, quantities.RATE, 2e6),
+        ("1 Gbps", quantities.RATE, 1e9), ("2 GB", quantities.SIZE, 2e9), ("512 MiB", quantities.SIZE, 2**29),
+        ("20 ms", quantities.TIME, 0.02), (" 1.5 min ", quantities.TIME, 90), ("2 %", quantities.SHARE, 0.02),
+        ("0.1 %", quantities.SHARE, 0.001), ("0.25", quantities.SHARE, 0.25), (3, quantities.NUMBER, 3),
     ],
 )  # fmt: skip
 def test_quantities_as_people_write_them(
-    text: object, kind: units.QuantityKind, value: float
+    text: object, kind: quantities.QuantityKind, value: float
 ) -> None:
-    assert math.isclose(units.read(text, kind), value)
+    assert math.isclose(quantities.parse_quantity(text, kind), value)
 
 
 @given(st.floats(1, 1e12))
 def test_a_printed_rate_can_be_parsed(rate: float) -> None:
     assert math.isclose(
-        units.read(units.rate(float(f"{rate:.4g}")), units.RATE), rate, rel_tol=0.01
+        quantities.parse_quantity(units.rate(float(f"{rate:.4g}")), quantities.RATE),
+        rate,
+        rel_tol=0.01,
     )
 
 
