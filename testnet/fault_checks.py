@@ -11,10 +11,11 @@ from typing import Any
 
 from testnet import clocks, timeline
 from testnet.description import Fleet
+from testnet.fault_schema import FaultTable
 from testnet.machine import Machine
 from testnet.plan import Plan
 from testnet.planning import LOOPBACK_BACKENDS
-from testnet.testnet_errors import DescriptionError, Unavailable
+from testnet.testnet_errors import Unavailable
 from testnet.timeline import Action, TimedAction
 
 
@@ -28,12 +29,9 @@ def read_faults(
     """
     timed = timeline.read(tables, plan, horizon)
     for number, raw in enumerate(tables, 1):
-        begins = raw.get("round", 1)
-        if begins > rounds:
-            raise DescriptionError(
-                f"faults[{number}].round ({raw['action']}): is {begins}, but the fleet has "
-                f"{rounds} rounds."
-            )
+        table = FaultTable(number, raw)
+        if (begins := table.when()[0]) > rounds:
+            raise table.error("round", f"is {begins}, but the fleet has {rounds} rounds")
     return timed
 
 

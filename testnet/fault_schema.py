@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from p2pfl_torrent.config import coerce
 from p2pfl_torrent.core.errors import quoted
-from p2pfl_torrent.core.user_input import match_word, parse_float, parse_int
+from p2pfl_torrent.core.quantities import SHARE, TIME, parse_quantity
+from p2pfl_torrent.core.user_input import match_word
 from testnet.testnet_errors import DescriptionError
 
 T = TypeVar("T")
@@ -32,6 +34,10 @@ KEYS: Mapping[str, tuple[str, ...]] = {
 
 WHEN = ("at", "round")
 WHO = ("peers", "share")
+UNITS = {
+    **dict.fromkeys(("at", "for", "after", "seconds", "over", "on", "off", "period"), TIME),
+    **dict.fromkeys(("share", "factor", "loss", "range"), SHARE),
+}
 ENDLESS = 7 * 86400.0  # seconds: longer than any test of a fleet, and small enough to add up
 
 
@@ -74,7 +80,7 @@ class FaultTable:
         """Return the round, and the seconds from the start of that round."""
         if not any(key in self.raw for key in WHEN):
             raise self.error("at", "say when: at = 10 (seconds since round 1 began), or round = 2")
-        begins = _number(self.raw.get("round", 1), parse_int)
+        begins = coerce(self.raw.get("round", 1), int)
         if not isinstance(begins, int) or isinstance(begins, bool) or begins < 1:
             raise self.error("round", f"must be a round's number, from 1, not {quoted(begins)}")
         return begins, self.number_or("at", 0.0, 0.0, None)
@@ -102,7 +108,7 @@ class FaultTable:
     def joined_text(self, key: str) -> str:
         """Return a string, or a list of strings joined by commas."""
         value = self.raw[key]
-        texts = [value] if isinstance(value, str) else value
+        texts = coerce(value, list[str])
         if (
             not isinstance(texts, list | tuple)
             or not texts
@@ -114,18 +120,17 @@ class FaultTable:
 
     def _checked(self, key: str, value: object, least: float | None, most: float | None) -> float:
         low, high = -ENDLESS if least is None else least, ENDLESS if most is None else most
-        value = _number(value, parse_float)
+        value = coerce(value, float)
+        if isinstance(value, str) and key in UNITS and value.strip()[:1].isdigit():
+            try:
+                value = parse_quantity(value, UNITS[key])
+            except ValueError as error:
+                raise self.error(key, str(error)) from None
         if not isinstance(value, int | float) or isinstance(value, bool):
             raise self.error(key, f"must be a number, not {quoted(value)}")
         if not low <= value <= high:  # also false for NaN
             raise self.error(key, f"must be from {low:g} to {high:g}, not {quoted(value)}")
         return float(value)
-
-
-def _number(value: object, parse: Callable[[str], float | None]) -> object:
-    """Return the number in a quoted string, and any other value unchanged."""
-    number = parse(value) if isinstance(value, str) else None
-    return value if number is None else number
 
 
 def _hint(word: object, known: tuple[str, ...]) -> str:

@@ -101,7 +101,7 @@ class FleetTable:
 
     def text(self, key: str, default: str) -> str:
         """Return a string, or the default if the key is missing."""
-        value = self.data.get(key, default)
+        value = coerce(self.data.get(key, default), str)
         if not isinstance(value, str):
             raise self.error(key, f"must be a text in quotes, not {quoted(value)}")
         return value

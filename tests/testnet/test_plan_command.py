@@ -69,3 +69,27 @@ def test_faults_are_checked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
     file.write_text('name = "mine"\nrounds = 2\n[devices]\nsmartphone_low = 2\n' + fault.format(99))
     assert main(["plan", str(file), "--backend", "process"]) == 1
     assert "faults[1].round (partition): is 99" in capsys.readouterr().err
+
+
+FAULTY = """
+name = {name}
+rounds = 3
+devices = {{edge_server = 3}}
+[[faults]]
+action = "lossy_link"
+peers = {peers}
+round = {round}
+for = {length}
+loss = {loss}
+"""
+
+
+@pytest.mark.parametrize(
+    "written",
+    [{"round": '"2"'}, {"round": 2.0}, {"name": 7}, {"peers": 1}, {"peers": [1, 2]},
+     {"length": '"1 min"'}, {"loss": '"5 %"'}, {"loss": '"0.05"'}],
+)  # fmt: skip
+def test_values_are_read_as_in_a_swarms_file(written: dict[str, object], tmp_path: Path) -> None:
+    values = {"name": '"mine"', "peers": '"1"', "round": 2, "length": 60, "loss": 0.05, **written}
+    (tmp_path / "fleet.toml").write_text(FAULTY.format(**values))
+    assert main(["plan", str(tmp_path / "fleet.toml")]) == 0
