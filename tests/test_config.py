@@ -461,3 +461,42 @@ def test_a_unit_of_another_kind_is_refused() -> None:
 def test_a_key_of_another_library_gets_the_right_hint(data: dict[str, Any], hint: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(hint)):
         PeerConfig.from_mapping(data)
+
+
+def with_peer_id(key: str, peer_id: str) -> PeerConfig:
+    address = f"/ip4/127.0.0.1/tcp/4001/p2p/{peer_id}"
+    sections = {
+        "network.bootstrap": {"network": {"bootstrap": address}},
+        "network.relay_nodes": {"network": {"relay_nodes": address}},
+        "security.allow": {"security": {"admission": "allowlist", "allow": peer_id}},
+        "security.authorities": {"security": {"admission": "invitation", "authorities": peer_id}},
+        "topology.members": {"topology": {"members": peer_id}},
+    }
+    return PeerConfig.from_mapping(sections[key])
+
+
+@pytest.mark.parametrize("damaged", [PEER[:-1], PEER[1:], PEER + "x", PEER[:20] + PEER[21:]])
+@pytest.mark.parametrize(
+    "key",
+    ["network.bootstrap", "network.relay_nodes", "security.allow", "security.authorities",
+     "topology.members"],
+)  # fmt: skip
+def test_a_peer_id_with_a_character_too_few_or_too_many_is_refused(key: str, damaged: str) -> None:
+    with pytest.raises(ConfigError, match=f"{key}: {damaged} is not a whole PeerId"):
+        with_peer_id(key, damaged)
+
+
+@pytest.mark.parametrize(
+    "peer_id",
+    [
+        PEER,
+        "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N",
+        "16Uiu2HAmLhLvBoYaoZfaMUKuibM6ac163GwKY74c5kiSLg5KvLpY",
+        "bafzbeie5745rpv2m6tjyuugywy4d5ewrqgqqhfnf445he3omzpjbx5xqxe",
+        "k51qzi5uqu5dlvj2baxnqndepeb86cbk3ng7n3i46uzyxzyqj2xjonzllnv0v8",
+    ],
+)
+def test_an_address_may_have_any_of_libp2ps_peer_ids(peer_id: str) -> None:
+    with_peer_id("network.relay_nodes", peer_id)
+    with pytest.raises(ConfigError):
+        with_peer_id("network.relay_nodes", peer_id[:-1])

@@ -5,6 +5,7 @@ text_file         reads a text file in any Unicode encoding
 yaml_file         reads YAML into dictionaries and lists
 value_conversion  converts a value to the type of its key
 key_validation    rejects unknown keys and words type errors for users
+address_validation  rejects malformed addresses and PeerIds
 peer_config       PeerConfig, and the terms and layout that follow from it
 privacy_settings  checks the keys about privacy, and derives their terms
 term_differences  lists the keys in which two peers' configurations differ

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import secrets
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
 from operator import attrgetter
@@ -14,6 +13,7 @@ from typing import Any, cast
 import msgspec
 import yaml
 
+from p2pfl_torrent.config.address_validation import check_addresses
 from p2pfl_torrent.config.config_schema import (
     BittorrentSection,
     ChunkSection,
@@ -53,12 +53,6 @@ from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.reduce.committees import chunks_to_share_out
 from p2pfl_torrent.core.rounds.exchange_modes import MODES
-
-_PEER_ID = "[1-9A-HJ-NP-Za-km-z]{40,64}"  # base58; decoded only where it is used
-_PEER_ID_AS_CID = "k[0-9a-z]{50,70}|b[2-7a-z]{50,70}"  # base36 and base32
-_PART = r"/[A-Za-z0-9._:%~-]+"
-_ADDRESS = re.compile(rf"({_PART}){{2,}}")
-_ADDRESS_OF_PEER = re.compile(rf"({_PART}){{2,}}/p2p/({_PEER_ID}|{_PEER_ID_AS_CID})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +147,7 @@ class PeerConfig:
                     raise ConfigError(f"{path} has {len(value)} {unit}: it may have {bounds}.")
             elif not bounds.contains(value):
                 raise ConfigError(f"{path} is {quoted(value)}: it must be {bounds}.")
-        self._check_addresses()
+        check_addresses(self)
         self._check_admission()
         check_importance_method(self.chunk.importance_method)
         federate = self.federate
@@ -262,18 +256,6 @@ class PeerConfig:
             f"federate.mode: {self.federate.mode} does not work with {{}}: change that, or choose "
             "mode: swarm.",
         )
-
-    def _check_addresses(self) -> None:
-        network, peer_id = self.network, re.compile(_PEER_ID)
-        _check_form("network.listen", network.listen, _ADDRESS, "/ip4/0.0.0.0/tcp/4001")
-        _check_form("network.announce", network.announce, _ADDRESS, "/ip4/192.0.2.1/tcp/4001")
-        _check_form("network.bootstrap", network.bootstrap, _ADDRESS_OF_PEER,
-                    "/ip4/192.0.2.1/tcp/4001/p2p/12D3KooW..., as that peer printed it")  # fmt: skip
-        _check_form("network.relay_nodes", network.relay_nodes, _ADDRESS_OF_PEER,
-                    "/ip4/192.0.2.1/tcp/4001/p2p/12D3KooW...")  # fmt: skip
-        _check_form("security.allow", self.security.allow, peer_id, "12D3KooW...")
-        _check_form("security.authorities", self.security.authorities, peer_id, "12D3KooW...")
-        _check_form("topology.members", self.topology.members, peer_id, "12D3KooW...")
 
     def _check_admission(self) -> None:
         security = self.security
@@ -497,12 +479,6 @@ def _refuse(settings: Mapping[str, bool], problem: str) -> None:
     for name, is_on in settings.items():
         if is_on:
             raise ConfigError(problem.format(name))
-
-
-def _check_form(name: str, values: Iterable[str], form: re.Pattern[str], example: str) -> None:
-    for value in values:
-        if not form.fullmatch(value):
-            raise ConfigError(f"{name}: {quoted(value)} is not of the form {example}.")
 
 
 def learning_warnings(config: PeerConfig) -> Iterator[str]:
