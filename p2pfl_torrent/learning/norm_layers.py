@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Literal, cast
 
 import torch
@@ -81,7 +81,9 @@ def recalibrate(model: nn.Module, batches: Iterable[Batch]) -> int:
     tensor = next(model.parameters(), None)
     device = tensor.device if tensor is not None else torch.device("cpu")
     count = 0
-    with _recomputing(model, layers):
+    # Buffers that were made in inference mode can be written only in it.
+    is_inference = any(buffer.is_inference() for layer in layers for buffer in layer.buffers())
+    with torch.inference_mode() if is_inference else nullcontext(), _recomputing(model, layers):
         for batch in batches:
             count += 1
             for layer in layers:

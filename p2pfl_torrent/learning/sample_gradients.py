@@ -109,7 +109,7 @@ class SampleGradients:
             loss = self._loss_of({}, inputs, targets)
             found = torch.autograd.grad(loss, list(weights.values()), allow_unused=True)
         pairs: list[tuple[str, torch.Tensor | None]] = list(zip(weights, found, strict=True))
-        return {name: gradient for name, gradient in pairs if gradient is not None}
+        return {name: gradient.to_dense() for name, gradient in pairs if gradient is not None}
 
     def _sample_gradients(
         self, weights: Weights, inputs: torch.Tensor, targets: torch.Tensor

@@ -92,6 +92,8 @@ class Scaffold:
             for parameter in group["params"]:
                 tracked = self._tracked.get(parameter)
                 if tracked is not None and parameter.grad is not None:
+                    if parameter.grad.is_sparse:  # the correction applies to all rows
+                        parameter.grad = parameter.grad.to_dense()
                     parameter.grad.add_(tracked.correction)
                     tracked.rate_sum += float(group["lr"])
 

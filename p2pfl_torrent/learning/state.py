@@ -163,7 +163,7 @@ def weights_hash(model: nn.Module, spec: ModelSpec) -> bytes:
     return hasher.digest()
 
 
-@torch.no_grad()
+@torch.inference_mode()  # tensors that were made in this mode can be written only in it
 def load_arrays(model: nn.Module, spec: ModelSpec, arrays: Arrays) -> None:
     """Write arrays into the model in place, which keeps parameters' identity and tied weights.
 
@@ -253,8 +253,6 @@ def _unsupported(tensor: torch.Tensor) -> str | None:
         return "is on the meta device and has no values"
     if tensor.is_nested:
         return "is nested, and its parts have shapes of their own"
-    if tensor.is_inference():
-        return "was made in torch.inference_mode(), and cannot be written outside it"
     if tensor.layout != torch.strided:
         return f"has the layout {str(tensor.layout).removeprefix('torch.')}, only strided works"
     if not _has_memory(tensor):
