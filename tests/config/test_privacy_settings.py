@@ -13,7 +13,7 @@ from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.reduce.jobs import is_linear
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (100,)),))
-PEERS = [f"12D3KooW{'a' * n}{'b' * (50 - n)}" for n in range(49)]
+PEERS = [f"12D3KooW{'a' * (n % 40)}{'bc'[n // 40] * (44 - n % 40)}" for n in range(49)]
 
 
 def secure(members: int = 10, **values: Any) -> PeerConfig:

@@ -10,7 +10,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core import quantities
+from p2pfl_torrent.core.quantities import (
+    NUMBER,
+    RATE,
+    SHARE,
+    SIZE,
+    TIME,
+    QuantityKind,
+    parse_quantity,
+)
 from testnet import description, units
 from testnet.description import Fleet, apportion_peers, from_mapping
 from testnet.fault_schema import FaultTable
@@ -46,22 +54,20 @@ def test_with_equal_remainders_kinds_without_peers_come_first() -> None:
 @pytest.mark.parametrize(
     ("text", "kind", "value"),
     [
-        ("50 Mbit", quantities.RATE, 50e6), ("128kbit/s", quantities.RATE, 128e3), (2e6, quantities.RATE, 2e6),
-        ("1 Gbps", quantities.RATE, 1e9), ("2 GB", quantities.SIZE, 2e9), ("512 MiB", quantities.SIZE, 2**29),
-        ("20 ms", quantities.TIME, 0.02), (" 1.5 min ", quantities.TIME, 90), ("2 %", quantities.SHARE, 0.02),
-        ("0.1 %", quantities.SHARE, 0.001), ("0.25", quantities.SHARE, 0.25), (3, quantities.NUMBER, 3),
+        ("50 Mbit", RATE, 50e6), ("128kbit/s", RATE, 128e3), (2e6, RATE, 2e6),
+        ("1 Gbps", RATE, 1e9), ("2 GB", SIZE, 2e9), ("512 MiB", SIZE, 2**29),
+        ("20 ms", TIME, 0.02), (" 1.5 min ", TIME, 90), ("2 %", SHARE, 0.02),
+        ("0.1 %", SHARE, 0.001), ("0.25", SHARE, 0.25), (3, NUMBER, 3),
     ],
 )  # fmt: skip
-def test_quantities_as_people_write_them(
-    text: object, kind: quantities.QuantityKind, value: float
-) -> None:
-    assert math.isclose(quantities.parse_quantity(text, kind), value)
+def test_quantities_as_people_write_them(text: object, kind: QuantityKind, value: float) -> None:
+    assert math.isclose(parse_quantity(text, kind), value)
 
 
 @given(st.floats(1, 1e12))
 def test_a_printed_rate_can_be_parsed(rate: float) -> None:
     assert math.isclose(
-        quantities.parse_quantity(units.rate(float(f"{rate:.4g}")), quantities.RATE),
+        parse_quantity(units.rate(float(f"{rate:.4g}")), RATE),
         rate,
         rel_tol=0.01,
     )
@@ -137,7 +143,7 @@ def test_the_peers_configuration_matches_the_fleet() -> None:
             "task": {"epochs": 2},
         }
     )  # fmt: skip
-    config = description.peer_config(fleet, "run-1", "/ip4/127.0.0.1/tcp/1/p2p/" + "Q" * 46)
+    config = description.peer_config(fleet, "run-1", "/ip4/127.0.0.1/tcp/1/p2p/Qm" + "Q" * 44)
     assert (config.federate.client_num, config.federate.total_round_num) == (3, 3)
     assert (config.bittorrent.timeout, config.chunk.num_chunks, config.task.epochs) == (30, 2, 2)
     assert config.topology.custom_graph == {1: [2, 3]}
@@ -164,7 +170,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({**PHONE, "peer": 3}, r"peer is not a key; did you mean peers\?$"),
     ({**PHONE, "seed": 1.5}, "seed must be a whole number"),
     ({**PHONE, "name": "a b"}, "name is 'a b'"),
-    ({**PHONE, "name": 3}, "name must be a text in quotes"),
+    ({**PHONE, "name": True}, "name must be a text in quotes"),
     ({**PHONE, "backend": "dokcer"}, r"backend may not be 'dokcer': did you mean docker\?$"),
     ({**PHONE, "topology": "cube"}, "use mesh, star, ring, tree, full, groups or custom"),
     ({**PHONE, "network_simulation": 1}, "network_simulation must be true or false"),

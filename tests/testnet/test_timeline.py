@@ -123,7 +123,7 @@ def test_a_text_that_selects_no_peer_is_an_error(text: str) -> None:
             {"action": "kill", "at": 1, "peers": "x"},
             r"faults\[1\]\.peers \(kill\): 'x' selects no peer",
         ),
-        ({"action": "kill", "at": 1, "peers": 3}, r"faults\[1\]\.peers \(kill\): must be a text"),
+        ({"action": "kill", "at": 1, "peers": {}}, r"faults\[1\]\.peers \(kill\): must be a text"),
         ({"action": "kill", "at": -1, "peers": "all"}, r"\.at \(kill\): must be from 0 to"),
         ({"action": "kill", "at": float("nan"), "peers": "all"}, r"\.at \(kill\): must be from 0"),
         ({"action": "kill", "round": 0, "peers": "all"}, r"\.round \(kill\): must be a round's"),
