@@ -107,7 +107,10 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def widen_timers() -> None:
-    """Keep a busy machine from ending a circuit or an attempt before a test has checked it."""
+    """Keep a busy machine from ending a circuit or an attempt before a test has checked it.
+
+    ``tests/overlay/test_relay_timers.py`` runs the real timers on virtual time.
+    """
     circuits.UNUSED_TIMEOUT = circuits.RELAY_SILENCE = circuits.MAX_RELAY_SILENCE = PATIENCE
     hole_punching.OBSERVE_TIMEOUT = MESSAGE_TIMEOUT / 2  # the other side waits for the offer
 

@@ -6,9 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from testnet.backends import ProcessSpec
+from testnet.network.measure import SLACK, TOLERANCE, LinkMeasurement
 from testnet.plan import Limits, LinkShape, PeerPlan, Plan, Shaping
 
-# A virtual machine whose host is busy loses a quarter of a link's rate, for minutes at a time.
+# A virtual machine whose host is busy loses a quarter of a link's rate, for minutes at a time. So
+# tests bound a measurement tightly only from above, and read the exact rates from the kernel.
 WIDE_TOLERANCE = 0.6
 
 
@@ -52,3 +54,10 @@ def process(
 ) -> ProcessSpec:
     """Return a process that runs a standard module, or one in a test's folder on PYTHONPATH."""
     return ProcessSpec(module, arguments, environment, run_dir / "peers" / node / "log")
+
+
+def assert_no_faster_than_planned(link: LinkMeasurement) -> None:
+    """A busy machine can make a link slower, but never faster."""
+    for found, wanted in ((link.up, link.wanted.up), (link.down, link.wanted.down)):
+        assert found is None or found <= wanted * (1 + TOLERANCE)
+    assert link.round_trip >= 2 * link.wanted.delay - SLACK

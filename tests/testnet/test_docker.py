@@ -26,7 +26,7 @@ from testnet.plan import GpuShare, Limits, LinkShape, PeerPlan, Plan, Shaping
 from testnet.run_directory import RunDir
 from testnet.testnet_errors import BackendError, Unavailable
 from tests.testnet.engine_here import needs_image, needs_root, on_this_machine
-from tests.testnet.fleets import WIDE_TOLERANCE
+from tests.testnet.fleets import WIDE_TOLERANCE, assert_no_faster_than_planned
 from tests.testnet.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.docker, needs_image]
@@ -232,9 +232,12 @@ def test_links_measure_as_planned(tmp_path: Path) -> None:
     backend = DockerBackend(plan("test-measured-x", 205, links, "queue"), tmp_path)
     try:
         backend.build()
-        require(measure(backend, WIDE_TOLERANCE))
+        measured = measure(backend, WIDE_TOLERANCE)
     finally:
         backend.remove()
+    require(measured)
+    for link in measured:
+        assert_no_faster_than_planned(link)
     assert on_this_machine("test-measured-x") == NOTHING
 
 

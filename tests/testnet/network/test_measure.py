@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import io
+import json
 import os
+import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -13,6 +16,7 @@ from rich.console import Console
 
 from testnet.backends.netns import NetnsBackend
 from testnet.network import measure, probe
+from testnet.network.command import run_command
 from testnet.network.measure import (
     LinkMeasurement,
     compare_with_plan,
@@ -103,6 +107,57 @@ def test_the_rate_is_the_best_over_a_longer_time() -> None:
     assert probe.best_rate([], 0.5) == 0.0
 
 
+@pytest.mark.parametrize("rate", [128e3, 2e6, 200e6])
+def test_the_probe_sends_enough_to_fill_a_link(rate: float, monkeypatch) -> None:
+    now, sent = [0.0], []
+
+    def sleep(seconds: float) -> None:
+        now[0] += seconds + 0.001  # a timer is late
+
+    monkeypatch.setattr(probe, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
+    data = SimpleNamespace(sendto=lambda datagram, _: sent.append(len(datagram) + probe.OVERHEAD))
+    probe.flood(data, None, rate, 2.0)
+    assert 1.2 * rate < sum(sent) * 8 / 2.0 < 1.4 * rate
+
+
+@pytest.mark.parametrize(("share", "is_refused"), [(0.91, False), (0.89, True), (0.5, True)])
+def test_by_default_a_link_may_differ_by_a_tenth(
+    share: float, is_refused: bool, monkeypatch
+) -> None:
+    def answer(node: str, words: list[str], seconds: float) -> str:
+        echoes = {"sent": 1000, "arrived": 990, "returned": 980, "round_trip": 2 * WANTED.delay}
+        return json.dumps({**echoes, "up": share * WANTED.up, "down": WANTED.down})
+
+    monkeypatch.setattr(measure, "_serve", lambda backend: None)
+    plan = fleets.plan(RUN, [WANTED], shaping="queue")
+    [link] = measure.measure(SimpleNamespace(plan=plan, stop=lambda *_: None, run_command=answer))
+    assert bool(link.wrong) == is_refused
+
+
+def kernel_rate(enter: tuple[str, ...], device: str) -> float:
+    shown = run_command([*enter, "tc", "class", "show", "dev", device])
+    [(number, prefix)] = set(re.findall(r"(?:rate|ceil) (\d+)([KM]?)bit", shown))
+    return int(number) * {"": 1, "K": 1e3, "M": 1e6}[prefix]
+
+
+@pytest.mark.netns
+@pytest.mark.skipif(bool(reason()), reason=reason())
+def test_links_are_set_to_exactly_what_was_planned(tmp_path: Path) -> None:
+    changed = LinkShape(128e3, 3e6, 0.2, 0.05)
+    backend = NetnsBackend(fleets.plan(RUN, [WANTED, WANTED], shaping="queue"), tmp_path)
+    try:
+        backend.build()
+        backend.shape("peer-2", changed)
+        delays = json.loads(backend._table_file.read_text())
+        for peer, link in zip(backend.plan.peers, (WANTED, changed), strict=True):
+            cable = backend.veth_pair(peer.name)
+            assert kernel_rate(cable.enter_node, cable.device) == link.up
+            assert kernel_rate(cable.enter_switch, cable.switch_device) == link.down
+            assert delays[peer.address] == [link.delay, link.loss]
+    finally:
+        backend.remove()
+
+
 def test_loopback_traffic_is_not_counted() -> None:
     head = "Inter-|   Receive\n face |bytes packets\n"
     numbers = " 70 1 0 0 0 0 0 0 30 1 0 0 0 0 0 0\n"
@@ -140,6 +195,7 @@ def test_measuring_finds_a_link_that_differs_from_the_plan(
     finally:
         backend.remove()
     assert good.wrong == ()
+    fleets.assert_no_faster_than_planned(good)
     assert all("round trip" in wrong for wrong in fast.wrong)  # a busy machine answers late
     assert good.up == pytest.approx(2e6, rel=fleets.WIDE_TOLERANCE)
     assert good.down == pytest.approx(8e6, rel=fleets.WIDE_TOLERANCE)
