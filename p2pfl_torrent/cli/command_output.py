@@ -12,6 +12,7 @@ from typing import Any, TextIO
 import msgspec
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.user_input import repair_texts
 
 STDOUT = "-"
 
@@ -28,7 +29,8 @@ def write_json(target: str | None, result: Any) -> None:
     """
     if target is None:
         return
-    text = msgspec.json.format(msgspec.json.encode(result)).decode() + "\n"
+    data = msgspec.json.encode(repair_texts(msgspec.to_builtins(result)))
+    text = msgspec.json.format(data).decode() + "\n"
     if target == STDOUT:
         sys.stdout.write(_escaped(text, sys.stdout.encoding))
         sys.stdout.flush()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 import os
 import sys
@@ -9,6 +10,7 @@ import traceback
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.wording import printable
 
 FAILURE, INTERRUPTED = 1, 130
@@ -33,9 +35,16 @@ def run_command(program: str, run: Callable[[], int], *, debug: bool) -> int:
 
 def _escape_unencodable() -> None:
     """Escape characters that the terminal's encoding lacks, as a path can have any."""
+    codecs.register_error(__name__, _escape)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")
+            stream.reconfigure(errors=__name__)
+
+
+def _escape(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeEncodeError)
+    text = repair_text(error.object[error.start : error.end])
+    return text.encode("ascii", "backslashreplace").decode(), error.end
 
 
 def _bug_message(error: Exception) -> str:

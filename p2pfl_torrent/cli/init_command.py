@@ -14,6 +14,7 @@ from p2pfl_torrent.cli.site_files import SITE_TIMEOUTS, next_steps, site_files
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, list_keys
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
+from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.learning.recipes import RECIPES
 
 
@@ -156,7 +157,7 @@ def _write_for_sites(
 def _write_new(target: str, text: str) -> None:
     try:
         with open(target, "x", encoding="utf-8") as file:
-            file.write(text)
+            file.write(repair_text(text))
     except FileExistsError:
         raise _already_exists(target) from None
     except OSError as error:

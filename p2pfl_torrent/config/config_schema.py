@@ -89,7 +89,14 @@ local_key = partial(config_key, LOCAL)
 
 
 def absolute_path(text: str) -> str:
-    """Make a path independent of the working directory; an empty string stays empty."""
+    """Make a path independent of the working directory; an empty string stays empty.
+
+    A name that the locale cannot encode means the same file as in a UTF-8 locale.
+    """
+    try:
+        os.fsencode(text)
+    except UnicodeEncodeError:
+        text = os.fsdecode(text.encode(errors="surrogateescape"))
     return os.path.join(os.getcwd(), os.path.expanduser(text)) if text else text
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Iterable
+from typing import Any
 
 
 def match_word(text: str, known: Iterable[str]) -> str:
@@ -25,7 +26,28 @@ def normalize_name(text: str) -> str:
 
     macOS may store an accent as a separate character, and a no-break space looks like any other.
     """
-    return re.sub(r"\s", " ", unicodedata.normalize("NFC", text))
+    return re.sub(r"\s", " ", unicodedata.normalize("NFC", repair_text(text)))
+
+
+def repair_text(text: str) -> str:
+    """Return a text that UTF-8 can encode.
+
+    Python keeps the bytes of a file name or argument that the locale cannot decode as surrogates.
+    They are read as UTF-8 here, or else escaped.
+    """
+    try:
+        return text.encode(errors="surrogateescape").decode(errors="backslashreplace")
+    except UnicodeEncodeError:  # other surrogates, which stand for no bytes
+        return text.encode(errors="backslashreplace").decode()
+
+
+def repair_texts(value: Any) -> Any:
+    """Apply ``repair_text`` to all texts in nested dictionaries and lists."""
+    if isinstance(value, dict):
+        return {repair_texts(key): repair_texts(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [repair_texts(each) for each in value]
+    return repair_text(value) if isinstance(value, str) else value
 
 
 def parse_float(text: str) -> float | None:

@@ -21,6 +21,7 @@ from typing import TypeVar
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.runlog import EVENTS, LineTail, RunLogError, read_json, read_statistics
 
 FLEET = "fleet.json"
@@ -157,13 +158,13 @@ def read_run(directory: Path) -> FleetFile:
         )
     seen = next(filter(None, (read_statistics(directory / seat.run_dir) for seat in seats)), None)
     topology, rounds = (seen.topology, seen.total_rounds) if seen is not None else ("", 0)
-    return FleetFile(directory.absolute().name, topology, rounds, seats)
+    return FleetFile(repair_text(directory.absolute().name), topology, rounds, seats)
 
 
 def find_peers(directory: Path) -> tuple[FleetPeer, ...]:
     """List the peers that have logs in a directory or its folders, named after these."""
     return tuple(
-        FleetPeer(path.absolute().name, "", str(path.relative_to(directory)))
+        FleetPeer(repair_text(path.absolute().name), "", str(path.relative_to(directory)))
         for path in _folders(directory)
     )
 

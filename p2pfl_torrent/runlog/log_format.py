@@ -23,6 +23,7 @@ from p2pfl_torrent.core.user_events import (
     RoundFinished,
     UpdateRefused,
 )
+from p2pfl_torrent.core.user_input import repair_texts
 
 EVENTS = "events.jsonl"
 SAMPLES = "samples.jsonl"
@@ -75,8 +76,11 @@ def encode_log_header(t: float) -> bytes:
 
 def encode_event(t: float, event: PeerEvent) -> bytes:
     """Encode an event as a line of ``events.jsonl``, without the line end."""
-    fields = msgspec.to_builtins(event)
-    return msgspec.json.encode({"t": round(t, 3), "event": type(event).__name__, **fields})
+    fields = {"t": round(t, 3), "event": type(event).__name__, **msgspec.to_builtins(event)}
+    try:
+        return msgspec.json.encode(fields)
+    except UnicodeEncodeError:  # a message names a path that the locale cannot decode
+        return msgspec.json.encode(repair_texts(fields))
 
 
 def decode_event(line: bytes) -> LoggedEvent | None:

@@ -254,3 +254,37 @@ def test_paths_are_printed_even_if_the_encoding_lacks_their_characters(tmp_path:
     assert findings
     output = run("demo", "--peers", "2", "--rounds", "1", "--run-dir", "läuft")
     assert rf"Logs are in {tmp_path}/S\xfcd \u75c5\u9662/l\xe4uft" in output
+
+
+IN_ASCII_LOCALE = """
+import sys
+from p2pfl_torrent import Peer, PeerConfig
+from p2pfl_torrent.cli import main
+
+config, name = sys.argv[1:]
+assert main(["init", config, "--name", name, "--sites", "2", "--yes"]) == 0
+assert main(["doctor", "site.yaml", "--json", "doctor.json"]) == 0
+config = PeerConfig.load("site.yaml")
+try:
+    with Peer(config, __import__("torch").nn.Linear(2, 2)) as peer:
+        raise OSError(f"{config.storage.state_dir} is in use")
+except OSError:
+    assert main(["watch", config.storage.run_dir, "--plain"]) == 0
+"""
+
+
+@pytest.mark.slow
+def test_names_and_paths_mean_the_same_in_an_ascii_locale(tmp_path: Path) -> None:
+    folder = tmp_path / "Zürich 🧪"
+    folder.mkdir()
+    site = "{bittorrent: {enable: false}, storage: {state_dir: zustand ä, run_dir: läuft}}"
+    (folder / "site.yaml").write_text(site, encoding="utf-8")
+    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    command = [sys.executable, "-c", IN_ASCII_LOCALE, "schwärm.yaml", "Süd"]
+    done = subprocess.run(command, cwd=folder, env={**os.environ, **locale}, capture_output=True)
+    assert done.returncode == 0, done.stderr
+    assert rb"Wrote schw\xe4rm.yaml" in done.stdout
+    assert 'name: "S\\xFCd"' in (folder / "schwärm.yaml").read_text(encoding="utf-8")
+    assert (folder / "zustand ä" / "identity.key").exists()
+    assert "zustand ä" in (folder / "doctor.json").read_text(encoding="utf-8")
+    assert "zustand ä is in use" in (folder / "läuft/events.jsonl").read_text(encoding="utf-8")
