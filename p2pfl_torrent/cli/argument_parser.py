@@ -64,10 +64,13 @@ class CommandParser(argparse.ArgumentParser):
         misspelt.
         """
         known = self._option_string_actions
+        passes_rest_on = any(action.nargs == argparse.REMAINDER for action in self._actions)
+        is_value = False
         for word in words:
             name = word.partition("=")[0]
-            if name == "--":
+            if name == "--" or (passes_rest_on and not is_value and not word.startswith("-")):
                 return
+            is_value = word in known and known[word].nargs != 0
             if name.startswith("--") and not any(option.startswith(name) for option in known):
                 self.error(f"there is no option {shorten(name)}{suggestion(name, known)}")
 

@@ -56,6 +56,7 @@ def _parser(*, simulates: bool) -> CommandParser:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     _init(commands)
     _demo(commands)
+    _run(commands)
     _bootstrap(commands)
     _join(commands)
     _watch(commands)
@@ -119,7 +120,7 @@ def _add_data_options(command: argparse.ArgumentParser, default: str) -> None:
 
 def _init(commands: Any) -> None:
     command = _add_command(
-        commands, "init", "write a commented configuration, after a few questions",
+        commands, "init", "write a commented configuration and a train.py, after a few questions",
         "p2pfl-torrent init swarm.yaml --peers 3 --rounds 10 --yes",
     )  # fmt: skip
     add = command.add_argument
@@ -208,6 +209,21 @@ def _demo(commands: Any) -> None:
     add("--run-dir", metavar="DIR", help="keep the logs of all peers in this directory")
     add("--keep", action="store_true", help="keep the logs even without --run-dir")
     _add_json_option(command, "every round's figures and accuracies")
+
+
+def _run(commands: Any) -> None:
+    command = _add_command(
+        commands, "run", "run copies of your own program as a swarm on this machine, and watch it",
+        "p2pfl-torrent run --peers 3 train.py swarm.yaml",
+    )  # fmt: skip
+    add = command.add_argument
+    add("program", metavar="FILE", help="Python program that creates a Peer")
+    add("arguments", nargs=argparse.REMAINDER, metavar="...",
+        help="arguments for the program: everything after FILE")  # fmt: skip
+    add("--peers", type=_whole_number(1, MAX_DEMO_PEERS), default=2, metavar="N",
+        help="number of copies; each finds its number in config.task.part (2)")  # fmt: skip
+    add("--run-dir", metavar="DIR", help="keep the logs and output of all copies in this directory")
+    add("--plain", action="store_true", help="print lines instead of redrawing a view")
 
 
 def _bootstrap(commands: Any) -> None:

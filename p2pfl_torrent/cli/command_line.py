@@ -20,6 +20,8 @@ def _load_command(name: str) -> Callable[[Namespace], int]:
         from p2pfl_torrent.cli.bootstrap_command import run
     elif name == "join":
         from p2pfl_torrent.cli.join_command import run
+    elif name == "run":
+        from p2pfl_torrent.cli.run_command import run
     elif name == "simulate":
         from p2pfl_torrent.cli.simulate_command import run
     elif name == "watch":

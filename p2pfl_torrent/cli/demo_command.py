@@ -8,9 +8,7 @@ from __future__ import annotations
 import tempfile
 import time
 from argparse import Namespace
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
@@ -24,6 +22,7 @@ from p2pfl_torrent.cli.demo_result import (
     print_results,
 )
 from p2pfl_torrent.cli.demo_swarm import demo_config, max_demo_seconds, topology_name
+from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
 from p2pfl_torrent.cli.training_method import choose_training_method
 from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.config import PeerConfig
@@ -32,7 +31,6 @@ from p2pfl_torrent.fleetlog import read_run
 from p2pfl_torrent.progress.display import Display, create_console
 from p2pfl_torrent.progress.follower import RunFollower
 from p2pfl_torrent.progress.swarm_state import SwarmState
-from p2pfl_torrent.runlog import EVENTS
 
 POLL = 0.2  # seconds between two reads of the peers' logs
 CONFIG = "swarm.yaml"
@@ -41,14 +39,6 @@ CENTRAL, ALONE = "central training", "training alone"  # labels of the two basel
 
 class DemoError(P2PFLError):
     """The demo could not be completed; the text says why."""
-
-
-@dataclass(frozen=True, slots=True)
-class _DemoDirectories:
-    """A demo's directories: ``run`` has the logs and can be kept, ``scratch`` is always removed."""
-
-    run: Path
-    scratch: Path
 
 
 def run(arguments: Namespace) -> int:
@@ -65,7 +55,8 @@ def run(arguments: Namespace) -> int:
     began = time.monotonic()
     deadline = began + max_demo_seconds(arguments, config)
     swarm = SwarmState(config.swarm.name, topology_name(config), rounds, labels)
-    with _directories(arguments, console) as dirs:
+    run_dir = arguments.run_dir or (arguments.keep and tempfile.mkdtemp(prefix="p2pfl-demo-run-"))
+    with open_run_directories("demo", run_dir or None, console, labels) as dirs:
         with ChildProcesses(dirs.run, {"TMPDIR": str(dirs.scratch)}) as group:
             with Display(swarm, console) as display:
                 processes = _start_processes(config, dirs, group, labels)
@@ -81,50 +72,10 @@ def run(arguments: Namespace) -> int:
     return 0
 
 
-@contextmanager
-def _directories(arguments: Namespace, console: Console) -> Iterator[_DemoDirectories]:
-    """Create the demo's directories, and remove at the end what the user did not ask to keep.
-
-    After SIGKILL the temporary directory stays: its logs show what happened. The system removes
-    such directories by itself.
-    """
-    with tempfile.TemporaryDirectory(prefix="p2pfl-demo-") as temporary:
-        scratch = Path(temporary) / "scratch"
-        scratch.mkdir()
-        if arguments.run_dir:
-            path = Path(arguments.run_dir).absolute()
-            try:
-                path.mkdir(parents=True, exist_ok=True)
-            except OSError as error:
-                raise DemoError(f"{path} cannot be made: {error.strerror}.") from error
-            if any(path.glob("peer-*")):
-                raise DemoError(f"{path} already holds a run: give another --run-dir.")
-        elif arguments.keep:
-            path = Path(tempfile.mkdtemp(prefix="p2pfl-demo-run-"))
-        else:
-            path = Path(temporary) / "run"
-            path.mkdir()
-        kept = arguments.run_dir or arguments.keep
-        try:
-            yield _DemoDirectories(path, scratch)
-        except KeyboardInterrupt:
-            if not kept:
-                console.print("Stopped. To keep the logs next time, use --run-dir DIR.")
-            raise
-        finally:
-            if kept:
-                console.print(f"Logs are in {path}", markup=False, soft_wrap=True)
-                hint = f"`p2pfl-torrent report {path}` draws them"
-                console.print(hint, markup=False, soft_wrap=True)
-
-
 def _start_processes(
-    config: PeerConfig, dirs: _DemoDirectories, group: ChildProcesses, labels: Sequence[str]
+    config: PeerConfig, dirs: RunDirectories, group: ChildProcesses, labels: Sequence[str]
 ) -> dict[str, ChildProcess]:
     """Start the bootstrap node, the peers and the baselines; return them by label."""
-    for label in labels:  # so that `watch` lists all peers from the start
-        (dirs.run / label).mkdir()
-        (dirs.run / label / EVENTS).touch()
     bootstrap = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
     states = {label: dirs.scratch / f"state-{label}" for label in labels}
     if config.topology.type == "custom":
@@ -154,7 +105,7 @@ def _peer_ids(states: Sequence[Path]) -> list[str]:
 
 def _show_progress(
     processes: Mapping[str, ChildProcess],
-    dirs: _DemoDirectories,
+    dirs: RunDirectories,
     display: Display,
     deadline: float,
 ) -> None:

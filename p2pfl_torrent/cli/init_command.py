@@ -1,7 +1,8 @@
-"""``p2pfl-torrent init``: writes a commented configuration from options and a few questions."""
+"""``p2pfl-torrent init``: writes a commented configuration, and a program to edit."""
 
 from __future__ import annotations
 
+import shlex
 import sys
 from argparse import Namespace
 from collections.abc import Collection, Iterator
@@ -10,7 +11,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from p2pfl_torrent.cli.command_output import STDOUT
-from p2pfl_torrent.cli.site_files import SITE_TIMEOUTS, next_steps, site_files
+from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, list_keys
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
@@ -52,6 +53,8 @@ FEW_PEERS_ON_FAST_LINKS = 10
 FAST_UPLINK = 1000.0  # Mbit/s
 MOST_PEERS_WITHOUT_GROUPS = 64
 
+PROGRAM = "train.py"
+
 DAY = 86400.0
 OTHER_DEFAULTS = {"federate.join_timeout": DAY}
 """Values that differ from the defaults, as people start their peers by hand, one after another."""
@@ -68,6 +71,11 @@ def run(arguments: Namespace) -> int:
     target = arguments.file
     if arguments.sites and target == STDOUT:
         raise InitError("--sites writes several files: give a file name instead of -.")
+    if arguments.sites and (arguments.peers or 0) > arguments.sites:
+        raise InitError(
+            f"With --peers {arguments.peers}, the {arguments.sites} sites would wait for members "
+            "that do not exist: leave --peers out."
+        )
     if target != STDOUT and Path(target).exists():
         raise _already_exists(target)
     config = _initial_config(arguments)
@@ -81,12 +89,18 @@ def run(arguments: Namespace) -> int:
             config = _with_mode(config, arguments)
             if config.federate.mode == "reduce":
                 continue  # the number of peers decides its topology
+        if question.option == "peers" and arguments.sites:
+            continue
         if is_interactive and getattr(arguments, question.option) is None:
             config = _ask(config, question)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
     keys = [question.key for question in QUESTIONS if question.option != "uplink"]
     if config.network.uplink or arguments.mode:
         keys += ["federate.mode", "network.uplink"]
+    if arguments.sites or arguments.all:
+        # Whoever turns on secure sums in this file gets the setting that protects best.
+        offered = [*offered, "federate.secure_sums"]
+        config = config.with_values(federate__secure_absent=0)
     if arguments.sites:
         return _write_for_sites(arguments, config, keys, offered)
     text = annotated_yaml(config, keys, offered)
@@ -94,7 +108,7 @@ def run(arguments: Namespace) -> int:
         print(text, end="")
         return 0
     _write_new(target, text)
-    print("\n".join(_next_steps(target, config)))
+    print(*_next_steps(target, config), *_write_program(Path(target), config), sep="\n")
     return 0
 
 
@@ -104,7 +118,7 @@ def _initial_config(arguments: Namespace) -> PeerConfig:
     if arguments.sites:
         values |= SITE_TIMEOUTS
         values["federate.client_num"] = arguments.sites
-        values["federate.min_members"] = max(2, arguments.sites // 2 + 1)
+        values["federate.min_members"] = max(2, (arguments.peers or arguments.sites) // 2 + 1)
     if arguments.authority:
         from p2pfl_torrent.peer.peer_identity import identity_of  # imports libp2p, which is slow
 
@@ -141,17 +155,33 @@ def _write_for_sites(
 ) -> int:
     """Write the common file and one for each site, or nothing if one of them exists."""
     common, count, is_closed = Path(arguments.file), arguments.sites, bool(arguments.authority)
-    files = list(site_files(common, count, listen=arguments.listen, is_closed=is_closed))
+    default = PeerConfig().network.listen
+    listen = FIRST_ADDRESS if config.network.listen == default else config.network.listen[0]
+    files = list(site_files(common, count, listen=listen, is_closed=is_closed))
     for path, _ in files:
         if path.exists():
             raise _already_exists(str(path))
-    config = config.with_values(network__listen=PeerConfig().network.listen)
+    config = config.with_values(network__listen=default)
     shared = [key for key in keys if key != "network.listen"] + ["network.bootstrap"]
     offered = [key for key in offered if not key.startswith("storage.")]
     for path, text in [(common, annotated_yaml(config, shared, offered)), *files]:
         _write_new(str(path), text)
-    print("\n".join(next_steps(common, count, arguments.authority)))
+    steps = next_steps(common, count, listen, arguments.authority)
+    print(*steps, *_write_program(common, config), sep="\n")
     return 0
+
+
+def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
+    """Write a program beside the configuration, unless there is one; return the lines to print."""
+    program = configuration.with_name(PROGRAM)
+    if program.exists():
+        return []
+    _write_new(str(program), Path(__file__).with_name(f"{PROGRAM}.txt").read_text("utf-8"))
+    peers = ["--peers", str(config.federate.client_num)]
+    return [
+        f"For a model and data of your own, edit {program}. Try it on this machine:",
+        f"  p2pfl-torrent run {shlex.join([*peers, str(program), str(configuration)])}",
+    ]
 
 
 def _write_new(target: str, text: str) -> None:
@@ -206,8 +236,8 @@ def _with_answer(config: PeerConfig, key: str, given: float | str) -> PeerConfig
 def _next_steps(target: str, config: PeerConfig) -> Iterator[str]:
     peers = config.federate.client_num
     yield f"Wrote {target}. Now start each peer in a terminal of its own:"
-    yield f"  p2pfl-torrent join {target} --part 1/{peers}"
+    yield f"  p2pfl-torrent join {shlex.quote(target)} --part 1/{peers}"
     if peers > 1:
-        yield f"  p2pfl-torrent join {target} --part 2/{peers} --bootstrap ADDRESS"
+        yield f"  p2pfl-torrent join {shlex.quote(target)} --part 2/{peers} --bootstrap ADDRESS"
         others = "" if peers == 2 else f", and so on to {peers}/{peers}"
         yield f"ADDRESS is the one that the first peer prints{others}."

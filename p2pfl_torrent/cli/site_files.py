@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
+
+from p2pfl_torrent.config import MAX_BOOTSTRAP
+from p2pfl_torrent.core.errors import ConfigError
 
 HOUR = 3600.0
 SITE_TIMEOUTS = {
@@ -14,7 +19,9 @@ SITE_TIMEOUTS = {
 }
 """Longer time-outs: sites train at different speeds, and may be down for a night."""
 
-FIRST_PORT = 4001  # libp2p's usual port
+FIRST_ADDRESS = "/ip4/127.0.0.1/tcp/4001"  # libp2p's usual port
+ANY_MACHINE = ("/ip4/0.0.0.0/", "/ip6/::/")
+MAX_PORT = 65_535
 
 SITE = """\
 # Only site {site} needs this file. Its keys replace those in {common}.
@@ -35,34 +42,47 @@ security:
 
 
 def site_files(
-    common: Path, count: int, *, listen: str | None, is_closed: bool
+    common: Path, count: int, *, listen: str, is_closed: bool
 ) -> Iterator[tuple[Path, str]]:
     """Yield the path and the text of each site's file.
 
     Args:
         common: path of the configuration that all sites share.
-        listen: address on which every site listens; None if all run on this machine, each on a
-            port of its own.
+        listen: address on which the first site listens.
         is_closed: whether peers need an invitation.
     """
     for site in range(1, count + 1):
-        address = listen or f"/ip4/127.0.0.1/tcp/{FIRST_PORT + site - 1}"
         text = SITE + (INVITATION if is_closed else "")
         yield (
             common.with_name(f"site-{site}.yaml"),
-            text.format(site=site, common=common.name, listen=address),
+            text.format(site=site, common=common.name, listen=_address_of(site, listen)),
         )
 
 
-def next_steps(common: Path, count: int, authority: str | None) -> Iterator[str]:
-    """Yield the instructions for starting the sites."""
-    yield f"Wrote {common} for all sites, and site-1.yaml to site-{count}.yaml for one site each."
+def _address_of(site: int, first: str) -> str:
+    """Return where a site listens. If the first address names a machine, the ports count up."""
+    port = re.search(r"(?<=/tcp/)[1-9]\d{0,4}\b", first)
+    if port is None or first.startswith(ANY_MACHINE):
+        return first
+    if (number := int(port[0]) + site - 1) > MAX_PORT:
+        raise ConfigError(f"Site {site} would get port {number}: give --listen a lower port.")
+    return f"{first[: port.start()]}{number}{first[port.end() :]}"
+
+
+def next_steps(common: Path, count: int, listen: str, authority: str | None) -> Iterator[str]:
+    """Yield the instructions for starting the sites, as commands for the current directory."""
+    first, last = (common.with_name(f"site-{site}.yaml") for site in (1, count))
+    file = shlex.quote(str(common))
+    yield f"Wrote {common} for all sites, and {first} to {last} for one site each."
+    if listen.startswith(ANY_MACHINE) and not re.search(r"/tcp/0\b", listen):
+        yield f"All listen on {listen}: for sites on one machine, change the ports in their files."
     yield "Next, do this for each site (the names are those of site 1):"
     yield "  p2pfl-torrent id state-1    # prints its PeerId"
-    yield f"  add /ip4/HOST/tcp/PORT/p2p/PEERID to network.bootstrap in {common}"
+    some = f" (for at most {MAX_BOOTSTRAP} sites; a few are enough)" * (count > MAX_BOOTSTRAP)
+    yield f"  add /ip4/HOST/tcp/PORT/p2p/PEERID to network.bootstrap in {common}{some}"
     if authority is not None:
         yield (
-            f"  p2pfl-torrent invite {common} PEERID --authority {authority} "
+            f"  p2pfl-torrent invite {file} PEERID --authority {shlex.quote(authority)} "
             "--output invitation-1.txt"
         )
-    yield f"  p2pfl-torrent join {common} site-1.yaml    # or your own program"
+    yield f"  p2pfl-torrent join {file} {shlex.quote(str(first))}    # or your own program"

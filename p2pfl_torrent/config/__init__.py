@@ -12,9 +12,9 @@ term_differences  lists the keys in which two peers' configurations differ
 key_texts         describes the keys, for docs/reference and in a new configuration file
 """
 
-from p2pfl_torrent.config.config_schema import ChunkSection, TaskSection
+from p2pfl_torrent.config.config_schema import MAX_BOOTSTRAP, ChunkSection, TaskSection
 from p2pfl_torrent.config.key_texts import KeyReference, annotated_yaml, list_keys
-from p2pfl_torrent.config.peer_config import PeerConfig, learning_warnings
+from p2pfl_torrent.config.peer_config import OVERRIDES_VARIABLE, PeerConfig, learning_warnings
 from p2pfl_torrent.config.privacy_settings import privacy_warnings
 from p2pfl_torrent.config.term_differences import explain_differences, tensor_order_in_swarm
 from p2pfl_torrent.config.text_file import read_text
@@ -22,6 +22,8 @@ from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.config.yaml_file import read_yaml
 
 __all__ = [
+    "MAX_BOOTSTRAP",
+    "OVERRIDES_VARIABLE",
     "ChunkSection",
     "KeyReference",
     "PeerConfig",

@@ -25,6 +25,7 @@ GRADIENT_METHODS = ("magnitude", "snip", "fisher")
 
 WEEK = 7 * 86400  # seconds; the longest time-out that a genesis allows
 MAX_COUNT = 1 << 31  # the largest count that a genesis allows
+MAX_BOOTSTRAP = 64  # addresses in network.bootstrap
 MAX_CHUNKS = 1 << 16  # a chunk's index has 16 bits in messages
 
 
@@ -652,7 +653,7 @@ class NetworkSection:
         [],
         "addresses of peers that know the swarm; empty: this peer begins it",
         "works for the first peer; others need a member's address, or several",
-        Bounds(most=64),
+        Bounds(most=MAX_BOOTSTRAP),
         normalize=_without_blanks,
     )
     announce: list[str] = local_key(

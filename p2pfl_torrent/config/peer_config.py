@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
@@ -54,6 +55,10 @@ from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.reduce.committees import chunks_to_share_out
 from p2pfl_torrent.core.rounds.exchange_modes import MODES
 
+OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
+"""Names a YAML file whose keys replace those of every configuration; ``p2pfl-torrent run`` sets it
+for each copy of a program."""
+
 
 @dataclass(frozen=True, slots=True)
 class PeerConfig:
@@ -95,6 +100,9 @@ class PeerConfig:
     @classmethod
     def from_mapping(cls, data: object) -> PeerConfig:
         """Build it from nested dictionaries; raises ConfigError, which names the wrong key."""
+        if overrides := os.environ.get(OVERRIDES_VARIABLE):
+            replacing = check_keys(cls, read_yaml(Path(overrides)))
+            data = merge_keys(cls, check_keys(cls, data), replacing)
         return _convert(cls, data)[1].validated()
 
     def with_values(self, **values: object) -> PeerConfig:

@@ -257,17 +257,19 @@ def test_paths_are_printed_even_if_the_encoding_lacks_their_characters(tmp_path:
 
 
 IN_ASCII_LOCALE = """
-import sys
-from p2pfl_torrent import Peer, PeerConfig
+import sys, torch, trio
+from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.cli import main
 
-config, name = sys.argv[1:]
-assert main(["init", config, "--name", name, "--sites", "2", "--yes"]) == 0
+async def fail(config):
+    async with AsyncPeer(config, torch.nn.Linear(2, 2)):
+        raise OSError(f"{config.storage.state_dir} is in use")
+
+assert main(["init", sys.argv[1], "--name", sys.argv[2], "--sites", "2", "--yes"]) == 0
 assert main(["doctor", "site.yaml", "--json", "doctor.json"]) == 0
 config = PeerConfig.load("site.yaml")
 try:
-    with Peer(config, __import__("torch").nn.Linear(2, 2)) as peer:
-        raise OSError(f"{config.storage.state_dir} is in use")
+    trio.run(fail, config)
 except OSError:
     assert main(["watch", config.storage.run_dir, "--plain"]) == 0
 """

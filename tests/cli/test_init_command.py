@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+import shlex
 import sys
 from pathlib import Path
 
@@ -135,3 +136,46 @@ def test_files_for_sites_overwrite_none(capsys: pytest.CaptureFixture[str]) -> N
     assert not Path("swarm.yaml").exists()
     assert main(["init", "-", "--sites", "2", "--yes"]) == 1
     assert "--sites writes several files" in capsys.readouterr().err
+
+
+def test_printed_commands_name_files_that_exist(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("my conf").mkdir()
+    assert main(["init", "my conf/swarm.yaml", "--sites", "3", "--yes"]) == 0
+    commands = [line for line in capsys.readouterr().out.splitlines() if "p2pfl-torrent " in line]
+    words = [word for line in commands for word in shlex.split(line, comments=True)]
+    files = [word for word in words if word.endswith((".yaml", ".py"))]
+    assert len(files) == 4
+    assert all(Path(file).exists() for file in files)
+
+
+def test_sites_do_not_wait_for_more_members_than_exist(capsys, monkeypatch) -> None:
+    assert main(["init", "--sites", "3", "--peers", "5", "--yes"]) == 1
+    assert "leave --peers out" in capsys.readouterr().err
+    assert main(["init", "--sites", "5", "--peers", "2", "--yes"]) == 0
+
+
+def test_not_all_of_many_sites_are_to_be_bootstrap_nodes(capsys) -> None:
+    assert main(["init", "--sites", "70", "--yes"]) == 0
+    assert "for at most 64 sites" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_sites_at_one_address_get_ports_of_their_own(is_asked: bool, monkeypatch) -> None:
+    address = "/ip4/198.18.0.1/tcp/5000/ws"
+    monkeypatch.setattr(sys, "stdin", Keyboard("\n" * 5 + address))
+    assert main(["init", "--sites", "2", *([] if is_asked else ["--listen", address])]) == 0
+    listen = PeerConfig.load("swarm.yaml", "site-2.yaml").network.listen
+    assert listen == ["/ip4/198.18.0.1/tcp/5001/ws"]
+
+
+@pytest.mark.parametrize("options", ["--sites 5", "--all"])
+def test_a_file_that_offers_secure_sums_lets_no_member_be_absent(options: str) -> None:
+    assert main(["init", *options.split(), "--yes"]) == 0
+    assert "# secure_sums: false" in Path("swarm.yaml").read_text()
+    assert PeerConfig.load("swarm.yaml").federate.secure_absent == 0
+
+
+def test_a_program_of_the_user_is_not_replaced() -> None:
+    Path("train.py").write_text("mine")
+    assert main(["init", "--yes"]) == 0
+    assert Path("train.py").read_text() == "mine"

@@ -1,0 +1,138 @@
+"""``p2pfl-torrent run``: runs copies of a user's program as a swarm on this machine."""
+
+from __future__ import annotations
+
+import os
+import time
+from argparse import Namespace
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import yaml
+from rich.console import Console
+
+from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcess, ChildProcesses
+from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
+from p2pfl_torrent.config import OVERRIDES_VARIABLE
+from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.fleetlog import read_run
+from p2pfl_torrent.progress.display import Display, create_console
+from p2pfl_torrent.progress.follower import RunFollower
+from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.runlog import EVENTS
+
+POLL = 0.2  # seconds between two reads of the peers' logs
+SHOWN_LINES = 20  # of each of a program's two outputs
+SHOWN_BYTES = 1 << 14
+
+
+class ProgramError(P2PFLError):
+    """The program cannot be run as a swarm; the text says what to do."""
+
+
+def run(arguments: Namespace) -> int:
+    """Run the copies and show their progress, then print the output of the first."""
+    if not Path(arguments.program).is_file():
+        raise ProgramError(
+            f"{arguments.program} is not a file: give a Python program that creates a Peer, such "
+            "as the train.py that `p2pfl-torrent init` writes."
+        )
+    console = create_console(plain=arguments.plain)
+    labels = [f"peer-{k}" for k in range(1, arguments.peers + 1)]
+    swarm = SwarmState(Path(arguments.program).name, "", 0, labels)
+    with open_run_directories("run", arguments.run_dir, console, labels) as dirs:
+        copies: dict[str, ChildProcess] = {}
+        try:
+            with ChildProcesses(dirs.run) as group, Display(swarm, console) as display:
+                node = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
+                files = _write_overrides(dirs, labels, node.next_line(FIRST_LINE_TIMEOUT))
+                for label, file in zip(labels, files, strict=True):
+                    copies[label] = group.start(
+                        label,
+                        "p2pfl_torrent.cli.program_copy",
+                        arguments.program,
+                        *arguments.arguments,
+                        environment=_environment(file, len(labels)),
+                    )
+                _show_progress(copies, node, dirs.run, display)
+        except P2PFLError:
+            for label in [label for label, peer in swarm.peers.items() if peer.problem][:1]:
+                _print_output(console, dirs.run, label)
+            raise
+        _print_output(console, dirs.run, labels[0])
+    return 0
+
+
+def _write_overrides(dirs: RunDirectories, labels: Sequence[str], bootstrap: str) -> list[Path]:
+    """Write for each copy the keys that replace those of the program, and return the files.
+
+    The copies get new keys and admit only each other, so that they never touch a real swarm or its
+    state directories, and so that secure sums have their allowlist.
+    """
+    from p2pfl_torrent.peer.peer_identity import identity_of  # libp2p takes a second to load
+
+    members = [identity_of(dirs.scratch / label) for label in labels]
+    files = [dirs.scratch / f"{label}.yaml" for label in labels]
+    for part, (label, file) in enumerate(zip(labels, files, strict=True), 1):
+        overrides = {
+            "federate": {"client_num": len(labels)},
+            "network": {
+                "listen": ["/ip4/127.0.0.1/tcp/0"], "bootstrap": [bootstrap], "announce": [],
+                "relay_nodes": [], "lan": False, "upnp": False,
+            },
+            "security": {
+                "admission": "allowlist", "allow": members, "authorities": [], "invitation": "",
+            },
+            "storage": {"state_dir": str(dirs.scratch / label), "run_dir": str(dirs.run / label)},
+            "metrics": {"prometheus_port": 0},
+            "task": {"part": part, "parts": len(labels)},
+        }  # fmt: skip
+        file.write_text(yaml.safe_dump(overrides), encoding="utf-8")
+    return files
+
+
+def _environment(overrides: Path, copies: int) -> dict[str, str]:
+    threads = max(1, (os.cpu_count() or 1) // copies)  # torch would take all cores in each copy
+    defaults = {"OMP_NUM_THREADS": str(threads), "PYTHONUNBUFFERED": "1"}
+    return {**defaults, **os.environ, OVERRIDES_VARIABLE: str(overrides)}
+
+
+def _show_progress(
+    copies: Mapping[str, ChildProcess], node: ChildProcess, directory: Path, display: Display
+) -> None:
+    """Show the copies' progress until all have ended.
+
+    Raises:
+        ProcessFailedError: a copy or the bootstrap node failed.
+        ProgramError: a copy ended without having joined, so the others would wait for it.
+    """
+    follower = RunFollower(directory, read_run(directory), display)
+    while True:
+        # Read exit codes before the logs, so that the last lines of an ended peer are not missed.
+        codes = {label: copy.exit_code() for label, copy in copies.items()}
+        follower.poll()
+        for label, code in codes.items():
+            if code not in (None, 0):
+                display.show_failure(label, copies[label].failure_reason())
+                copies[label].check()
+            if code == 0 and not (directory / label / EVENTS).stat().st_size:
+                display.show_failure(label, "it ended without joining.")
+                raise ProgramError(
+                    f"{label} ended without joining the swarm: the program must train in a "
+                    "`with Peer(...)` block, or with one of the callbacks."
+                )
+        if all(code == 0 for code in codes.values()):
+            return
+        node.check()
+        time.sleep(POLL)
+
+
+def _print_output(console: Console, directory: Path, label: str) -> None:
+    """Print the last lines that a copy wrote to its standard output and standard error."""
+    console.print(f"\nOutput of {label}:")
+    for stream in ("stdout", "stderr"):
+        with (directory / f"{label}.{stream}").open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - SHOWN_BYTES))
+            lines = file.read().decode(errors="replace").splitlines()
+        for line in lines[-SHOWN_LINES:]:
+            console.print(f"  {line}", markup=False, highlight=False, soft_wrap=True)

@@ -1,0 +1,46 @@
+"""`run` starts copies of a user's program as a swarm."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from p2pfl_torrent.cli import main
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.slow
+def test_the_program_of_init_learns_and_saves_its_model(capsys) -> None:
+    assert main(["init", "--sites", "2", "--authority", "keys", "--rounds", "3", "--yes"]) == 0
+    command = shlex.split(capsys.readouterr().out.splitlines()[-1])
+    assert main([*command[1:], "site-1.yaml"]) == 0
+    output = capsys.readouterr().out
+    assert "Saved the model in model-1.safetensors" in output
+    assert float(output.rpartition("round 3: accuracy ")[2].partition("%")[0]) > 50
+    assert Path("model-1.safetensors").read_bytes() == Path("model-2.safetensors").read_bytes()
+    assert not Path("state-1").exists()  # the site's real key and progress are not touched
+
+
+def test_a_failing_program_is_shown_with_its_arguments_and_traceback(capsys) -> None:
+    Path("helper.py").write_text("import sys\nARGUMENTS = sys.argv")
+    Path("mine.py").write_text("import helper\nraise ValueError(helper.ARGUMENTS)")
+    assert main(["run", "--peers", "1", "--plain", "mine.py", "--lr", "3", "--peers", "7"]) == 1
+    shown = capsys.readouterr()
+    assert 'File "mine.py", line 2' in shown.out
+    assert "peer-1 failed: ValueError: ['mine.py', '--lr', '3', '--peers', '7']" in shown.err
+
+
+@pytest.mark.parametrize(
+    ("words", "sentence"),
+    [("missing.py", "missing.py is not a file"), ("--peers 1 empty.py", "without joining")],
+)
+def test_a_program_that_is_no_peer_gets_a_sentence(words: str, sentence: str, capsys) -> None:
+    Path("empty.py").touch()
+    assert main(["run", *words.split()]) == 1
+    assert sentence in capsys.readouterr().err
