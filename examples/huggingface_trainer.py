@@ -13,7 +13,7 @@ from pydoc_data.topics import topics
 
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-from p2pfl_torrent import HuggingFaceCallback, Peer, PeerConfig
+from p2pfl_torrent import HuggingFaceCallback, PeerConfig
 
 ROUNDS, WINDOW = 3, 32
 
@@ -27,7 +27,7 @@ model = GPT2LMHeadModel(
 )
 federate = {"client_num": 2, "total_round_num": ROUNDS}
 config = PeerConfig.from_mapping({"federate": federate, "network": {"bootstrap": bootstrap}})
-with tempfile.TemporaryDirectory() as folder, Peer(config, model, on_address=print) as peer:
+with tempfile.TemporaryDirectory() as folder:
     arguments = TrainingArguments(
         folder,
         num_train_epochs=2 * ROUNDS,  # more than enough: the callback ends the training
@@ -37,7 +37,7 @@ with tempfile.TemporaryDirectory() as folder, Peer(config, model, on_address=pri
         report_to="none",
         use_cpu=True,
     )
-    callback = HuggingFaceCallback(peer)
+    callback = HuggingFaceCallback(config, on_address=print)
     Trainer(model, arguments, train_dataset=data, callbacks=[callback]).train()
     for report in callback.reports:
         print(f"round {report.round}: model {report.model_hash[:16]}")

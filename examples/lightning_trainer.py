@@ -13,7 +13,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from p2pfl_torrent import LightningCallback, Peer, PeerConfig
+from p2pfl_torrent import LightningCallback, PeerConfig
 
 ROUNDS = 3
 
@@ -42,17 +42,16 @@ class Digits(LightningModule):
 module = Digits()
 federate = {"client_num": 2, "total_round_num": ROUNDS}
 config = PeerConfig.from_mapping({"federate": federate, "network": {"bootstrap": bootstrap}})
-with Peer(config, module, on_address=print) as peer:
-    callback = LightningCallback(peer)
-    trainer = Trainer(
-        max_epochs=-1,  # the callback ends the training
-        callbacks=[callback],
-        accelerator="cpu",
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    )
-    trainer.fit(module, DataLoader(data, batch_size=32, shuffle=True))
-    for report in callback.reports:
-        print(f"round {report.round}: model {report.model_hash[:16]}")
+callback = LightningCallback(config, on_address=print)
+trainer = Trainer(
+    max_epochs=-1,  # the callback ends the training
+    callbacks=[callback],
+    accelerator="cpu",
+    logger=False,
+    enable_checkpointing=False,
+    enable_progress_bar=False,
+    enable_model_summary=False,
+)
+trainer.fit(module, DataLoader(data, batch_size=32, shuffle=True))
+for report in callback.reports:
+    print(f"round {report.round}: model {report.model_hash[:16]}")

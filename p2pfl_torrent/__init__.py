@@ -57,7 +57,14 @@ if TYPE_CHECKING:
     )
     from p2pfl_torrent.integrations.huggingface import HuggingFaceCallback
     from p2pfl_torrent.integrations.lightning import LightningCallback
-    from p2pfl_torrent.peer import AsyncPeer, GradientStats, Peer, PeerStoppedError, Scaffold
+    from p2pfl_torrent.peer import (
+        AsyncPeer,
+        DistributedPeer,
+        GradientStats,
+        Peer,
+        PeerStoppedError,
+        Scaffold,
+    )
     from p2pfl_torrent.peer.update_publisher import UpdateError
 
     __version__: str
@@ -65,6 +72,7 @@ if TYPE_CHECKING:
 __all__ = [
     # a peer in your program, or in another library's trainer
     "AsyncPeer",
+    "DistributedPeer",
     "HuggingFaceCallback",
     "LightningCallback",
     "Peer",
@@ -130,7 +138,14 @@ def __getattr__(name: str) -> Any:
         return current_version()
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if name in ("AsyncPeer", "GradientStats", "Peer", "PeerStoppedError", "Scaffold"):
+    if name in (
+        "AsyncPeer",
+        "DistributedPeer",
+        "GradientStats",
+        "Peer",
+        "PeerStoppedError",
+        "Scaffold",
+    ):
         from p2pfl_torrent import peer as home
     elif name == "PeerConfig":
         from p2pfl_torrent import config as home

@@ -19,7 +19,7 @@ PACKAGE = "p2pfl_torrent"
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 GROUPS = {
-    "A peer in your program": ("Peer", "AsyncPeer", "PeerConfig"),
+    "A peer in your program": ("Peer", "DistributedPeer", "AsyncPeer", "PeerConfig"),
     "In a trainer of another library": ("HuggingFaceCallback", "LightningCallback"),
     "Your own methods": (
         "GradientStats",

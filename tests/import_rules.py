@@ -85,7 +85,7 @@ RULES = {
     "runlog": may_import("core statistics", "msgspec"),
     "metrics": may_import("core", "prometheus_client"),
     "peer": may_import(f"{BELOW_PEER} wording", f"{TRIO} multiaddr numpy msgspec"),
-    "integrations": may_import("core learning peer", "transformers lightning"),
+    "integrations": may_import("config core learning peer", "transformers lightning"),
     "fleetlog": may_import("core runlog", "msgspec"),
     "version": may_import(),
     "wording": may_import(),

@@ -300,7 +300,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "storage.state_dir": "s", "storage.run_dir": "r", "storage.keep_rounds": 5,
         "metrics.prometheus_port": 9100, "metrics.prometheus_host": "::1",
         "privacy.clip_norm": 1.0, "privacy.delta": 1e-6, "federate.start_weights": "same",
-        "metrics.tensorboard_dir": "t",
+        "metrics.tensorboard_dir": "t", "federate.shared_metrics": ["loss"],
     }  # fmt: skip
     base = PeerConfig().with_values(federate__client_num=4, federate__min_members=2)
     spec = ModelSpec((TensorSpec("w", "F32", (10_000, 10)), TensorSpec("b", "F32", (10,))))
@@ -322,6 +322,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "chunk.importance_config.l2_norm.normalize_by_size",
         "privacy.noise_multiplier", "privacy.conspirators", "privacy.max_epsilon",
         "federate.secure_sums", "federate.secure_absent", "federate.secure_range",
+        "federate.best_metric", "federate.greater_is_better", "federate.patience", "chunk.frozen",
         "chunk.include", "chunk.exclude", "chunk.norm_policy", "chunk.topk_share",
         "security.admission", "security.allow", "security.authorities", "security.invitation",
     }  # fmt: skip

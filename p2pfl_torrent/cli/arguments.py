@@ -389,6 +389,7 @@ def _export(commands: Any) -> None:
     add("state_dir", metavar="DIR", help="storage.state_dir of a peer, which may be running")
     add("output", metavar="FILE",
         help="file to write; adapter_model.safetensors gets a PEFT adapter's names")  # fmt: skip
+    add("--best", action="store_true", help="the best round by federate.best_metric (the last)")
     add("--prefix", default="", metavar="NAME",
         help="write only this submodule, with the names that it has by itself")  # fmt: skip
 

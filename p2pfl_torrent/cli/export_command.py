@@ -12,7 +12,7 @@ from p2pfl_torrent.peer.model_export import export_model
 def run(arguments: Namespace) -> int:
     """Write the file, and print which round it is from."""
     state_dir, output = Path(arguments.state_dir).expanduser(), Path(arguments.output).expanduser()
-    model = export_model(state_dir, output, prefix=arguments.prefix)
+    model = export_model(state_dir, output, best=arguments.best, prefix=arguments.prefix)
     print(f"{output} has the model of round {model.round}.")
     if not model.has_tied_names:
         print(

@@ -16,6 +16,7 @@ from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.compression import MAX_ZSTD_LEVEL, Codec
 from p2pfl_torrent.core.model.importance import MAX_METHOD_NAME, importance_methods
 from p2pfl_torrent.core.quantities import MEGABITS, SHARE, SIZE, TIME, QuantityKind
+from p2pfl_torrent.core.shared_metrics import MAX_METRICS
 from p2pfl_torrent.core.user_input import match_word, normalize_name
 
 GENESIS, LOCAL = "genesis", "local"
@@ -316,6 +317,26 @@ class FederateSection:
         "suits up to 100,000 samples at a site; a larger range has coarser steps",
         Bounds(1e-9, 10**15),
     )
+    shared_metrics: list[str] = shared_key(
+        [],
+        "names of `metrics` that are sent with each update; every report has their weighted means",
+        "nothing is shared unasked",
+        Bounds(most=MAX_METRICS),
+    )
+    best_metric: str = shared_key(
+        "",
+        "the shared metric by which the best round is kept; measure it before the round's training",
+        "only the last rounds are kept",
+    )
+    greater_is_better: bool = shared_key(
+        False, "whether `best_metric` should be high, as an accuracy", "a loss should be low"
+    )
+    patience: int = shared_key(
+        0,
+        "the run ends when so many rounds have not improved `best_metric`; 0: never",
+        "all rounds are trained",
+        Bounds(0, MAX_COUNT),
+    )
     on_merge: Literal["keep", "reset"] = local_key(
         "keep",
         "whether the optimizer's state is kept after an average",
@@ -605,6 +626,13 @@ class ChunkSection:
         "names of tensors that are not exchanged, such as `head.*`",
         "nothing",
         Bounds(most=1024),
+    )
+    frozen: Literal["auto", "send", "compare", "local"] = shared_key(
+        "auto",
+        "parameters that need no gradient: `send` them like others, keep them and `compare` their "
+        "hash, or keep them `local`; `auto`: `compare` in a callback that gets the configuration, "
+        "else `send`",
+        "a loop of your own may unfreeze layers later",
     )
     compression: Codec = shared_key(
         "none",

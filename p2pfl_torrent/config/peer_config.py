@@ -31,6 +31,7 @@ from p2pfl_torrent.config.config_schema import (
     section,
 )
 from p2pfl_torrent.config.key_validation import check_keys, merge_keys, readable_error
+from p2pfl_torrent.config.metric_settings import check_metrics, metric_terms
 from p2pfl_torrent.config.privacy_settings import (
     check_privacy,
     privacy_terms,
@@ -193,6 +194,7 @@ class PeerConfig:
             )
         self._check_num_updates(aggregator)
         check_privacy(self, aggregator)
+        check_metrics(self, aggregator)
         return self
 
     def _check_num_updates(self, aggregator: Aggregator) -> None:
@@ -436,6 +438,8 @@ class PeerConfig:
             admission=self.admission_terms(),
             privacy=privacy_terms(self),
             secure_sums=secure_sums,
+            compared=spec.compared,
+            metrics=metric_terms(self),
             start_weights=federate.start_weights,
         )
         return terms.within_bounds()

@@ -8,9 +8,10 @@ import re
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.errors import shorten
 from p2pfl_torrent.core.genesis import Terms, difference
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
-from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tensors import FROZEN_HASH, ModelSpec, TensorSpec
 
 MAX_OUTLINE = 4096
 """Most bytes for the list of tensors in a genesis: about 100 tensors, which is enough to find the
@@ -41,7 +42,7 @@ _KEYS = {
     "rounds.fill_max_age": "bittorrent.fill_max_age",
     "rounds.fill": "bittorrent.fill",
     "rounds.fill_decay": "bittorrent.fill_decay",
-}  # all other terms of `rounds` and `aggregation` have the name of their key in `federate`
+}  # all other terms of `rounds`, `aggregation` and `metrics` are named as their key in `federate`
 
 
 class ModelOutline(msgspec.Struct, frozen=True, array_like=True):
@@ -112,6 +113,7 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
         theirs,
         model=ours.model,
         layout=ours.layout,
+        compared=ours.compared,
         admission=admission,
         compression=_as_configured(theirs.compression),
     )
@@ -119,16 +121,39 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     text = difference(msgspec.structs.replace(ours, compression=configured), alike)
     for path, key in _KEYS.items():
         text = re.sub(rf"(^|; ){re.escape(path)} is ", rf"\g<1>{key} is ", text)
-    found = [re.sub(r"(^|; )(?:rounds|aggregation)\.", r"\g<1>federate.", text)] if text else []
+    found = (
+        [re.sub(r"(^|; )(?:rounds|aggregation|metrics)\.", r"\g<1>federate.", text)] if text else []
+    )
     if ours.admission.allowed != theirs.admission.allowed:
         found.append("security.allow differs")
     if ours.compression != theirs.compression and configured == alike.compression:
         found.append("the swarm there was started by another version of p2pfl-torrent")
+    found += _frozen_differences(dict(ours.compared), dict(theirs.compared))
     if ours.model != theirs.model:
         found.append(_model_difference(ours.model, theirs.model))
     elif ours.layout != theirs.layout and ours.architecture == theirs.architecture:
         found.append(_layout_difference(ours.architecture))
     return "; ".join(found)
+
+
+def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[str]:
+    """Describe how two values of ``ModelSpec.compared`` differ."""
+    here, there = ours.pop(FROZEN_HASH, None), theirs.pop(FROZEN_HASH, None)
+    found = [
+        f"{shorten(key)} is {ours.get(key, 'unset')} here and "
+        f"{shorten(theirs.get(key, 'unset'))} there"
+        for key in sorted(ours.keys() | theirs.keys())
+        if ours.get(key) != theirs.get(key)
+    ]
+    if here != there and None in (here, there):
+        where = "there" if here is None else "here"
+        return [f"frozen weights are compared only {where} (chunk.frozen)"]
+    if here != there:
+        found.append(
+            "the frozen weights differ (they need the same base model, dtype, and seed of new "
+            "layers, or chunk.frozen: local at every peer)"
+        )
+    return found
 
 
 def _as_configured(compression: str) -> str:

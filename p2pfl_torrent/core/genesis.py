@@ -21,6 +21,7 @@ from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionT
 from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
 from p2pfl_torrent.core.secure_sums.sum_group import SecureSumTerms
+from p2pfl_torrent.core.shared_metrics import MetricTerms
 
 MAX_GENESIS_BYTES = 32768
 _FOUNDING_BYTES = 256  # of a genesis without its terms: run id, creator and hash
@@ -133,6 +134,8 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         admission: which peers may take part; not encoded for an open swarm.
         privacy: how updates are clipped and get noise; None, for neither, is not encoded.
         secure_sums: None, if updates are not masked, is not encoded.
+        compared: as ``ModelSpec.compared``; not encoded if it is empty.
+        metrics: None, if none are shared, is not encoded.
         start_weights: "same" if every peer must bring the initial weights; "first", if the first
             peer sends them, is not encoded.
     """
@@ -156,6 +159,8 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     privacy: PrivacyTerms | None = None
     secure_sums: SecureSumTerms | None = None
     start_weights: Literal["first", "same"] = "first"
+    compared: tuple[tuple[str, str], ...] = ()
+    metrics: MetricTerms | None = None
 
     def with_schedule(self, rounds: RoundTerms) -> Terms:
         """Return a copy with the number of rounds and the time-outs of ``rounds``."""

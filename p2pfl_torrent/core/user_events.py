@@ -143,6 +143,10 @@ class RoundReport:
             because ``federate.secure_range`` is too large for them.
         group: the number of this peer's group, if the swarm has groups; None otherwise. ``owners``
             and ``expected`` are then about that group alone.
+        shared_metrics: the members' means of ``federate.shared_metrics``, weighted like the model.
+            A metric that no member has passed is missing.
+        best_round: the round that ended with the best ``federate.best_metric`` so far, 0 for the
+            start weights; None if none was scored. A round's model is scored in the next round.
     """
 
     round: int
@@ -180,6 +184,8 @@ class RoundReport:
     values_cut: int = 0
     rounded_to_zero: bool = False
     group: int | None = None
+    shared_metrics: Mapping[str, float] = field(default_factory=dict)
+    best_round: int | None = None
 
     @property
     def counted(self) -> tuple[PeerId, ...]:

@@ -2,81 +2,229 @@
 
 from __future__ import annotations
 
+import atexit
 import math
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Iterator, Mapping, Sized
+from dataclasses import dataclass
+from typing import Any
 
-from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_events import RoundReport
-from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.peer import Peer
+from p2pfl_torrent.learning.rank_group import count_ranks
+from p2pfl_torrent.learning.state import Module, Optimizer
+from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.user_warnings import warn_user
+
+
+@dataclass(frozen=True, slots=True)
+class Training:
+    """What a trainer is about to do.
+
+    Attributes:
+        data: the training set.
+        epoch: steps per epoch; infinite if the trainer does not know.
+        total: steps after which the trainer stops; infinite if it has no limit.
+        processes: number of processes that the trainer uses.
+        step: steps that the trainer has done, according to the checkpoint that it has loaded.
+        skip: advances the trainer's step and its schedule by so many steps.
+    """
+
+    model: Module
+    data: object
+    epoch: float
+    total: float
+    processes: int = 1
+    step: int = 0
+    skip: Callable[[int], object] = lambda steps: None
+    optimizer: Optimizer | None = None
+    uses_deepspeed: bool = False
 
 
 class ExchangeSchedule:
     """Divides a trainer's steps into rounds, and exchanges the model at the end of each.
 
+    Round r ends at step r times the steps of a round, if the trainer plans steps for all rounds.
+
     Args:
+        peer: a peer that has joined, or the configuration of one to run during the training.
         steps_per_round: None for an epoch.
         num_samples: the update's weight in the average; None for the size of the training set.
+        options: arguments for the peer that is made from a configuration.
 
     Attributes:
         reports: the reports of all rounds so far.
+        step_count: the trainer's steps, with those that it has skipped.
+        is_over: whether the swarm's last round is over, so that training should stop.
     """
 
-    def __init__(self, peer: Peer, steps_per_round: int | None, num_samples: int | None) -> None:
-        self._peer = peer
+    def __init__(
+        self,
+        peer: Peer | DistributedPeer | PeerConfig,
+        steps_per_round: int | None,
+        num_samples: int | None,
+        options: Mapping[str, Any] | None = None,
+    ) -> None:
+        self._joins = isinstance(peer, PeerConfig)
+        if not self._joins and not isinstance(peer, (Peer, DistributedPeer)):
+            raise ConfigError(f"The callback got {quoted(peer)}: give it a PeerConfig or a Peer.")
+        self._options = dict(options or {})
+        for name in self._options:
+            if not self._joins or name not in ("evaluate", "calibration", "on_address"):
+                raise ConfigError(
+                    f"This callback takes no {name}: give it to a Peer, and pass that."
+                )
+        self.config = peer if isinstance(peer, PeerConfig) else peer.config
+        self._peer = None if isinstance(peer, PeerConfig) else peer
         self._steps_per_round = steps_per_round
         self._num_samples = num_samples
-        self._rounds = peer.rounds()
-        self._steps, self._samples, self._steps_done = 1, 0, 0
-        self._is_over = False
+        self._training: Training  # from `begin` on
+        self._rounds: Iterator[int]
+        self._round = self._samples = self._round_begin = self._round_end = 0
+        self._steps = 1
+        self._evaluated: dict[str, float] = {}
+        self._has_finished_before = False
         self.reports: list[RoundReport] = []
+        self.step_count = 0
+        self.is_over = False
 
-    def begin(
-        self, model: Module, data: object, *, epoch: float, total: float, processes: int
-    ) -> None:
-        """Check, before the training begins, that the trainer's settings fit the swarm's.
+    @property
+    def peer(self) -> Peer | DistributedPeer:
+        """The peer, once the training has begun."""
+        assert self._peer is not None
+        return self._peer
 
-        Args:
-            data: the training set.
-            epoch: steps per epoch; infinite if the trainer does not know.
-            total: steps after which the trainer stops; infinite if it has no limit.
-            processes: number of processes that the trainer uses.
+    # --- the beginning -----------------------------------------------------------------------
+
+    def begin(self, training: Training) -> None:
+        """Join the swarm if need be, and bring the model and the trainer to the current round.
 
         Raises:
-            ConfigError: they do not fit. The message says what to change.
+            ConfigError: the trainer's settings do not fit the swarm's.
         """
-        if processes > 1:
+        self._training, self.step_count = training, training.step
+        self._check_trainer()
+        self._measure_round()
+        if self._joins:
+            self._check_steps_left(1, training.total)
+            self._join()
+        try:
+            self._rounds = self.peer.rounds()
+            self._begin_round(is_first=True)
+            self._has_finished_before = self.is_over
+            self._restore_start()
+        except BaseException:
+            self.close()
+            raise
+
+    def _check_trainer(self) -> None:
+        training, peer = self._training, self._peer
+        if training.uses_deepspeed:
+            problem = "DeepSpeed keeps copies of the weights, which undo each average: use FSDP2."
+            if self._joins:
+                raise ConfigError(problem)
+            warn_user(problem)
+        if self._joins and training.processes != count_ranks():
             raise ConfigError(
-                f"The trainer uses {processes} processes, but a peer needs a single one: start a "
-                "peer for each device instead."
+                f"The trainer uses {training.processes} processes, but torch.distributed has "
+                f"{count_ranks()}: train with DDP or FSDP2 on all ranks, or in one process."
             )
-        if not any(part is self._peer.model for part in model.modules()):
+        if self._joins or peer is None:
+            return
+        if training.processes > 1 and isinstance(peer, Peer):
+            raise ConfigError(
+                f"The trainer uses {training.processes} processes, but a Peer needs a single one: "
+                "give the callback the configuration instead."
+            )
+        if not any(part is peer.model for part in training.model.modules()):
             raise ConfigError(
                 "The trainer trains another model than the peer exchanges: pass the same to both."
             )
-        steps = epoch if self._steps_per_round is None else self._steps_per_round
+        if isinstance(peer, Peer):
+            try:
+                peer._model.arrays()
+            except ConfigError as error:
+                raise ConfigError(
+                    f"{error} The model was rebuilt after the peer was created, for instance with "
+                    "an adapter: give the callback the configuration instead."
+                ) from None
+
+    def _measure_round(self) -> None:
+        training = self._training
+        steps = training.epoch if self._steps_per_round is None else self._steps_per_round
         if not 1 <= steps < math.inf:
             raise ConfigError(
                 "A round has no known length: pass steps_per_round=... (1 or more) to the callback."
             )
+        self._steps = int(steps)
         if self._num_samples is not None:
             self._samples = self._num_samples
-        elif isinstance(data, Sized):
-            self._samples = len(data)
+        elif isinstance(training.data, Sized):
+            self._samples = len(training.data)
         else:
             raise ConfigError(
                 "The training set has no length: pass num_samples=... to the callback."
             )
-        self._steps = int(steps)
-        if next(self._rounds, None) is None:
-            raise ConfigError("The swarm's last round is over, and nothing is left to train.")
-        now = self._peer.statistics()
-        rounds = now.total_rounds - now.round + 1
-        if total // steps < rounds:
+
+    def _check_steps_left(self, round: int, steps: float) -> None:
+        rounds = self.config.federate.total_round_num - round + 1
+        if steps < rounds * self._steps:
             raise ConfigError(
-                f"The trainer would stop after {total:g} steps, but the swarm's {rounds} rounds "
+                f"The trainer would stop after {steps:g} steps, but the swarm's {rounds} rounds "
                 f"take {rounds * self._steps}: let it train longer. It stops after the last round."
             )
+
+    def _join(self) -> None:
+        if self._peer is not None and self._peer.model is self._training.model:
+            return  # the trainer begins again after an error, for instance with a smaller batch
+        self.close()
+        config = self.config
+        if config.chunk.frozen == "auto":
+            config = config.with_values(chunk__frozen="compare")
+        peer = DistributedPeer(
+            config, self._training.model, optimizer=self._training.optimizer, **self._options
+        )
+        self._peer = peer.__enter__()
+        atexit.register(self.close)  # not every trainer tells its callbacks of an error
+
+    def _restore_start(self) -> None:
+        """Undo what was loaded into the model since the peer joined."""
+        is_new = self._round == 1 and not self._training.step
+        if is_new and not self._joins:
+            return  # the program may have loaded pretrained weights, and nothing is lost
+        if self.peer.restore_weights() and not self._training.step and not self._joins:
+            warn_user(
+                "The model was changed after the peer had joined, so the swarm's weights were "
+                "loaded again. Load other weights before you create the peer."
+            )
+
+    def _begin_round(self, *, is_first: bool = False) -> None:
+        """Skip the steps of rounds that were missed, and decide at which step this round ends."""
+        round, steps, total = next(self._rounds, None), self._steps, self._training.total
+        self.is_over, self._round = round is None, round or 0
+        self._evaluated = {}
+        if round is None:
+            return
+        last = self.config.federate.total_round_num
+        plans_all = total >= last * steps
+        if plans_all and self.step_count < round * steps:
+            if (missed := (round - 1) * steps - self.step_count) > 0:
+                self._training.skip(missed)
+                self.step_count += missed
+            end: float = round * steps
+        else:
+            # With federate.overlap, a restart can be one round behind its checkpoint.
+            if is_first and not (plans_all and self.step_count < (round + 1) * steps):
+                self._check_steps_left(round, total - self.step_count)
+            end = min(self.step_count + steps, total - (last - round) * steps)
+        self._round_begin, self._round_end = self.step_count, max(int(end), self.step_count + 1)
+
+    # --- rounds ------------------------------------------------------------------------------
+
+    @property
+    def is_between_rounds(self) -> bool:
+        """Whether a round has begun, and none of its steps is done."""
+        return not self.is_over and self.step_count == self._round_begin
 
     def step(self, loss: Callable[[], float | None]) -> bool:
         """Count one step. Returns True if the swarm's last round is over, so training should stop.
@@ -84,14 +232,50 @@ class ExchangeSchedule:
         Args:
             loss: called at the end of a round, for its report.
         """
-        if self._is_over:
+        if self.is_over:
+            if self._has_finished_before:  # a trainer may take a step before it can be stopped
+                self.peer.restore_weights()
             return True
-        self._steps_done += 1
-        self._peer.progress(self._steps_done, self._steps)
-        if self._steps_done == self._steps:
-            self._steps_done = 0
+        self.step_count += 1
+        self.peer.progress(self.step_count - self._round_begin, self._round_end - self._round_begin)
+        if self.step_count >= self._round_end:
             value = loss()
-            metrics = {} if value is None else {"loss": value}
-            self.reports.append(self._peer.exchange(self._samples, metrics))
-            self._is_over = next(self._rounds, None) is None
-        return self._is_over
+            metrics = self._evaluated | ({} if value is None else {"loss": value})
+            self.reports.append(self.peer.exchange(self._samples, metrics))
+            self._begin_round()
+        return self.is_over
+
+    def evaluated(self, metrics: Mapping[str, Any]) -> None:
+        """Keep the shared metrics of a validation, if it was of the swarm's model."""
+        if self.is_between_rounds:
+            shared = self.config.federate.shared_metrics
+            self._evaluated |= {name: metrics[name] for name in shared if name in metrics}
+
+    # --- the end -----------------------------------------------------------------------------
+
+    def end(self) -> None:
+        """Make sure that the model is the swarm's or warn; leave if this schedule has joined."""
+        try:
+            if not self.is_over:
+                warn_user(
+                    f"The trainer stopped in round {self._round} of "
+                    f"{self.config.federate.total_round_num}, so its model is not the swarm's "
+                    "final one. To stop early at all sites together, set federate.patience instead."
+                )
+            elif self.peer.restore_weights():
+                warn_user(
+                    "The trainer changed the model after the last round, for instance by weight "
+                    "averaging, so the swarm's final weights were loaded again."
+                )
+            if self._joins:
+                peer, self._peer = self.peer, None
+                peer.__exit__(None, None, None)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Leave the swarm at once, if this schedule has joined it and not left."""
+        atexit.unregister(self.close)
+        if self._joins and self._peer is not None:
+            peer, self._peer = self._peer, None
+            peer.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)

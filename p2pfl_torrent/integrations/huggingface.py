@@ -3,28 +3,34 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any
 
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule
-from p2pfl_torrent.peer import Peer
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.learning.lr_schedules import advance_scheduler
+from p2pfl_torrent.peer import DistributedPeer, Peer
 
 
 class HuggingFaceCallback(TrainerCallback):
     """Exchanges the model after each round, and stops the training after the swarm's last one::
 
-        with Peer(config, model) as peer:
-            Trainer(model, args, train_dataset=data, callbacks=[HuggingFaceCallback(peer)]).train()
+        trainer.add_callback(HuggingFaceCallback(config, steps_per_round=200))
+        trainer.train()
 
-    Set ``num_train_epochs`` to at least the swarm's number of rounds. With ``federate.on_merge:
-    reset``, create the optimizer yourself, and pass it to ``Peer(..., optimizer=...)`` and
-    ``Trainer(..., optimizers=...)``.
+    Let the trainer plan at least the steps of all rounds. A site that resumes, or has missed
+    rounds, gets the swarm's weights and skips to the current round's step and learning rate.
 
     Args:
+        peer: a configuration, with which the callback joins when the training begins, and leaves
+            when it ends. All ranks are then one peer, and frozen parameters are not exchanged. Or a
+            peer that has joined.
         steps_per_round: optimizer steps per round; None for an epoch.
         num_samples: the update's weight in the average; None for the size of the training set.
+        options: with a configuration: ``on_address``, ``evaluate`` and ``calibration`` of ``Peer``.
 
     Attributes:
         reports: the reports of all rounds so far.
@@ -34,11 +40,20 @@ class HuggingFaceCallback(TrainerCallback):
     """
 
     def __init__(
-        self, peer: Peer, *, steps_per_round: int | None = None, num_samples: int | None = None
+        self,
+        peer: PeerConfig | Peer | DistributedPeer,
+        *,
+        steps_per_round: int | None = None,
+        num_samples: int | None = None,
+        **options: Any,
     ) -> None:
-        self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples)
+        self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples, options)
         self.reports = self._schedule.reports
         self._loss: float | None = None
+
+    def close(self) -> None:
+        """Leave the swarm after ``train`` has raised an error. The program's end does so, too."""
+        self._schedule.close()
 
     def on_train_begin(
         self,
@@ -47,21 +62,30 @@ class HuggingFaceCallback(TrainerCallback):
         control: TrainerControl,
         **kwargs: Any,
     ) -> None:
-        """Check that the trainer's settings fit the swarm's."""
+        """Check the trainer's settings, and bring it to the swarm's current round."""
         if args.load_best_model_at_end:
             raise ConfigError(
                 "load_best_model_at_end would replace the swarm's model with one of this peer's "
-                "checkpoints: set it to False."
+                "checkpoints: set it to False. federate.best_metric keeps the swarm's best model."
             )
         loader = kwargs["train_dataloader"]
-        batches = len(loader) if hasattr(loader, "__len__") else math.inf
-        self._schedule.begin(
+        try:
+            epoch: float = math.ceil(len(loader) / args.gradient_accumulation_steps)
+        except TypeError:  # a stream
+            epoch = math.inf
+        training = Training(
             kwargs["model"],
             loader.dataset,
-            epoch=-(-batches // args.gradient_accumulation_steps),
+            epoch=epoch,
             total=state.max_steps,
             processes=args.world_size,
+            step=state.global_step,
+            skip=partial(_skip, state, kwargs["lr_scheduler"]),
+            optimizer=kwargs["optimizer"],
+            uses_deepspeed=bool(args.deepspeed or getattr(args, "deepspeed_plugin", None)),
         )
+        self._schedule.begin(training)
+        control.should_training_stop |= self._schedule.is_over
 
     def on_step_end(
         self,
@@ -70,9 +94,24 @@ class HuggingFaceCallback(TrainerCallback):
         control: TrainerControl,
         **kwargs: Any,
     ) -> None:
-        """Exchange the model at the end of a round."""
-        if self._schedule.step(lambda: self._loss):
+        """Exchange the model at the end of a round, and validate the result if that is shared."""
+        schedule = self._schedule
+        if schedule.step(lambda: self._loss):
             control.should_training_stop = True
+        elif schedule.is_between_rounds and args.eval_strategy != "no":
+            shared = schedule.config.federate.shared_metrics
+            control.should_evaluate |= any(name.startswith("eval_") for name in shared)
+
+    def on_evaluate(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        metrics: dict[str, float] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        """Remember the metrics to share in this round."""
+        self._schedule.evaluated(metrics or {})
 
     def on_log(
         self,
@@ -84,3 +123,18 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """Remember the latest loss for the next report."""
         self._loss = (logs or {}).get("loss", self._loss)
+
+    def on_train_end(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **kwargs: Any,
+    ) -> None:
+        """Make sure that the model is the swarm's, and leave if this callback has joined."""
+        self._schedule.end()
+
+
+def _skip(state: TrainerState, scheduler: Any, steps: int) -> None:
+    state.global_step += steps
+    advance_scheduler(scheduler, steps)

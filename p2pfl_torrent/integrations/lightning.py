@@ -3,25 +3,26 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.strategies import DeepSpeedStrategy
 
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule
-from p2pfl_torrent.peer import Peer
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.learning.lr_schedules import advance_scheduler
+from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.user_warnings import warn_user
 
 
 class LightningCallback(Callback):
     """Exchanges the model after each round, and stops the training after the swarm's last one::
 
-        with Peer(config, module) as peer:
-            Trainer(max_epochs=-1, callbacks=[LightningCallback(peer)]).fit(module, loader)
+        Trainer(max_epochs=-1, callbacks=[LightningCallback(config)]).fit(module, loader)
 
-    If the peer gets only a part of the module, only that part is exchanged.
-
-    Args:
-        steps_per_round: batches per round; None for an epoch.
-        num_samples: the update's weight in the average; None for the size of the training set.
+    Args: as ``HuggingFaceCallback``, but ``steps_per_round`` counts batches. If it gets a peer
+        that has only a part of the module, only that part is exchanged.
 
     Attributes:
         reports: the reports of all rounds so far.
@@ -31,23 +32,47 @@ class LightningCallback(Callback):
     """
 
     def __init__(
-        self, peer: Peer, *, steps_per_round: int | None = None, num_samples: int | None = None
+        self,
+        peer: PeerConfig | Peer | DistributedPeer,
+        *,
+        steps_per_round: int | None = None,
+        num_samples: int | None = None,
+        **options: Any,
     ) -> None:
-        self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples)
+        self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples, options)
         self.reports = self._schedule.reports
+        self._loaded_batches: int | None = None
+        self._is_training = False
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the number of batches so far, for the trainer's checkpoints."""
+        return {"batches": self._schedule.step_count}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Take the number of batches from a checkpoint."""
+        self._loaded_batches = state_dict["batches"]
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Check that the trainer's settings fit the swarm's."""
-        epoch = trainer.num_training_batches
+        """Check the trainer's settings, and bring it to the swarm's current round."""
+        epoch, parts = trainer.num_training_batches, trainer.accumulate_grad_batches
         epochs = math.inf if trainer.max_epochs in (None, -1) else trainer.max_epochs
         steps = math.inf if trainer.max_steps == -1 else trainer.max_steps
-        self._schedule.begin(
+        batches, self._loaded_batches = self._loaded_batches, None
+        training = Training(
             pl_module,
             getattr(trainer.train_dataloader, "dataset", None),
             epoch=epoch,
-            total=min(epochs * epoch, steps * trainer.accumulate_grad_batches),
+            total=min(epochs * epoch, steps * parts),
             processes=trainer.world_size,
+            step=batches if trainer.ckpt_path and batches else trainer.global_step * parts,
+            skip=partial(_skip, trainer),
+            optimizer=trainer.optimizers[0] if len(trainer.optimizers) == 1 else None,
+            uses_deepspeed=isinstance(trainer.strategy, DeepSpeedStrategy),
         )
+        self._schedule.begin(training)
+        self._is_training = True
+        if self._schedule.is_over:
+            _stop(trainer)
 
     def on_train_batch_end(
         self,
@@ -61,4 +86,58 @@ class LightningCallback(Callback):
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         parts = trainer.accumulate_grad_batches  # Lightning divides the loss by this
         if self._schedule.step(lambda: None if loss is None else parts * float(loss)):
-            trainer.should_stop = True
+            _stop(trainer)
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Remember the metrics to share in this round."""
+        if self._is_training and not trainer.sanity_checking:
+            self._schedule.evaluated(trainer.callback_metrics)
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Make sure that the model is the swarm's, and leave if this callback has joined.
+
+        Callbacks that average weights have written the model by now.
+        """
+        if not self._is_training:  # the checkpoint had no step left to train
+            self.on_train_start(trainer, pl_module)
+        self._is_training = False
+        self._schedule.end()
+
+    def on_exception(
+        self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
+    ) -> None:
+        """Leave the swarm at once, if this callback has joined it."""
+        self._is_training = False
+        self._schedule.close()
+
+    def on_test_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Warn if the trainer has loaded a checkpoint, such as its best, over the final model."""
+        if trainer.ckpt_path and self._schedule.is_over and not self._is_training:
+            warn_user(
+                f"The trainer has loaded {trainer.ckpt_path}, so the model may no longer be the "
+                "swarm's final one. To keep that, pass the model to the trainer, and no ckpt_path."
+            )
+
+    on_validation_start = on_predict_start = on_test_start
+
+
+def _stop(trainer: Trainer) -> None:
+    trainer.should_stop = True
+    trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0  # or it trains on
+
+
+def _skip(trainer: Trainer, batches: int) -> None:
+    """Advance the trainer's step, epoch and schedulers, for which Lightning has no method."""
+    epoch, parts = trainer.num_training_batches, trainer.accumulate_grad_batches
+    epochs, rest = (0, batches) if epoch == math.inf else divmod(batches, int(epoch))
+    steps = rest // parts + (epochs and epochs * math.ceil(epoch / parts))
+    loop = trainer.fit_loop.epoch_loop
+    loop.automatic_optimization.optim_progress.optimizer.step.total.completed += steps
+    loop.manual_optimization.optim_step_progress.total.completed += steps
+    loop._batches_that_stepped += steps  # the step in logs
+    progress = trainer.fit_loop.epoch_progress.current
+    for counter in ("ready", "started", "processed", "completed"):
+        setattr(progress, counter, getattr(progress, counter) + epochs)
+    for config in trainer.lr_scheduler_configs:
+        count = steps if config.interval == "step" else epochs
+        advance_scheduler(config.scheduler, count // config.frequency)

@@ -8,7 +8,7 @@ adds to the state_dict is not. Names are those of the state_dict without the wra
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 import numpy as np
@@ -60,6 +60,7 @@ def describe(
     include: Sequence[str] = ("*",),
     exclude: Sequence[str] = (),
     norm_policy: NormPolicy = "average",
+    frozen: Collection[str] = (),
 ) -> ModelSpec:
     """Return the spec of the tensors that are exchanged, in state_dict order.
 
@@ -71,18 +72,19 @@ def describe(
         include: glob patterns for names in the state_dict.
         exclude: glob patterns for names to leave out of these.
         norm_policy: see `NormPolicy`.
+        frozen: further names to leave out.
 
     Raises:
         ConfigError: no tensor is left, a pattern matches no name, or a tensor cannot be exchanged
             because of its dtype, layout or device, or because the state_dict has a copy of it.
     """
-    state = _state(model)
+    state = named_tensors(model)
     for pattern in (*include, *exclude):
         if state and not any(fnmatchcase(name, pattern) for name in state):
             raise ConfigError(f"{quoted(pattern)} matches no tensor{_suggestion(pattern, state)}.")
     unwrapped = name_unwrapper(model)
     withheld = {unwrapped(name) for name in local_only_names(model, norm_policy)}
-    withheld |= {name for name in state if _matches(name, exclude)}
+    withheld |= {name for name in state if _matches(name, exclude)} | set(frozen)
     parameters = _storage_addresses(model.parameters())
     owned = parameters | _storage_addresses(model.buffers())
     tensors = []
@@ -107,7 +109,7 @@ def explain_mismatch(model: nn.Module, spec: ModelSpec) -> str | None:
 
     Further tensors of the model are no difference: they are not exchanged.
     """
-    state = _state(model)
+    state = named_tensors(model)
     for expected in spec.tensors:
         tensor = state.get(expected.name)
         if tensor is None:
@@ -186,7 +188,8 @@ def load_arrays(model: nn.Module, spec: ModelSpec, arrays: Arrays) -> None:
             target[rows].copy_(_to_tensor(array[rows]))
 
 
-def _state(model: nn.Module) -> dict[str, torch.Tensor]:
+def named_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the tensors of the state_dict, by their names without wrappers."""
     unwrapped = name_unwrapper(model)
     return {
         unwrapped(name): value
@@ -206,7 +209,7 @@ def _checked_state(model: nn.Module, spec: ModelSpec) -> dict[str, torch.Tensor]
     mismatch = explain_mismatch(model, spec)
     if mismatch is not None:
         raise ConfigError(mismatch)
-    return _state(model)
+    return named_tensors(model)
 
 
 def _on_cpu(tensor: torch.Tensor) -> torch.Tensor:
@@ -326,3 +329,21 @@ def changing_names(model: nn.Module, spec: ModelSpec) -> list[str]:
     trainable = [name for name, each in model.named_parameters() if each.requires_grad]
     statistics = [n for n, _ in model.named_buffers() if n.rpartition(".")[2] in RUNNING_STATISTICS]
     return [name for name in map(unwrapped, (*trainable, *statistics)) if name not in exchanged]
+
+
+def forgotten_names(
+    model: nn.Module,
+    spec: ModelSpec,
+    include: Sequence[str],
+    exclude: Sequence[str],
+    norm_policy: NormPolicy,
+) -> list[str]:
+    """Return the trainable parameters that are left out only because ``include`` lacks them."""
+    local = set(map(name_unwrapper(model), local_only_names(model, norm_policy)))
+    return [
+        name
+        for name in changing_names(model, spec)
+        if name.rpartition(".")[2] not in RUNNING_STATISTICS
+        and name not in local
+        and not _matches(name, [*include, *exclude])
+    ]

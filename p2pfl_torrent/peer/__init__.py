@@ -9,8 +9,9 @@ if TYPE_CHECKING:
     from p2pfl_torrent.learning.scaffold import Scaffold
     from p2pfl_torrent.peer.async_peer import AsyncPeer
     from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
+    from p2pfl_torrent.peer.distributed_peer import DistributedPeer
 
-__all__ = ["AsyncPeer", "GradientStats", "Peer", "PeerStoppedError", "Scaffold"]
+__all__ = ["AsyncPeer", "DistributedPeer", "GradientStats", "Peer", "PeerStoppedError", "Scaffold"]
 
 
 def __getattr__(name: str) -> Any:
@@ -25,6 +26,8 @@ def __getattr__(name: str) -> Any:
         from p2pfl_torrent.learning import scaffold as module
     elif name == "AsyncPeer":
         from p2pfl_torrent.peer import async_peer as module
+    elif name == "DistributedPeer":
+        from p2pfl_torrent.peer import distributed_peer as module
     else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(module, name)

@@ -80,7 +80,7 @@ class Peer:
     ) -> None:
         config = config.checked()
         feed = EventFeed()
-        self._model = LocalModel(
+        self._model = self._make_local_model(
             config,
             model,
             evaluate=evaluate,
@@ -108,6 +108,9 @@ class Peer:
         self._scope = trio.CancelScope()
         self._error: BaseException | None = None
         self._progress_at = 0.0
+
+    def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
+        return LocalModel(config, model, **options)
 
     # --- the network's thread ----------------------------------------------------------------
 
@@ -242,6 +245,11 @@ class Peer:
         return self._node.peer_id
 
     @property
+    def config(self) -> PeerConfig:
+        """This peer's configuration."""
+        return self._node.config
+
+    @property
     def model(self) -> Module:
         """The model whose weights are exchanged."""
         return self._model.model
@@ -255,7 +263,8 @@ class Peer:
         """Yield the number of each round to train, until the last. Call ``exchange`` once for each.
 
         Numbers are skipped when this peer catches up with the others. A number is repeated if no
-        other member took part. The rounds end early if ``privacy.max_epsilon`` is reached.
+        other member took part. The rounds end early if ``privacy.max_epsilon`` is reached,
+        or by ``federate.patience``.
         """
         return self._node.rounds()
 
@@ -288,6 +297,18 @@ class Peer:
         )
         self._issue_warnings()
         return report
+
+    def restore_weights(self) -> bool:
+        """Load the weights that this round starts from again, or the final ones after the last.
+
+        Call this after you have loaded a checkpoint of your own in the block. It does nothing if
+        only the model had those weights, as in a round that is repeated.
+
+        Returns:
+            Whether the model was changed.
+        """
+        self._running_token()
+        return self._model.restore(self._node.start_weights(), self._node.own_controls())
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> None:
         try:

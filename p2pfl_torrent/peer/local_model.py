@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from p2pfl_torrent.config import ChunkSection, PeerConfig, learning_warnings, privacy_warnings
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.user_events import RoundReport, WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
+from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names, hash_tensors
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import (
@@ -22,8 +26,8 @@ from p2pfl_torrent.learning.state import (
     Optimizer,
     changing_names,
     describe,
+    forgotten_names,
     load_arrays,
-    snapshot,
     to_arrays,
     weights_hash,
 )
@@ -34,6 +38,7 @@ from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.round_exchange import ExchangeResult, FinalWeights
 from p2pfl_torrent.peer.user_warnings import warn_user
 from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store.spilled_arrays import copy_arrays
 from p2pfl_torrent.wording import joined
 
 Evaluate = Callable[[Module], Mapping[str, float]]
@@ -103,9 +108,12 @@ class LocalModel:
             warn_user(warning)
         self.model = model
         self._exchanged = _exchanged_module(config, model)
-        self.spec, self.architecture = _describe(config.chunk, self._exchanged)
-        if optimizer is not None and trains_copies(optimizer, self._exchanged, self.spec):
-            warn_user(f"The optimizer's parameters are not the model's. {COPY_BACK}")
+        self._frozen: list[str] = []  # names of the frozen tensors that are left out
+        self.spec, self.architecture = self._describe(config.chunk)
+        self._add_compared(config.chunk)
+        if optimizer is not None:
+            self._check_optimizer(optimizer)
+        self._state_dir = config.storage.state_dir
         self._emit = emit
         self._evaluate = evaluate
         self._optimizer = optimizer
@@ -113,15 +121,75 @@ class LocalModel:
         self._calibration = calibration if config.chunk.norm_policy == "recalibrate" else None
         self._controls = controls
         self._given = b""  # hash of the weights that the user last got from the peer
+        self._loaded: tuple[Arrays, Arrays | None] | None = None  # the arguments of that `load`
+
+    def _describe(self, chunk: ChunkSection) -> tuple[ModelSpec, Architecture]:
+        """Describe the model's exchanged tensors and its architecture.
+
+        Raises:
+            ConfigError: the model cannot be exchanged.
+        """
+        model = self._exchanged
+        if not isinstance(model, Module):
+            raise ConfigError(f"The model is {quoted(model)}: it must be a torch.nn.Module.")
+        try:
+            self._frozen = frozen_names(model) if chunk.frozen in ("compare", "local") else []
+            spec = describe(
+                model,
+                include=chunk.include,
+                exclude=chunk.exclude,
+                norm_policy=chunk.norm_policy,
+                frozen=self._frozen,
+            )
+            return spec, architecture_of(model, spec)
+        except P2PFLError:
+            raise
+        except Exception as error:  # a module's state_dict() may return anything
+            raise ConfigError(
+                f"This {type(model).__name__} cannot be exchanged ({type(error).__name__}: "
+                f"{shorten(str(error))}): give the module inside that holds the weights."
+            ) from error
+
+    def _add_compared(self, chunk: ChunkSection) -> None:
+        """Add to the spec what peers compare of the rest, and warn if some of that is trained."""
+        model = self._exchanged
+        if names := forgotten_names(
+            model, self.spec, chunk.include, chunk.exclude, chunk.norm_policy
+        ):
+            warn_user(
+                f"chunk.include leaves out {_listed(names)}, which this site trains, so the sites' "
+                "models will differ. Use chunk.frozen: compare instead, or confirm this in "
+                "chunk.exclude."
+            )
+        compared = adapter_settings(model) if self._frozen else {}
+        self._frozen = [
+            n for n in self._frozen if not any(fnmatchcase(n, p) for p in chunk.exclude)
+        ]
+        if self._frozen and chunk.frozen == "compare":
+            compared[FROZEN_HASH] = self._hash_frozen(self._frozen)
+        self.spec = msgspec.structs.replace(self.spec, compared=tuple(compared.items()))
+
+    def _hash_frozen(self, names: Sequence[str]) -> str:
+        return hash_tensors(self._exchanged, names)
+
+    def _check_optimizer(self, optimizer: Optimizer) -> None:
+        if trains_copies(optimizer, self._exchanged, self.spec):
+            warn_user(f"The optimizer's parameters are not the model's. {COPY_BACK}")
 
     def arrays(self) -> dict[str, Array]:
         """Return the exchanged tensors. CPU tensors are views of the model, not copies."""
+        if self._frozen and (names := set(self._frozen) - set(frozen_names(self._exchanged))):
+            message = (
+                f"This site now trains {_listed(sorted(names))}, but what was frozen at the start "
+                "is not exchanged, so the sites' models will differ. Set chunk.frozen: send."
+            )
+            self._emit(WarningIssued("unfrozen", message))
         arrays = to_arrays(self._exchanged, self.spec)
         return arrays if self._controls is None else {**arrays, **self._controls.controls()}
 
     def copy(self) -> dict[str, Array]:
         """Return a copy of the exchanged tensors."""
-        return snapshot(self._exchanged, self.spec)
+        return copy_arrays(self.spec, to_arrays(self._exchanged, self.spec), self._state_dir)
 
     def begin(self, round: int, arrays: Arrays, own_controls: Arrays | None) -> None:
         """Write the weights with which this peer joins into the model.
@@ -138,13 +206,25 @@ class LocalModel:
         if self._calibration is not None:
             local = [name for name in local if name.rpartition(".")[2] not in RUNNING_STATISTICS]
         if local:
-            more = [f"{len(local) - MAX_NAMED} more"] if len(local) > MAX_NAMED else []
             message = (
                 f"The model has the swarm's weights of round {round - 1}, except for "
-                f"{joined([*local[:MAX_NAMED], *more])}: what is not exchanged is not restored. "
+                f"{_listed(local)}: what is not exchanged is not restored. "
                 "Unless your program loads it from a file of its own, it has its initial values."
             )
             self._emit(WarningIssued("not restored", message))
+
+    def restore(self, start: Arrays, own_controls: Arrays | None) -> bool:
+        """Write the weights that the user last got again; return whether the model had others.
+
+        Args: as ``begin``, for the current round. They are used after a round without an average.
+        """
+        if self._hash() == self._given:
+            return False
+        if self._loaded is None and model_hash(self.spec, start) != self._given:
+            return False  # those weights were only in the model
+        self.load(*self._loaded or (start, own_controls))
+        self._recalibrate()
+        return True
 
     def end(self, final: FinalWeights, *, has_failed: bool) -> None:
         """Write the swarm's last weights into the model, or warn that it holds others.
@@ -173,7 +253,7 @@ class LocalModel:
         """Write weights into the model, in place; the arguments are those of ``begin``."""
         weights = {tensor.name: arrays[tensor.name] for tensor in self.spec.tensors}
         load_arrays(self._exchanged, self.spec, weights)
-        self._given = model_hash(self.spec, weights)
+        self._given, self._loaded = model_hash(self.spec, weights), (arrays, own_controls)
         if self._controls is not None:
             self._controls.begin(arrays, own_controls)
 
@@ -210,7 +290,7 @@ class LocalModel:
         report = replace(result.report, loss_before=before[0], accuracy_before=before[1])
         try:
             if result.weights is None:
-                self._given = self._hash() or b""
+                self._given, self._loaded = self._hash() or b"", None
             else:
                 self._prepare_optimizer()
                 try:
@@ -258,23 +338,6 @@ def _exchanged_module(config: PeerConfig, model: Module) -> Module:
     return inner
 
 
-def _describe(chunk: ChunkSection, model: Module) -> tuple[ModelSpec, Architecture]:
-    """Describe a model's exchanged tensors and its architecture.
-
-    Raises:
-        ConfigError: the model cannot be exchanged.
-    """
-    if not isinstance(model, Module):
-        raise ConfigError(f"The model is {quoted(model)}: it must be a torch.nn.Module.")
-    try:
-        spec = describe(
-            model, include=chunk.include, exclude=chunk.exclude, norm_policy=chunk.norm_policy
-        )
-        return spec, architecture_of(model, spec)
-    except P2PFLError:
-        raise
-    except Exception as error:  # a module's state_dict() may return anything
-        raise ConfigError(
-            f"This {type(model).__name__} cannot be exchanged ({type(error).__name__}: "
-            f"{shorten(str(error))}): give the module inside that holds the weights."
-        ) from error
+def _listed(names: Sequence[str]) -> str:
+    more = [f"{len(names) - MAX_NAMED} more"] if len(names) > MAX_NAMED else []
+    return joined([*names[:MAX_NAMED], *more])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,7 +11,14 @@ from p2pfl_torrent.core.errors import P2PFLError, quoted
 from p2pfl_torrent.core.model.chunking import safetensors_header
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
 from p2pfl_torrent.core.model.server_optimizers import MOMENT_SUFFIXES
-from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, array_bytes
+from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, array_bytes
+from p2pfl_torrent.core.shared_metrics import (
+    BEST_ROUND,
+    BEST_VALUE,
+    MEANS,
+    MetricTerms,
+    read_standing,
+)
 from p2pfl_torrent.store import check_format, load_genesis, replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import recorded_hash
@@ -42,8 +50,10 @@ class ExportedModel:
     has_tied_names: bool
 
 
-def export_model(state_dir: Path, output: Path, *, prefix: str = "") -> ExportedModel:
-    """Write the model of the last round. The peer may be running.
+def export_model(
+    state_dir: Path, output: Path, *, best: bool = False, prefix: str = ""
+) -> ExportedModel:
+    """Write the model of the last round, or of the best one. The peer may be running.
 
     Args:
         prefix: write only the tensors whose names begin with this, and leave it out of the names.
@@ -63,8 +73,15 @@ def export_model(state_dir: Path, output: Path, *, prefix: str = "") -> Exported
     stored = load_spec(state_dir)
     spec = stored or spec_of_file(files[round])
     spec.validate()
-    expected = None if stored is None else recorded_hash(state_dir, round)
-    arrays = read_checkpoint(files[round], spec, expected)
+
+    def read(round: int) -> Arrays:
+        expected = None if stored is None else recorded_hash(state_dir, round)
+        return read_checkpoint(files[round], spec, expected)
+
+    arrays = read(round)
+    if best:
+        round = _best_round(genesis.terms.metrics, round, arrays, files)
+        arrays = read(round)
     tensors = _by_exported_name(spec, prefix, is_adapter=output.name == ADAPTER_FILE)
     shapes = {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
     header, order = safetensors_header(shapes, {"format": "pt"})
@@ -77,10 +94,22 @@ def export_model(state_dir: Path, output: Path, *, prefix: str = "") -> Exported
     return ExportedModel(round, has_tied_names=stored is not None)
 
 
+def _best_round(terms: MetricTerms | None, last: int, state: Arrays, kept: Collection[int]) -> int:
+    best = None if terms is None else read_standing(terms, last, state).best_round
+    if best is None:
+        raise ExportError("This run has scored no round by a federate.best_metric: omit --best.")
+    if best not in kept:
+        raise ExportError(
+            f"The best round is {best}, which this peer has missed: export it at another site."
+        )
+    return best
+
+
 def _by_exported_name(spec: ModelSpec, prefix: str, *, is_adapter: bool) -> dict[str, TensorSpec]:
-    """Return the model's tensors under all their names, without the aggregator's state."""
+    """Return the model's tensors under all their names, without the swarm's own state."""
     tensors = {tensor.name: tensor for tensor in spec.tensors}
     added = {name + suffix for name in tensors for suffix in (CONTROL_SUFFIX, *MOMENT_SUFFIXES)}
+    added |= {MEANS, BEST_VALUE, BEST_ROUND}
     tensors |= {alias: tensors[name] for alias, name in spec.aliases}
     prefix = f"{prefix.removesuffix('.')}." if prefix else ""
     found = {

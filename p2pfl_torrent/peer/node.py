@@ -7,9 +7,11 @@ from collections.abc import Callable, Iterator, Mapping
 import trio
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.shared_metrics import with_metrics
 from p2pfl_torrent.core.user_events import Left, PeerStatistics, RoundReport, TrainingProgress
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
@@ -61,6 +63,8 @@ class Node:
         self._method = choose_method(config.chunk, architecture, gradients)
         self._gradients = gradients
         self._on_address = on_address
+        if (metrics := metric_terms(config)) is not None:
+            spec = with_metrics(spec, metrics)
         setup = make_setup(config, spec, architecture, weights)
         self._search: SwarmSearch | None = SwarmSearch(config, setup)
         self._local: LocalPeer | None = None
@@ -188,7 +192,12 @@ class Node:
 
         Call this in the user's thread.
         """
-        if self.member.was_finished:
+        if self.member.was_finished and self.member.life.total < self.total_rounds:
+            warn_user(
+                f"This run has stopped early after round {self.member.life.total} "
+                "(federate.patience), so there is nothing to train, and the model holds the result."
+            )
+        elif self.member.was_finished:
             warn_user(
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "

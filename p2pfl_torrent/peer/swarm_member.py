@@ -36,6 +36,7 @@ from p2pfl_torrent.peer.components import (
 from p2pfl_torrent.peer.control_variate_store import ControlVariateStore
 from p2pfl_torrent.peer.differential_privacy import DifferentialPrivacy
 from p2pfl_torrent.peer.importance_scorer import GradientSource
+from p2pfl_torrent.peer.joint_decisions import JointDecisions
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.overlapped_rounds import OverlappedRounds
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime, kept_checkpoints
@@ -158,6 +159,9 @@ class SwarmMember:
                 nursery=nursery,
                 on_report=lambda report: self.report_round(self._review(report)),
             )
+        self._decisions: JointDecisions | None = None
+        if (metrics := genesis.terms.metrics) is not None:
+            self._decisions = JointDecisions(metrics, self.checkpoints, self.life, local.feed.emit)
         self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints)
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
@@ -198,6 +202,8 @@ class SwarmMember:
         num_members = len(connection.neighbourhood.members) + 1
         local.feed.emit(Joined(self.genesis.swarm_id.hex(), local.id, 0, num_members))
         own, damage = await self.runtime.load_own_state()
+        if own is not None and self._decisions is not None:
+            self._decisions.follow(own.round - 1)
         procedure = JoinProcedure(self.life, own, damage, has_bootstrap=self._has_bootstrap)
         with self._joining:
             if self._join_result is None:
@@ -207,6 +213,8 @@ class SwarmMember:
                 raise self._join_result
             if self._join_result is not None:
                 return self._join_result
+        if self._decisions is not None:
+            self._decisions.follow(self.life.round - 1)
         self.was_finished = self.life.round > self.life.total
         if self._privacy is not None and self.life.is_networked:
             await self._privacy.resume(self.life.round, 0 if own is None else own.round - 1)
@@ -286,15 +294,19 @@ class SwarmMember:
         started_at = trio.current_time()
         await self.life.prepare_exchange(has_data=num_samples != 0)
         rounds = self.rounds if self._overlapped is None else self._overlapped
+        if self._decisions is not None:
+            arrays = {**arrays, **self._decisions.tensors(metrics)}
         result = await rounds.exchange(arrays, num_samples, metrics, started_at)
         return replace(result, report=self._review(result.report))
 
     def _review(self, report: RoundReport) -> RoundReport:
-        """Add what noise and secure sums know of a round to its report, and warn of problems."""
+        """Add privacy, secure sums and shared metrics to a round's report, and warn of problems."""
         if self._privacy is not None:
             report = self._privacy.review(report)
         if self._secure_sums is not None:
             report = self._secure_sums.add_warnings(report)
+        if self._decisions is not None:
+            report = self._decisions.review(report)
         if self.life.is_networked:
             terms, local, live = self.genesis.terms, self._local, self.life.machine.live
             for warning in round_warnings(report, terms, local.id, live, len(self.layout.chunks)):
@@ -313,7 +325,7 @@ class SwarmMember:
             self.connection.exchange,
             swarm_id=self.genesis.swarm_id,
             round=self.round,
-            total_rounds=self._local.config.federate.total_round_num,
+            total_rounds=self.life.total,
             phase=self.life.phase,
             topology=self.genesis.terms.topology.type,
             members=tuple(self.connection.neighbourhood.members),

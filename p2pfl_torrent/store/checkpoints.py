@@ -121,12 +121,14 @@ class Checkpoints:
 
     Attributes:
         directory: contains their files.
+        best_round: a round whose checkpoint is never deleted.
 
     Raises:
         StoreError: the directory cannot be written.
     """
 
     def __init__(self, state_dir: Path, spec: ModelSpec, *, saves_space: bool = False) -> None:
+        self.best_round: int | None = None
         self._saves_space = saves_space
         self.directory = state_dir / "checkpoints"
         self._layout = checkpoint_layout(spec)
@@ -172,7 +174,7 @@ class Checkpoints:
         """
         if self._saves_space:
             for old in [each for each in self.rounds() if each < round][:-1]:
-                self.path(old).unlink(missing_ok=True)
+                self._delete(old)
         with atomic_file(self.path(round)) as file:
             writer = CheckpointWriter(self._layout, file)
             yield writer
@@ -199,7 +201,11 @@ class Checkpoints:
         rounds = self.rounds()
         for round in rounds[: max(0, len(rounds) - keep)]:
             if not keep_if(round):
-                self.path(round).unlink(missing_ok=True)
+                self._delete(round)
+
+    def _delete(self, round: int) -> None:
+        if round != self.best_round:
+            self.path(round).unlink(missing_ok=True)
 
 
 def checkpoint_files(state_dir: Path) -> dict[int, Path]:

@@ -9,7 +9,7 @@ import pytest
 from torch import nn
 
 from p2pfl_torrent import ConfigError, Peer, PeerConfig
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 
 ROUNDS = 2
 
@@ -29,7 +29,7 @@ def peer(model: nn.Module) -> Iterator[Peer]:
 
 def test_model_is_exchanged_after_each_round_and_training_ends_with_the_last(peer: Peer) -> None:
     schedule = ExchangeSchedule(peer, None, None)
-    schedule.begin(nn.Sequential(peer.model), range(7), epoch=3, total=6, processes=1)
+    schedule.begin(Training(nn.Sequential(peer.model), range(7), epoch=3, total=6))
     num_reports: list[int] = []
 
     def loss() -> float:
@@ -41,8 +41,8 @@ def test_model_is_exchanged_after_each_round_and_training_ends_with_the_last(pee
     assert [report.round for report in schedule.reports] == [1, 2]
     for report in schedule.reports:
         assert report.metrics == {"loss": 0.5}
-    with pytest.raises(ConfigError, match="last round is over"):
-        ExchangeSchedule(peer, 1, 1).begin(peer.model, None, epoch=1, total=9, processes=1)
+    (again := ExchangeSchedule(peer, 1, 1)).begin(Training(peer.model, None, epoch=1, total=9))
+    assert again.is_over
 
 
 def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Peer) -> None:
@@ -53,14 +53,14 @@ def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Pe
         epoch: float = 3,
         total: float = 6,
         processes: int = 1,
+        step: int = 0,
     ) -> str:
         with pytest.raises(ConfigError) as raised:
-            ExchangeSchedule(peer, steps, None).begin(
-                model, data, epoch=epoch, total=total, processes=processes
-            )
+            training = Training(model, data, epoch, total, processes, step)
+            ExchangeSchedule(peer, steps, None).begin(training)
         return str(raised.value)
 
-    assert "start a peer for each device" in refusal(processes=2)
+    assert "give the callback the configuration" in refusal(processes=2)
     assert "another model than the peer" in refusal(nn.Linear(4, 4))
     assert "pass steps_per_round" in refusal(epoch=math.inf)
     assert "pass steps_per_round" in refusal(steps=0)
@@ -70,3 +70,17 @@ def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Pe
         "longer. It stops after the last round."
     )
     assert "after 6 steps, but the swarm's 2 rounds take 8" in refusal(steps=4)
+    assert "after 0 steps, but the swarm's 2 rounds take 6" in refusal(step=6)
+
+
+def test_a_model_that_got_an_adapter_after_joining_is_refused_before_training(peer, monkeypatch):
+    monkeypatch.setattr(peer.model, "weight", nn.Parameter(peer.model.weight[:2]))
+    with pytest.raises(ConfigError, match="rebuilt after the peer was created"):
+        ExchangeSchedule(peer, 1, 1).begin(Training(peer.model, None, epoch=1, total=9))
+
+
+def test_wrong_arguments_are_refused(peer):
+    with pytest.raises(ConfigError, match="give it a PeerConfig or a Peer"):
+        ExchangeSchedule("swarm.yaml", 1, 1)
+    with pytest.raises(ConfigError, match="takes no on_address"):
+        ExchangeSchedule(peer, 1, 1, {"on_address": print})

@@ -1,12 +1,14 @@
 """What keeps the chunks, the memory and the disk of a large model small."""
 
 import pytest
+from torch import nn
 
-from p2pfl_torrent import PeerConfig
+from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.swarm_setup import adapt_setup, make_setup
-from tests.peer.swarms import all_done, swarm
+from p2pfl_torrent.store import spilled_arrays
+from tests.peer.swarms import all_done, config, swarm
 
 
 @pytest.mark.parametrize("mode", ["reduce", "neighbour", "fragment"])
@@ -41,3 +43,13 @@ async def test_keep_rounds_0_keeps_only_averages_and_two_checkpoints(tmp_path):
     for reports in zip(*(member.reports for member in members), strict=True):
         assert {(report.closed_by, len(report.counted)) for report in reports} == {("complete", 3)}
         assert len({report.model_hash for report in reports}) == 1
+
+
+async def test_a_large_models_start_weights_are_copied_to_the_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(spilled_arrays, "MAX_COPIED_BYTES", 0)
+    model = nn.BatchNorm1d(4)
+    peer = AsyncPeer(config(1, [], str(tmp_path / "new"), {}), model)
+    assert not peer._node._search.setup.start.weights["weight"].flags.owndata
+    nn.init.zeros_(model.weight)
+    async with peer:
+        assert model.weight.tolist() == [1.0] * 4

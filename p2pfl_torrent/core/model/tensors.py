@@ -37,6 +37,9 @@ FLOAT_DTYPES = frozenset({"F64", "F32", "F16", "BF16"})
 MAX_TENSORS = 1 << 16  # a transformer with 100 layers has about 1,600
 MAX_DIMENSIONS = 16
 MAX_NAME = 256
+FROZEN_HASH = (
+    "frozen"  # in ``ModelSpec.compared``, the subject of the frozen weights' hash
+)
 
 
 class TensorSpec(msgspec.Struct, frozen=True, array_like=True):
@@ -75,11 +78,14 @@ class ModelSpec(msgspec.Struct, frozen=True, array_like=True):
         aliases: (other name, canonical name) of each tied weight.
         buffers: names of the tensors that no optimizer changes, such as BatchNorm's running
             statistics and constant masks. The fingerprint does not cover this attribute.
+        compared: (subject, value) of what is not exchanged but must be equal at all peers, such as
+            the hash of frozen weights. The fingerprint does not cover it either.
     """
 
     tensors: Annotated[tuple[TensorSpec, ...], msgspec.Meta(max_length=MAX_TENSORS)]
     aliases: Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=MAX_TENSORS)] = ()
     buffers: frozenset[str] = frozenset()
+    compared: tuple[tuple[str, str], ...] = ()
 
     @property
     def nbytes(self) -> int:

@@ -1,0 +1,58 @@
+"""Checks the settings for shared metrics, and derives their terms."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.model.aggregators import Aggregator
+from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.shared_metrics import MAX_METRIC_NAME, MetricTerms
+
+if TYPE_CHECKING:
+    from p2pfl_torrent.config.peer_config import PeerConfig
+
+
+def metric_terms(config: PeerConfig) -> MetricTerms | None:
+    """Return the genesis's terms about shared metrics; None if there are none."""
+    federate = config.federate
+    names = tuple(sorted(set(federate.shared_metrics)))
+    if not names:
+        return None
+    return MetricTerms(names, federate.best_metric, federate.greater_is_better, federate.patience)
+
+
+def check_metrics(config: PeerConfig, aggregator: Aggregator) -> None:
+    """Raise ConfigError if shared metrics cannot work with the other settings."""
+    federate = config.federate
+    shared, best = federate.shared_metrics, federate.best_metric
+    for name in shared:
+        if not 0 < len(name) <= MAX_METRIC_NAME:
+            raise ConfigError(
+                f"federate.shared_metrics has {quoted(name)}: a name has 1 to {MAX_METRIC_NAME} "
+                "characters."
+            )
+    if best and best not in shared:
+        raise ConfigError(
+            f"federate.best_metric is {quoted(best)}: add it to federate.shared_metrics."
+        )
+    if not best and (federate.patience or federate.greater_is_better):
+        key = "patience" if federate.patience else "greater_is_better"
+        raise ConfigError(f"federate.{key} is set, but federate.best_metric is not: set that too.")
+    if best and federate.overlap:
+        raise ConfigError(
+            "federate.best_metric scores the swarm's model, which no site holds with "
+            "federate.overlap: remove one of them."
+        )
+    reasons = {
+        f"with federate.mode: {federate.mode}, each peer would get another mean": (
+            not MODES[federate.mode].has_common_model
+        ),
+        f"federate.aggregator: {aggregator.name} would leave out sites with unusual metrics": (
+            aggregator.choose is not None
+        ),
+        "privacy.clip_norm and its noise would not cover them": config.privacy.clip_norm > 0,
+    }
+    for reason, applies in reasons.items():
+        if shared and applies:
+            raise ConfigError(f"federate.shared_metrics is set, but {reason}: remove one of them.")

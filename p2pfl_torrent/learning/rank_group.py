@@ -1,0 +1,91 @@
+"""Sends messages and tensors from rank 0 to the other ranks of a torch.distributed job."""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from p2pfl_torrent.core.errors import P2PFLError
+
+# The swarm has deadlines of its own, and a rank that dies closes its connections.
+TIMEOUT = timedelta(days=365)
+MAX_PAUSE = 0.05  # seconds between two checks of a collective
+
+
+class RankError(P2PFLError):
+    """The ranks of this site cannot continue together; the message says why."""
+
+
+def count_ranks() -> int:
+    """Return the number of ranks in this process's job; 1 if it is in none."""
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
+
+
+class RankGroup:
+    """A gloo group of all ranks. Every rank must create it, and make the same calls.
+
+    Ranks wait here for as long as an exchange takes. In the group that is used for training, NCCL's
+    watchdog would end them after ten minutes.
+
+    Its methods raise RankError if another rank has died, or has closed the group.
+    """
+
+    def __init__(self) -> None:
+        self.is_first = dist.get_rank() == 0
+        self._group: Any = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        self._is_waiting = False
+
+    def meet(self, purpose: str) -> bool:
+        """Wait for all ranks, and return whether they all have the same purpose."""
+        code = zlib.crc32(purpose.encode())
+        extremes = torch.tensor([code, -code], device="cpu")
+        self._run(dist.all_reduce, extremes, op=dist.ReduceOp.MAX)
+        return extremes.tolist() == [code, -code]
+
+    def share(self, message: bytes = b"") -> bytes:
+        """Return the message that rank 0 passes, which must not be empty."""
+        size = torch.tensor([len(message)], device="cpu")
+        self.broadcast(size)
+        data = bytearray(message if self.is_first else int(size))
+        self.broadcast(torch.frombuffer(data, dtype=torch.uint8))
+        return bytes(data)
+
+    def broadcast(self, tensor: torch.Tensor) -> None:
+        """Overwrite a contiguous CPU tensor with that of rank 0."""
+        if tensor.numel():
+            self._run(dist.broadcast, tensor.reshape(-1).view(torch.uint8), src=0)
+
+    def close(self) -> None:
+        """Close the connections, so that ranks which wait for this one get an error."""
+        group, self._group = self._group, None
+        if group is not None and not self._is_waiting:  # or this would wait for the collective
+            with suppress(ValueError, AssertionError):  # the program has destroyed all groups
+                dist.destroy_process_group(group)
+
+    def _run(self, collective: Callable[..., Any], tensor: torch.Tensor, **options: Any) -> None:
+        if self._group is not None:
+            with suppress(RuntimeError):  # not raised from: its traceback would keep the group open
+                self._wait(collective(tensor, group=self._group, async_op=True, **options))
+                return
+            self._is_waiting = False
+            self.close()
+        raise RankError(
+            "Another rank of this site has failed or ended, so the site leaves the swarm: see that "
+            "rank's error, and start all ranks again."
+        )
+
+    def _wait(self, work: Any) -> None:
+        """Wait for a collective in short pauses, because ``wait`` would not notice Ctrl-C."""
+        self._is_waiting, pause = True, 1e-4
+        while not work.is_completed():
+            time.sleep(pause)
+            pause = min(MAX_PAUSE, 1.25 * pause)
+        self._is_waiting = False
+        work.wait()

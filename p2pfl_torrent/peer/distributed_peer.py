@@ -1,0 +1,172 @@
+"""`DistributedPeer`: all ranks of a torch.distributed job as one peer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from types import TracebackType
+from typing import Any, TypeVar
+
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.user_events import PeerStatistics, RoundReport
+from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
+from p2pfl_torrent.learning.sharding import SpreadModel
+from p2pfl_torrent.learning.state import Module, Optimizer
+from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
+from p2pfl_torrent.peer.first_rank import FirstRankPeer, check_config, rank_tasks
+from p2pfl_torrent.peer.local_model import Evaluate
+from p2pfl_torrent.peer.site_ranks import SiteRanks
+
+T = TypeVar("T")
+
+
+class DistributedPeer:
+    """`Peer` for a site that trains with several ranks, with DDP or FSDP2.
+
+    Every rank of the job creates it and makes the same calls; only ``progress`` and ``statistics``
+    may be called by some ranks alone. Rank 0 has the network, the state directory and the warnings,
+    and its arguments count. Every rank gets the swarm's weights, the reports and the errors. If a
+    rank fails, the others raise `PeerStoppedError`.
+
+    Sites may have different numbers of ranks, or use `Peer`. Without a process group, this is the
+    same as `Peer`.
+
+    Args: as ``Peer``. ``evaluate`` is called at every rank, and reports have the scores of rank 0.
+
+    Raises:
+        ConfigError: as ``Peer``; or the model is sharded by FSDP1 or DeepSpeed, or the
+            configuration needs ``gradients`` or ``controls``.
+    """
+
+    def __init__(
+        self,
+        config: PeerConfig,
+        model: Module,
+        *,
+        evaluate: Evaluate | None = None,
+        optimizer: Optimizer | None = None,
+        calibration: Iterable[Any] | None = None,
+        on_address: Callable[[str], object] | None = None,
+    ) -> None:
+        self._config, self._model = config.checked(), model
+        self._peer: Peer  # at rank 0 only
+        self._is_running = False  # whether this is rank 0, and its peer is in the swarm
+        self._group = RankGroup() if count_ranks() > 1 else None
+        self._ranks: SiteRanks | None = None
+        self._statistics: PeerStatistics | None = None
+        make: Callable[..., Peer] = partial(Peer, config, model)
+
+        def create() -> None:
+            check_config(config)
+            self._peer = make(
+                evaluate=evaluate,
+                optimizer=optimizer,
+                calibration=calibration,
+                on_address=on_address,
+            )
+
+        with self._closed_on_error():
+            if self._group is not None:
+                spread = SpreadModel(model, self._group)
+                if not self._group.meet(spread.outline):
+                    raise ConfigError(
+                        "The ranks of this site have different models: give each the whole model, "
+                        "with DDP or FSDP2. Pipeline stages cannot be exchanged."
+                    )
+                tasks = rank_tasks(model, spread, evaluate, optimizer, calibration)
+                self._ranks = SiteRanks(self._group, tasks)
+                make = partial(FirstRankPeer, self._ranks, config, spread.whole)
+            self._call("DistributedPeer", create, None)
+
+    def __enter__(self) -> DistributedPeer:
+        def join() -> None:
+            self._peer.__enter__()
+            self._is_running = True
+
+        with self._closed_on_error():
+            self._call("__enter__", join, None)
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        def leave() -> None:
+            self._is_running = False
+            self._peer.__exit__(None, None, None)
+
+        if kind is None:
+            with self._closed_on_error():
+                self._call("__exit__", leave, None)
+        self._close(error)
+
+    @contextmanager
+    def _closed_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self._close(error)
+            raise
+
+    def _close(self, error: BaseException | None) -> None:
+        """Leave the swarm at once, and without the other ranks, which may be anywhere."""
+        if self._group is not None:
+            self._group.close()
+        if self._is_running:
+            self._is_running = False
+            self._peer.__exit__(type(error) if error else BaseException, error, None)
+
+    def _call(self, name: str, function: Callable[[], T], kind: Any) -> T:
+        """As ``SiteRanks.call``. The other ranks also get the peer's statistics."""
+
+        def run() -> tuple[T, PeerStatistics | None]:
+            return function(), self._peer.snapshot()
+
+        kinds = tuple[kind, PeerStatistics | None]
+        result, self._statistics = (
+            run() if self._ranks is None else self._ranks.call(name, run, kinds)
+        )
+        return result
+
+    @property
+    def config(self) -> PeerConfig:
+        """This peer's configuration."""
+        return self._config
+
+    @property
+    def model(self) -> Module:
+        """The model whose weights are exchanged."""
+        return self._model
+
+    def rounds(self) -> Iterator[int]:
+        """As ``Peer.rounds``."""
+        rounds = self._peer.rounds() if self._is_running else iter(())
+        while (round := self._call("rounds", partial(next, rounds, None), int | None)) is not None:
+            yield round
+
+    def exchange(self, num_samples: int, metrics: Mapping[str, float] | None = None) -> RoundReport:
+        """As ``Peer.exchange``. ``num_samples`` counts the samples of all ranks."""
+        return self._call(
+            "exchange", lambda: self._peer.exchange(num_samples, metrics), RoundReport
+        )
+
+    def restore_weights(self) -> bool:
+        """As ``Peer.restore_weights``."""
+        return self._call("restore_weights", lambda: self._peer.restore_weights(), bool)
+
+    def progress(self, done: int, total: int, loss: float | None = None) -> None:
+        """As ``Peer.progress`` at rank 0; does nothing at other ranks."""
+        if self._is_running:
+            self._peer.progress(done, total, loss)
+
+    def statistics(self) -> PeerStatistics:
+        """As ``Peer.statistics``. Ranks other than 0 get the snapshot from their last call."""
+        if self._is_running:
+            return self._peer.statistics()
+        if self._statistics is None:
+            raise PeerStoppedError("This peer is not running: use it in a with block.")
+        return self._statistics

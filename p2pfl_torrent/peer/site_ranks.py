@@ -1,0 +1,122 @@
+"""Lets rank 0 of a site run the peer, while the other ranks carry out its requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.errors import ConfigError, GenesisMismatchError, JoinError, P2PFLError
+from p2pfl_torrent.core.membership.credentials import CredentialError
+from p2pfl_torrent.learning.rank_group import RankError, RankGroup
+from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
+from p2pfl_torrent.peer.update_publisher import UpdateError
+
+T = TypeVar("T")
+
+Task = Callable[[Sequence[str]], Any]
+"""Work in which all ranks take part; the argument names tensors."""
+
+_ERRORS = (
+    ConfigError,
+    CredentialError,
+    GenesisMismatchError,
+    JoinError,
+    PeerStoppedError,
+    UpdateError,
+)
+
+
+class _Request(msgspec.Struct, tag=True):
+    task: str
+    names: Sequence[str]
+
+
+class _Result(msgspec.Struct, tag=True):
+    value: msgspec.Raw
+
+
+class _Failure(msgspec.Struct, tag=True):
+    kind: str
+    message: str
+
+
+class SiteRanks:
+    """The ranks of a site.
+
+    Args:
+        tasks: by name, what rank 0 can request.
+    """
+
+    def __init__(self, group: RankGroup, tasks: Mapping[str, Task]) -> None:
+        self._group = group
+        self._tasks = tasks
+        self._task_error: BaseException | None = None
+
+    def call(self, name: str, function: Callable[[], T], kind: Any) -> T:
+        """Run a function at rank 0, and return its result or raise its error at every rank.
+
+        Args:
+            name: of the user's call, which every rank must be making.
+            kind: the type of the result.
+
+        Raises:
+            PeerStoppedError: another rank has failed, or makes another call.
+        """
+        try:
+            if not self._group.meet(name):
+                self._group.close()
+                raise RankError(
+                    f"This rank calls {name}, and another rank something else: make the same calls "
+                    "of the peer at every rank."
+                )
+            return self._lead(function) if self._group.is_first else cast("T", self._follow(kind))
+        except RankError as error:
+            raise PeerStoppedError(str(error)) from None
+
+    def run(self, task: str, names: Sequence[str] = ()) -> Any:
+        """Run a task at every rank, and return its result here. For rank 0, during ``call``."""
+        if self._task_error is not None:
+            raise self._task_error
+        self._send(_Request(task, names))
+        return self._run_task(task, names)
+
+    def _run_task(self, task: str, names: Sequence[str]) -> Any:
+        try:
+            self._group.meet(task)  # so that no collective of the training waits for a dead rank
+            return self._tasks[task](names)
+        except BaseException as error:  # the other ranks may be anywhere in the task
+            self._task_error = error
+            self._group.close()
+            raise
+
+    def _lead(self, function: Callable[[], T]) -> T:
+        try:
+            result = function()
+        except Exception as error:
+            kind = next((each for each in _ERRORS if isinstance(error, each)), type(error))
+            with suppress(RankError):
+                self._send(_Failure(kind.__name__, str(error)))
+            raise
+        self._send(_Result(msgspec.Raw(msgspec.msgpack.encode(result))))
+        return result
+
+    def _follow(self, kind: Any) -> Any:
+        while isinstance(message := self._receive(), _Request):
+            self._run_task(message.task, message.names)
+        if isinstance(message, _Result):
+            return msgspec.msgpack.decode(message.value, type=prepared(kind))
+        for each in _ERRORS:
+            if each.__name__ == message.kind:
+                raise each(message.message)
+        raise P2PFLError(f"Rank 0 raised {message.kind}: {message.message}")
+
+    def _send(self, message: _Request | _Result | _Failure) -> None:
+        self._group.share(msgspec.msgpack.encode(message))
+
+    def _receive(self) -> _Request | _Result | _Failure:
+        kinds: Any = _Request | _Result | _Failure
+        return cast("_Request", msgspec.msgpack.decode(self._group.share(), type=prepared(kinds)))

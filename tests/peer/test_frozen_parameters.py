@@ -1,0 +1,68 @@
+"""With ``chunk.frozen``, only what is trained travels, and peers compare the rest."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from p2pfl_torrent import GenesisMismatchError, P2PFLWarning, Peer, PeerConfig
+from tests.peer.sites import Sites, are_equal, mean, nudge
+
+COMPARE = {"chunk": {"frozen": "compare"}}
+
+
+def model(number, base_seed=0, alpha=8):
+    """A frozen base with a head, named and configured as PEFT does it."""
+    torch.manual_seed(base_seed)
+    base = nn.Linear(256, 256).requires_grad_(False)
+    torch.manual_seed(number)
+    unused = nn.Linear(256, 2).requires_grad_(False)
+    head = nn.ModuleDict({"original_module": unused, "trained": nn.Linear(256, 2)})
+    whole = nn.ModuleDict({"base": base, "head": head})
+    whole.peft_config = {"default": SimpleNamespace(lora_alpha=alpha, lora_dropout=0.1 * number)}
+    return whole
+
+
+async def test_frozen_parameters_are_neither_sent_nor_stored(tmp_path):
+    run = Sites(tmp_path, 2, COMPARE)
+    sites = await run.run(model)
+    expected = mean([site.trained[2] for site in sites], [1, 1])["head.trained.weight"]
+    for site in sites:
+        torch.testing.assert_close(site.final["head.trained.weight"], expected.float())
+        assert site.reports[2].bytes_payload < 3000
+    assert max(path.stat().st_size for path in tmp_path.glob("*/checkpoints/*")) < 3000
+    assert run.warnings == []
+
+
+@pytest.mark.parametrize(
+    ("make", "frozen", "reason"),
+    [
+        (lambda k: model(k, base_seed=k), ("compare", "compare"), "the frozen weights differ"),
+        (lambda k: model(k, alpha=8 + k), ("local", "local"), "lora_alpha .* is 9 here and 8"),
+        (model, ("compare", "auto"), r"compared only there \(chunk.frozen\)"),
+    ],
+)
+async def test_another_base_or_adapter_is_named(make, frozen, reason, tmp_path):
+    with pytest.raises(BaseException) as raised:  # noqa: PT011 - a group of the sites' errors
+        await Sites(tmp_path, 2).run(make, changes=lambda k: {"chunk": {"frozen": frozen[k]}})
+    assert raised.group_contains(GenesisMismatchError, match=reason)
+
+
+async def test_local_allows_other_bases_and_unfreezing_warns(tmp_path):
+    async def train(site, round):
+        site.model.base.bias.requires_grad_(round == 2)
+        await nudge(site, round)
+
+    run = Sites(tmp_path, 2, {"chunk": {"frozen": "local"}})
+    sites = await run.run(lambda number: model(number, base_seed=number), train)
+    assert are_equal(*(site.model.head.trained.state_dict() for site in sites))
+    assert len(run.warned("now trains base.bias")) == 2
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_trained_parameter_that_include_leaves_out_warns():
+    config = PeerConfig().with_values(chunk__include=["*trained.weight"])
+    with pytest.warns(P2PFLWarning, match="leaves out head.trained.bias, which this site trains"):
+        Peer(config, model(0))
+    Peer(config.with_values(chunk__exclude=["*.bias"]), model(0))

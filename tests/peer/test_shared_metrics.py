@@ -1,0 +1,116 @@
+"""Sites share metrics, and stop and keep the best round together."""
+
+import math
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from p2pfl_torrent import ConfigError, GenesisMismatchError, PeerConfig
+from p2pfl_torrent.cli.command_line import main
+from tests.peer.sites import NOISE, OVERLAP, REDUCE, SECURE, Sites, are_equal, merged, nudge
+
+SHARED = {"federate": {"shared_metrics": ["loss", "rare"]}}
+STOPPING = {
+    "federate": {
+        "shared_metrics": ["loss"],
+        "best_metric": "loss",
+        "patience": 3,
+        "total_round_num": 9,
+    }
+}
+
+
+def passing(metrics):
+    """Return a ``train`` with which each exchange gets ``metrics(site's number, round)``."""
+
+    async def train(site, round):
+        await nudge(site, round)
+        exchange = type(site.peer).exchange
+        site.peer.exchange = lambda n: exchange(site.peer, n, metrics(site.number, round))
+
+    return train
+
+
+def samples(number, round):
+    return 100 * (number + 1)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        OVERLAP,
+        {"chunk": {"compression": "int8", "delta": True}, "federate": {"aggregator": "fedadam"}},
+        SECURE,
+        merged(REDUCE, {"topology": {"type": "groups", "group_size": 2}}),
+    ],
+    ids=["overlap", "codec", "secure sums", "groups"],
+)
+async def test_every_report_has_the_weighted_means_of_the_chosen_metrics(settings, tmp_path):
+    def metrics(number, round):
+        return {"loss": round + number, "rare": [7.0, math.nan, math.inf][number], "private": 1.0}
+
+    run = Sites(tmp_path, 3, SHARED, settings)
+    sites = await run.run(nn.Linear(8, 8), passing(metrics), samples=samples)
+    means = sites[0].reports[2].shared_metrics
+    assert means == pytest.approx({"loss": 2 + 8 / 6, "rare": 7.0}, abs=1e-4)
+    assert all(site.reports[2].shared_metrics == means for site in sites)
+
+
+@pytest.mark.parametrize("settings", [{}, merged(REDUCE, {"storage": {"keep_rounds": 0}})])
+async def test_the_swarm_stops_together_and_keeps_its_best_round(settings, tmp_path):
+    def metrics(number, round):  # site 0 alone would never stop
+        return {"loss": abs(round - 3) if number else -0.1 * round}
+
+    run = Sites(tmp_path, 2, STOPPING, settings, {"bittorrent": {"linger": 0.5}})
+    sites = await run.run(nn.Linear(8, 8), passing(metrics), samples=samples)
+    for site in sites:
+        assert [report.best_round for report in site.reports.values()] == [0, 1, 2, 2, 2, 2]
+        assert are_equal(site.final, sites[0].final)
+        file = tmp_path / "best.safetensors"
+        assert main(["export", str(run.state_dir(site.number)), str(file), "--best"]) == 0
+        torch.testing.assert_close(load_file(file), site.after[2], rtol=0, atol=0)
+    assert run.warnings == []
+    [again] = await run.run(nn.Linear(8, 8), only=[0])
+    assert not again.reports
+    assert are_equal(again.final, sites[0].final)
+    assert run.warned("stopped early after round 6")
+
+
+async def test_a_site_that_has_lost_its_state_decides_like_the_others(tmp_path):
+    train = passing(lambda number, round: {"loss": abs(round - 2)})
+    run = Sites(tmp_path, 2, STOPPING)
+    await run.run(nn.Linear(8, 8), train, changes=lambda _: {"federate": {"total_round_num": 3}})
+    for path in (run.state_dir(1) / "checkpoints").iterdir():
+        path.unlink()
+    for site in await run.run(nn.Linear(8, 8), train):
+        assert {round: report.best_round for round, report in site.reports.items()} == {4: 1, 5: 1}
+
+
+async def test_a_metric_that_nobody_passes_and_other_settings_are_named(tmp_path):
+    run = Sites(tmp_path / "a", 2, SHARED)
+    await run.run(nn.Linear(8, 8), passing(lambda number, round: {"loss": 1.0}))
+    assert len(run.warned("No site has shared the metric 'rare'")) == len(run.warnings) == 2
+    with pytest.raises(BaseException) as raised:  # noqa: PT011 - a group of the sites' errors
+        await Sites(tmp_path / "b", 2, STOPPING).run(
+            nn.Linear(8, 8), changes=lambda k: {"federate": {"patience": k}}
+        )
+    assert raised.group_contains(GenesisMismatchError, match="federate.patience is 1 here and 0")
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"federate": {"best_metric": "other"}}, "add it to federate.shared_metrics"),
+        ({"federate": {"best_metric": ""}}, "patience is set, but"),
+        ({"federate": {"shared_metrics": ["loss", ""]}}, "a name has 1 to 64"),
+        ({"federate": {"mode": "neighbour"}}, "another mean"),
+        ({"federate": {"aggregator": "krum", "client_num": 5}}, "unusual metrics"),
+        (OVERLAP, "no site holds"),
+        (NOISE, "would not cover them"),
+    ],
+)
+def test_settings_that_cannot_work_are_refused(settings, reason):
+    with pytest.raises(ConfigError, match=reason):
+        PeerConfig.from_mapping(merged(STOPPING, settings))
