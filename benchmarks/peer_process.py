@@ -160,7 +160,7 @@ class PeerProcess:
     def start(self) -> None:
         """Start the peer, for the first time or after a kill."""
         self.num_starts += 1
-        self.is_down = False
+        self.is_down, self._pid = False, 0
         self.logs.mkdir()
         self._tail = EventTail(self.logs)
         spec = msgspec.json.encode(self.spec).decode()
@@ -173,6 +173,8 @@ class PeerProcess:
 
     def kill(self) -> None:
         """Kill the peer with kill -9."""
+        if not self._pid:  # its start failed, and 0 would mean the benchmark's own process group
+            return
         if self._exit_code() is None:
             os.kill(self._pid, signal.SIGKILL)
         while self._exit_code() is None:

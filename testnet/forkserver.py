@@ -54,7 +54,10 @@ PRELOADED = (
 )
 """Modules that a server for peers imports, unless they are not installed."""
 
-ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+ONE_THREAD = {
+    **dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1"),
+    "JE_ARROW_MALLOC_CONF": "background_thread:false",  # scikit-learn imports pyarrow if it can
+}
 """Variables for the server: a fork keeps one thread, and the locks that other threads held."""
 
 CLONE_NEWNET = 0x40000000
