@@ -83,18 +83,25 @@ def latest_round(peer: PeerProcess) -> int:
 
 
 def rounds_of_returning(events: Iterable[PeerEvent]) -> set[int]:
-    """Return the rounds between a peer's last report before each restart and its return."""
+    """Return the rounds that a peer may miss after each restart, until it is back.
+
+    These are two at most, after the one in which it was killed: one in which it starts, and one in
+    which it downloads the weights.
+    """
     found: set[int] = set()
-    reported, starts, is_returning = 0, 0, False
+    killed_in, reported, starts, is_returning = 0, 0, 0, False
     for event in events:
         if isinstance(event, Joined):
             starts += 1
             is_returning = starts > 1
         elif isinstance(event, RoundFinished):
             reported = event.report.round
-        elif isinstance(event, RoundStarted) and is_returning:
-            found.update(range(reported + 1, event.round + 1))
-            is_returning = False
+        elif isinstance(event, RoundStarted):
+            if is_returning:  # a round is reported just after the next one has started
+                found.update(
+                    range(max(reported + 1, killed_in - 1), min(event.round, killed_in + 2) + 1)
+                )
+            killed_in, is_returning = event.round, False
     return found
 
 
