@@ -109,6 +109,23 @@ def test_a_slow_trainer_does_not_cost_its_group_the_round():
     assert all(node.closed_at[1] < 0.8 * WINDOW for p, node in run.world.nodes.items() if p != LEAD)
 
 
+@pytest.mark.parametrize("late_group", [0, 1])
+@pytest.mark.parametrize("seconds", [0.9 * WINDOW, 1.5 * WINDOW])
+def test_a_late_group_takes_the_total_that_exists_and_keeps_its_change(late_group, seconds):
+    groups = Groups(NAMES, TopologyTerms("groups", 3, 2, (), (), groups=2, sections=2), 0)
+    late = groups.members[late_group]
+
+    def make_learner(number, usual):
+        return Adder(number, seconds if NAMES[int(number)] in late else usual)
+
+    run = reducing(NAMES, 2, topology="groups", groups=2, make_learner=make_learner)
+    run.run()
+    for number, peer in enumerate(NAMES):
+        kept = number if peer in late else 0
+        assert run.learners[peer].starts[1] == pytest.approx(mean_without(*late) + kept)
+    assert rounded_values(run)
+
+
 @pytest.mark.parametrize("cheat", ["shift", "omit", "double"])
 def test_a_lead_that_signs_a_wrong_total_is_outvoted_and_named(cheat, monkeypatch):
     cheat_at(Level.TOTAL, cheat, monkeypatch)

@@ -170,8 +170,7 @@ class Duties:
         if len(known) < len(average.sources):
             return True  # the other manifests are probably on the way
         lacking = set(state.awaited()) - contributors
-        # Clocks differ a little. Before that margin, a lead had no reason to stop waiting.
-        if lacking and average.seen_at < state.collect_end - state.grace_period:
+        if state.is_premature(average, chunk, lacking):
             return False
         if state.is_robust and known and len(lacking) >= len(known):
             return False  # the lead may have chosen them so that dishonest owners are most

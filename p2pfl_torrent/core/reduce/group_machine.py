@@ -188,7 +188,7 @@ class GroupMachine(ReduceMachine):
         if manifest.level is Level.GROUP:
             super()._count_signatures(manifest, now)
         elif manifest.level is Level.COPY:
-            self.totals.add_copies(manifest)
+            self.totals.add_copies(manifest, now)
         else:
             self.totals.tally.add(manifest, self.totals.committees, now)
 

@@ -17,7 +17,7 @@ If all members are on time, nobody waits for any of these times.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.committees import Signers
@@ -138,6 +138,13 @@ class RoundState:
             for average in self.tally.averages(chunk)
             if any(self.can_get(update, chunk) for update in average.signatures.values())
         ]
+
+    def is_premature(self, average: Average, chunk: int, lacking: Set[object]) -> bool:
+        """Whether an average lacks contributors for which its lead should still have waited.
+
+        Clocks differ a little, so the last grace period of collecting does not count.
+        """
+        return bool(lacking) and average.seen_at < self.collect_end - self.grace_period
 
     def copy_of(self, average: Average, chunk: int) -> UpdateId:
         """The manifest by which to read or fetch an average. Each signer has a copy."""

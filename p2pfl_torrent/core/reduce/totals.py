@@ -7,7 +7,7 @@ committee is drawn from the delegates of its section.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Any
 
 from p2pfl_torrent.core.membership.groups import Groups
@@ -88,9 +88,11 @@ class TotalState(RoundState):
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
         self._copies: defaultdict[int, dict[UpdateId, PeerId]] = defaultdict(dict)  # by chunk
+        self._seen_at: dict[UpdateId, float] = {}
 
-    def add_copies(self, manifest: Manifest) -> None:
+    def add_copies(self, manifest: Manifest, now: float) -> None:
         """Record a delegate's copies of its group's averages."""
+        self._seen_at[manifest.update] = now
         for chunk in manifest.sources:
             self._copies[chunk][manifest.update] = manifest.owner
 
@@ -116,6 +118,17 @@ class TotalState(RoundState):
             (self.contributor_of(c, chunk), c) for c in sorted(self._copies[chunk], key=preference)
         )
         return {group: copy for group, copy in found if group is not None}
+
+    def is_premature(self, average: Average, chunk: int, lacking: Set[object]) -> bool:
+        """As ``RoundState.is_premature``, but each group opens its own exchange window.
+
+        A total of at least half of the groups may be the model of members that have gone on. So it
+        stands, unless it omits a copy that was here before it.
+        """
+        if len(lacking) <= len(average.sources):
+            earlier = (c for c in self._copies[chunk] if self._seen_at[c] < average.seen_at)
+            lacking = lacking & {self.contributor_of(copy, chunk) for copy in earlier}
+        return super().is_premature(average, chunk, lacking)
 
     def _has_known_sources(self, average: Average, chunk: int) -> bool:
         return True  # only the delegates of the chunk get the copies of all groups
