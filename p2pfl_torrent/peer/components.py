@@ -198,9 +198,9 @@ def make_scorer(
 
 async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFeed) -> None:
     """Load the updates stored before a restart into the exchange. All blocks are verified again."""
-    if (last := store.last_round()) is not None:
-        exchange.feed(ev.Restarted(last[0] + 1))
     merged = store.merged_updates()
+    if (last := store.last_round()) is not None:
+        exchange.feed(ev.Restarted(last[0] + 1, merged))
     for manifest in store.manifests():
         recorded = store.recorded_chunks(manifest.update)
         blocks = await trio.to_thread.run_sync(_verified_blocks, store, manifest)

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
@@ -15,6 +16,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import Claim
+from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
 from p2pfl_torrent.peer.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.swarm_connection import SwarmConnection
@@ -76,6 +78,7 @@ class PeerRuntime:
         self._state_fetcher = state_fetcher
         self._emit = emit
         self._bytes_sent = bytes_sent
+        self._contained: dict[PeerId, tuple[bytes, ...]] = {}
 
     def now(self) -> float:
         """As ``Runtime.now``."""
@@ -121,7 +124,12 @@ class PeerRuntime:
     ) -> Mapping[PeerId, Claim]:
         """As ``Runtime.ask_claims``."""
         claims = await self._state_fetcher.ask_claims(members, patience)
+        self._contained.update({peer: claim.contained for peer, claim in claims.items()})
         return {peer: (claim.round, claim.base_hash) for peer, claim in claims.items()}
+
+    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
+        """As ``Runtime.contained_at``."""
+        return self._contained.get(member, ())
 
     async def fetch_state(
         self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
@@ -198,9 +206,10 @@ class PeerRuntime:
     async def store_taken(self, taken: TakenState) -> None:
         """As ``Runtime.store_taken``."""
         before = taken.round - 1
+        contained = [UpdateId(short_id) for short_id in taken.contained]
         await self.keep(before, taken.arrays)
         await self._disk_writer.record(
-            partial(self._store.finish_round, before, TAKEN, taken.base_hash, b"{}", ())
+            partial(self._store.finish_round, before, TAKEN, taken.base_hash, b"{}", contained)
         )
 
     async def record_merged(self) -> None:
@@ -213,11 +222,11 @@ class PeerRuntime:
 
     # --- rounds ------------------------------------------------------------------------------
 
-    def begin_round(self, round: int, base_hash: bytes, *, caught_up: bool) -> None:
+    def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
         """As ``Runtime.begin_round``."""
         self._start_weights = None  # the checkpoint holds the weights from here on
-        forgotten = tuple(self._store.prune(round))
-        self._exchange.start_round(ev.RoundOpened(round, forgotten, caught_up))
+        round = opened.round
+        self._exchange.start_round(replace(opened, removed=tuple(self._store.prune(round))))
         if round <= self._total:
             members = len(self._exchange.machine.live)
             self._emit(RoundStarted(round, base_hash.hex(), members))

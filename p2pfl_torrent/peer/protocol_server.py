@@ -88,7 +88,11 @@ class ProtocolServer:
             return
         try:
             await state_protocol.serve_state(
-                StreamAdapter(stream), self._swarm_id, self._checkpoints, self._checkpoint_rate
+                StreamAdapter(stream),
+                self._swarm_id,
+                self._checkpoints,
+                self._checkpoint_rate,
+                self._exchange.machine.contained_updates,
             )
         except EdgeClosedError:
             pass  # the other peer has closed the stream

@@ -351,9 +351,7 @@ class SwarmMember:
 
     async def _hand_over(self) -> None:
         """Stay until the others have finished this peer's last round, and adopt their model."""
-        mode = self.connection.exchange.machine.mode
-        handover = FinalHandover(self.life, is_shared=mode.has_common_model)
-        taken = await handover.run(is_restart=self.was_finished)
+        taken = await FinalHandover(self.life).run(is_restart=self.was_finished)
         if taken is not None and self._last_report is not None:
             self._has_adopted = True
             report = replace(self._last_report, model_hash=taken.base_hash.hex(), attested=True)
@@ -400,7 +398,9 @@ class CheckpointSource:
             return None
         round = self._rounds.round
         size = self._checkpoint_size(max(0, round - 1))
-        return None if size is None else (round, self._rounds.base_hash, size)
+        if size is None and round:
+            return None
+        return round, self._rounds.base_hash, size or 0  # a restarted peer has no first weights
 
     def kept_state(self, base_hash: bytes, is_begun: bool = False) -> tuple[int, int] | None:
         """Return (round, bytes) of earlier start weights, to decode changes or end a download."""

@@ -20,6 +20,7 @@ from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND, Hash
+from p2pfl_torrent.core.transfer.update_registry import MAX_CONTAINED, SHORT_ID_BYTES
 from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
 
 PROTOCOL_ID = "/p2pfl-torrent/state/1.0.0"
@@ -38,6 +39,8 @@ _T = TypeVar("_T")
 
 Offset = Annotated[int, msgspec.Meta(ge=0)]
 """A position in a checkpoint file, in bytes."""
+
+ShortId = Annotated[bytes, msgspec.Meta(min_length=SHORT_ID_BYTES, max_length=SHORT_ID_BYTES)]
 
 
 class GetState(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -65,6 +68,8 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag=2):
         follows: whether the requested bytes of that file follow this message.
         start: position of the first byte that follows. Members of older versions leave this out,
             and always send the whole file.
+        contained: in answer to a request without ``send``, the recent updates in these weights.
+            Members of older versions leave this out.
     """
 
     round: Annotated[int, msgspec.Meta(ge=0, le=MAX_ROUND)]
@@ -72,6 +77,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag=2):
     size: Annotated[int, msgspec.Meta(ge=0)]
     follows: bool
     start: Offset = 0
+    contained: Annotated[tuple[ShortId, ...], msgspec.Meta(max_length=MAX_CONTAINED)] = ()
 
 
 class NoState(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -138,12 +144,17 @@ class RateLimit:
 
 
 async def serve_state(
-    stream: ByteStream, swarm: bytes, source: StateSource, rate_limit: RateLimit | None = None
+    stream: ByteStream,
+    swarm: bytes,
+    source: StateSource,
+    rate_limit: RateLimit | None = None,
+    contained: Callable[[], tuple[bytes, ...]] = tuple,
 ) -> None:
     """Answer one request.
 
     Args:
         rate_limit: shared by all streams of this peer.
+        contained: returns ``State.contained`` of the current weights.
 
     Raises:
         RemoteProtocolError: the request is malformed.
@@ -151,6 +162,8 @@ async def serve_state(
     """
     request = await _read(stream, _decode_request)
     response = _choose_response(request, swarm, source)
+    if isinstance(response, State) and not request.send:
+        response = msgspec.structs.replace(response, contained=contained())
     await _write(stream, response)
     if isinstance(response, State) and response.follows:
         stop = min(request.stop or response.size, response.size)
@@ -168,7 +181,7 @@ def _choose_response(request: GetState, swarm: bytes, source: StateSource) -> _R
     if current is None:
         return NoState("catching up")
     round, base_hash, size = current
-    if not request.send:
+    if not request.send or not size:
         return State(round, base_hash, size, follows=False)
     if request.expected not in (b"", base_hash):
         older = source.kept_state(request.expected, request.start > 0)

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation.simulated_jobs import CHEATS
-from p2pfl_torrent.simulation.simulated_links import Link
 
 if TYPE_CHECKING:
     from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
@@ -119,7 +118,6 @@ class FaultInjector:
         self._run = run
         self._network = run.network
         self.num_open = 0
-        self._original_links: dict[PeerId, Link] = {}
         self._peer_faults = {
             "crash": self._crash,
             "wipe": self._wipe,
@@ -189,11 +187,8 @@ class FaultInjector:
         self._end(seconds, lambda: self._network.thaw(victim))
 
     def _slow_down(self, victim: SimulatedProcess, seconds: float) -> None:
-        links, name = self._run.links.links, victim.name
-        link = links[name]
-        original = self._original_links.setdefault(name, link)  # it may be slow already
-        links[name] = replace(link, up=link.up / SLOWDOWN, down=link.down / SLOWDOWN)
-        self._end(seconds, lambda: links.update({name: original}))
+        self._run.links.slow_down(victim.name, SLOWDOWN, self._network.now + seconds)
+        self._end(seconds)
 
     def _leave(self, victim: SimulatedProcess, seconds: float) -> None:
         victim.leave()

@@ -139,6 +139,10 @@ class InvariantChecker:
         """A peer finishes the run with its own weights, ``seconds`` after its training."""
         self._invariants.waits_before_it_ends_alone(process, seconds)
 
+    def finished(self, process: SimulatedProcess) -> None:
+        """A peer's program is about to use the final model."""
+        self._invariants.ends_with_the_others(process)
+
     # --- effects of the exchange machine -----------------------------------------------------
 
     def event_handled(

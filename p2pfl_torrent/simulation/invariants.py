@@ -24,7 +24,7 @@ from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Have
-from p2pfl_torrent.core.user_events import DeadlineSet
+from p2pfl_torrent.core.user_events import DeadlineSet, WarningIssued
 
 if TYPE_CHECKING:
     from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
@@ -65,6 +65,7 @@ class Invariants:
         signed: for each peer and round, the update that was signed first.
         merged_updates: hash of a model -> the updates that were merged into it.
         unmasked: with secure sums, what is in each update.
+        final_models: the final model of each peer that finished the run without a warning.
         opened_sums: (round, chunk) -> the updates in its sum.
     """
 
@@ -83,6 +84,7 @@ class Invariants:
         self.merged_updates: dict[bytes, frozenset[UpdateId]] = {}
         self.unmasked: dict[UpdateId, Unmasked] = {}
         self.opened_sums: dict[tuple[int, int], set[UpdateId]] = {}
+        self.final_models: dict[PeerId, bytes] = {}
         self._true_averages: dict[tuple[int, tuple[UpdateId, ...]], bytes] = {}
 
     def _violation(self, process: SimulatedProcess, text: str) -> InvariantViolation:
@@ -317,28 +319,17 @@ class Invariants:
     def merges_nothing_twice(
         self, process: SimulatedProcess, close: ev.CloseRound, model: bytes
     ) -> None:
-        """No late update is merged into a model that has it, unless no neighbour's model has it."""
+        """No late update is merged into a model that has it."""
         start = process.peer.life.base_hash
         contained = self.merged_updates.get(start, frozenset())
         for contribution in close.contributions:
-            update = contribution.manifest.update
-            if update in contained and self._has_neighbour_with(process, update, close.round - 1):
+            if contribution.manifest.update in contained:
                 owner, round = contribution.manifest.owner, contribution.manifest.round
                 raise self._violation(
                     process, f"the model already contained {owner}'s update of round {round}"
                 )
         merged = {contribution.manifest.update for contribution in close.contributions}
         self.merged_updates.setdefault(model, contained | merged)
-
-    def _has_neighbour_with(self, process: SimulatedProcess, update: UpdateId, round: int) -> bool:
-        """Whether an update is in the model with which a running neighbour has ended a round."""
-        neighbours = self.network.connected.get(process.name, {})
-        ends = (
-            each.peer.disk.finished.get(round)
-            for each in self.network.running()
-            if each.name in neighbours
-        )
-        return any(end and update in self.merged_updates.get(end[1], ()) for end in ends)
 
     def waits_before_it_ends_alone(self, process: SimulatedProcess, seconds: float) -> None:
         """No peer finishes the run alone before it has waited for the others."""
@@ -358,6 +349,15 @@ class Invariants:
         last = max(process.peer.disk.finished, default=0)
         if round != last + 1:
             raise self._violation(process, f"a peer began round {round} after finishing {last}")
+
+    def ends_with_the_others(self, process: SimulatedProcess) -> None:
+        """All peers that finish the run without a warning have the same model."""
+        self.final_models.pop(process.name, None)
+        is_warned = any(isinstance(event, WarningIssued) for event in process.events)
+        if process.machine.mode.has_common_model and not is_warned:
+            self.final_models[process.name] = process.peer.life.base_hash
+        if len(set(self.final_models.values())) > 1:
+            raise self._violation(process, "a peer finished with another model, and no warning")
 
     # --- some time after the last fault --------------------------------------------------------
 

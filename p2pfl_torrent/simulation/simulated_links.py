@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol
@@ -70,6 +71,21 @@ class SharedLinks:
         self.links = dict(links)
         self._up: dict[PeerId, float] = {}
         self._down: dict[PeerId, float] = {}
+        self._slowdowns: dict[PeerId, list[tuple[float, float]]] = {}  # (until, factor), sorted
+
+    def slow_down(self, peer: PeerId, factor: float, until: float) -> None:
+        """Divide the rates of a peer's link from now until a time, on top of other slowdowns."""
+        self._slowdowns[peer] = sorted([*self._slowdowns.get(peer, ()), (until, factor)])
+
+    def _passed_at(self, peer: PeerId, rate: float, start: float, size: float) -> float:
+        """Return when some bytes have passed one direction of a link."""
+        slowdowns = [each for each in self._slowdowns.get(peer, ()) if each[0] > start]
+        for place, (until, _) in enumerate(slowdowns):
+            slow_rate = rate / math.prod(factor for _, factor in slowdowns[place:])
+            if start + size / slow_rate <= until:
+                return start + size / slow_rate
+            start, size = until, size - (until - start) * slow_rate
+        return start + size / rate
 
     def latency(self, sender: PeerId, receiver: PeerId) -> float:
         """Return the seconds that a small message takes."""
@@ -79,10 +95,9 @@ class SharedLinks:
         """Send a piece, and return the times when the sender is free and when it arrives."""
         delay = self.latency(sender, receiver)
         starts = max(now, self._up.get(sender, 0.0))
-        sent = starts + size / self.links[sender].up
-        received = (
-            max(starts + delay, self._down.get(receiver, 0.0)) + size / self.links[receiver].down
-        )
+        sent = self._passed_at(sender, self.links[sender].up, starts, size)
+        reaches = max(starts + delay, self._down.get(receiver, 0.0))
+        received = self._passed_at(receiver, self.links[receiver].down, reaches, size)
         arrived = max(received, sent + delay)
         # A slow sender does not fill the receiver's link: others can use the rest.
         self._up[sender], self._down[receiver] = sent, received

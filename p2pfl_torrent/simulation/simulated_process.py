@@ -102,7 +102,8 @@ class SimulatedProcess(SimulatedNode):
         """Take over the disk of the peer's previous process."""
         self.peer.disk = old.peer.disk
         if self.peer.disk.finished:
-            self.network.feed(self.name, ev.Restarted(max(self.peer.disk.finished) + 1))
+            disk = self.peer.disk
+            self.network.feed(self.name, ev.Restarted(max(disk.finished) + 1, disk.merged_in))
         for event in restore_updates(self, old):
             self.network.feed(self.name, event)
 

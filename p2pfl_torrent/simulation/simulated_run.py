@@ -270,9 +270,9 @@ class SimulatedRun:
             return True
         if not self._scenario.leaves:
             return process.peer.life.phase == "seeding"
-        # A peer that comes back after all others have finished and left cannot continue.
-        others = [other for other in self.network.running() if other is not process]
-        return not any(other.peer.life.round for other in others if not other.has_left)
+        # Too few peers that come back after the others have left cannot continue.
+        remaining = sum(not other.has_left for other in self.network.running())
+        return remaining < self.network.genesis.terms.rounds.min_members
 
 
 def _peer_name(number: int) -> PeerId:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
+from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
@@ -30,7 +31,7 @@ from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_closing import other_start
 from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Claim
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk
 from p2pfl_torrent.simulation.simulated_sums import SimulatedSums
@@ -113,6 +114,7 @@ class VirtualPeer:
         self._training_seconds = training_seconds
         self._leaves = leaves
         self._state_bytes_sent = 0
+        self._contained: dict[PeerId, tuple[bytes, ...]] = {}
         self._outcome: ev.CloseRound | ev.MissedRound | None = None
         self._wake_on_outcome: Wake | None = None
         terms = self._network.genesis.terms
@@ -154,7 +156,8 @@ class VirtualPeer:
             await self.sleep(self._training_seconds(life.round))
             await self._exchange()
         if self._leaves:
-            await FinalHandover(life, is_shared=True).run(is_restart=was_finished)
+            await FinalHandover(life).run(is_restart=was_finished)
+            self._network.checker.finished(self._process)
             self._process.leave()
 
     async def _find_swarm(self) -> None:
@@ -255,7 +258,13 @@ class VirtualPeer:
         }
         found = {peer: claim for peer, claim in claims.items() if claim is not None}
         self._process.has_found_round |= any(round for round, _ in found.values())
+        for peer in found:
+            self._contained[peer] = network.process(peer).machine.contained_updates()
         return found
+
+    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
+        """See ``Runtime.contained_at``."""
+        return self._contained.get(member, ())
 
     # --- weights from other members ----------------------------------------------------------
 
@@ -314,6 +323,7 @@ class VirtualPeer:
     async def store_taken(self, taken: TakenState) -> None:
         """See ``Runtime.store_taken``."""
         self._finish_round(taken.round - 1, TAKEN, taken.arrays)
+        self.disk.merged_in.update(dict.fromkeys(map(UpdateId, taken.contained), taken.round - 1))
 
     async def record_merged(self) -> None:
         """See ``Runtime.record_merged``."""
@@ -322,15 +332,15 @@ class VirtualPeer:
 
     # --- rounds ------------------------------------------------------------------------------
 
-    def begin_round(self, round: int, base_hash: bytes, *, caught_up: bool) -> None:
+    def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
         """See ``Runtime.begin_round``."""
-        process = self._process
+        process, round = self._process, opened.round
         deleted = process.prune(round, self._network.genesis.terms.rounds)
         self._network.checker.round_begins(process, round)
         process.round, process.start = round, self.disk.states[base_hash]
         process.membership.round_changed(round)
         self._outcome = None
-        self.feed(ev.RoundOpened(round, deleted, caught_up))
+        self.feed(replace(opened, removed=deleted))
         process.round_begun()
 
     def feed(self, event: ev.ExchangeEvent) -> None:

@@ -439,6 +439,10 @@ class Store:
         if self.saves_space:
             pruned = list(dict.fromkeys([*pruned, *averaged(updates, round)]))
         self._delete_spare_files()  # they were not needed for a whole round
+        self._db.enqueue(  # updates in downloaded weights, which were never stored here
+            "DELETE FROM counted WHERE round < ? AND manifest NOT IN (SELECT id FROM manifests)",
+            round - self._keep_rounds,
+        )
         self._forget(pruned, self._delete if self.saves_space else self._keep_for_reuse)
         return pruned
 

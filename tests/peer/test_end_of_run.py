@@ -11,7 +11,7 @@ import pytest
 import torch
 import trio
 
-from p2pfl_torrent import AsyncPeer, RoundFinished, RoundReport
+from p2pfl_torrent import AsyncPeer, P2PFLWarning, RoundFinished, RoundReport
 from p2pfl_torrent.core.lifecycle import lifecycle
 from p2pfl_torrent.core.lifecycle.gathering import members_needed
 from p2pfl_torrent.core.model.aggregation import AggregationPlan
@@ -113,7 +113,8 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
     with trio.fail_after(TEST_TIMEOUT):
         with monkeypatch.context() as patch:  # the second site finishes the run alone
             patch.setattr(lifecycle, members_needed.__name__, lambda terms, recent: 1)
-            await second.take_part(second.peer([first.address], 2, wait_timeout=0.0))
+            with pytest.warns(UserWarning, match="that of 1 of 2 members"):
+                await second.take_part(second.peer([first.address], 2, wait_timeout=0.0))
         async with trio.open_nursery() as nursery:
             late = first.peer([second.address], 2)
             nursery.start_soon(first.take_part, late)
@@ -164,3 +165,20 @@ async def test_a_finished_run_can_be_extended(tmp_path: Path) -> None:
     for site in sites:
         assert [report.round for report in site.reports] == [1, 2, 3, 4, 5, 6]
         assert {report.members for report in site.reports} == {2}
+
+
+@pytest.mark.slow
+async def test_members_that_finish_the_run_among_themselves_are_warned(tmp_path: Path) -> None:
+    """They cannot know whether the other half has finished it before, or will do so later."""
+    sites = [Site(tmp_path, number) for number in (1, 2, 3, 4)]
+    await run_first_rounds(sites, until=ROUNDS - 1)
+    addresses = [site.address for site in sites]
+
+    async def finish() -> None:
+        async with trio.open_nursery() as nursery:
+            for site in sites[:2]:
+                nursery.start_soon(site.take_part, site.peer(addresses, 4, join_timeout=1.0))
+
+    with trio.fail_after(TEST_TIMEOUT), pytest.warns(P2PFLWarning) as caught:
+        await finish()
+    assert sum("that of 2 of 4 members" in str(each.message) for each in caught) == 2

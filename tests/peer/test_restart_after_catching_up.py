@@ -62,4 +62,5 @@ async def test_a_restarted_peer_continues_from_the_downloaded_state(
         assert [event.round for event in restarted.events_of(RoundStarted)] == [2]
         assert merged_in(restarted) == known
         assert {known[2, 1], known[3, 1]} == {1}
+        assert len(restarted.exchange_driver.machine.contained_updates()) == 2
         assert known[1, 1] is None  # it arrived too late for that aggregate

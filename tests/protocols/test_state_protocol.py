@@ -130,6 +130,8 @@ def frame(message: dict[str, Any]) -> bytes:
 
 def described(message: GetState | State | NoState) -> dict[str, Any]:
     fields = {name: getattr(message, name) for name in message.__struct_fields__}
+    if isinstance(message, State):
+        fields["contained"] = [short_id.hex() for short_id in message.contained]
     return {n: value.hex() if isinstance(value, bytes) else value for n, value in fields.items()}
 
 
@@ -156,7 +158,7 @@ async def test_a_part_of_a_checkpoint_is_downloaded(start: int, stop: int) -> No
 
 async def test_an_older_member_sends_only_whole_checkpoints() -> None:
     """Its response lacks the position of the first byte."""
-    [answer] = [v for v in VECTORS["earlier"] if v["fields"].get("follows")]
+    answer = next(v for v in VECTORS["earlier"] if v["fields"].get("follows"))
     expected = bytes.fromhex(answer["fields"]["base_hash"])
     for start in (0, 70_000):
         client, member = pair()
@@ -263,7 +265,8 @@ async def test_the_vectors_of_the_specification(vector: dict[str, Any]) -> None:
         await client.write(frame(_request_for(fields)))
         async with trio.open_nursery() as nursery:
             member = states.get(vector["name"], Member(None))
-            nursery.start_soon(serve_state, other, SWARM, member)
+            contained = tuple(map(bytes.fromhex, fields.get("contained", ())))
+            nursery.start_soon(serve_state, other, SWARM, member, None, lambda: contained)
             assert bytes(await client.read_exactly(len(frame(vector)))) == frame(vector)
             nursery.cancel_scope.cancel()
 
@@ -292,7 +295,7 @@ async def test_messages_of_older_versions_are_read(vector: dict[str, Any]) -> No
     answer = await client.read_exactly(4)
     body = await client.read_exactly(int.from_bytes(answer, "big"))
     follows = vector["fields"]["send"]
-    assert msgspec.msgpack.decode(body) == [2, 3, HASH, 10, follows, 0]
+    assert msgspec.msgpack.decode(body) == [2, 3, HASH, 10, follows, 0, []]
     assert await client.read_exactly(10 * follows) == bytes(10 * follows)
 
 

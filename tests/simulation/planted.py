@@ -109,7 +109,7 @@ async def _resume_own_round(joining: JoinProcedure) -> None:
 
 
 def _forget_takeover(right: Any) -> Any:
-    def begin(self: Lifecycle, round: int, base_hash: bytes, *, caught_up: bool = False) -> None:
+    def begin(self: Lifecycle, round: int, base_hash: bytes, **taken: Any) -> None:
         right(self, round, base_hash)
 
     return begin
@@ -123,7 +123,7 @@ BUGS = (
         _in_order_of_arrival),
     Bug("one update is enough to set the deadline", "churn", 0, (RoundClock, "quorum"),
         lambda right: lambda self, live: 1),
-    Bug("the deadline has no effect", "slow", 10, (DeadlineWindow, "is_over"),
+    Bug("the deadline has no effect", "slow", 19, (DeadlineWindow, "is_over"),
         lambda right: property(lambda self: False)),
     Bug("peers wait for dead members", "churn", 5, (ExchangeMachine, "_members_now"),
         _keep_dead_members),
@@ -152,7 +152,7 @@ BUGS = (
             self.runtime, self.membership, self.terms, needed=1, seconds=seconds)),
     Bug("waiting: a peer that is alone does not wait for others", "farewell", 15,
         (Lifecycle, "_needs_members"), lambda right: property(lambda self: False)),
-    Bug("closing: a second update is signed after a restart", "churn", 8,
+    Bug("closing: a second update is signed after a restart", "farewell", 1,
         (Lifecycle, "_earlier_update"), lambda right: lambda self: None),
     Bug("catching up: updates in the fetched weights are merged again", "churn", 0,
         (Lifecycle, "begin"), _forget_takeover),

@@ -66,3 +66,10 @@ def test_no_link_carries_more_than_its_rate(
         assert arrived >= down[receiver] / made[PeerId(receiver)].down - 1e-6
         assert arrived >= last.get((sender, receiver), 0.0)
         last[sender, receiver] = arrived
+
+
+def test_a_piece_goes_on_at_the_full_rate_when_a_slowdown_ends() -> None:
+    links = SharedLinks({A: Link(100.0, 100.0, 0.0), B: Link(1e9, 1e9, 0.0)})
+    links.slow_down(A, 10.0, until=20.0)
+    links.slow_down(A, 10.0, until=10.0)
+    assert links.carry(A, B, 10 + 100 + 100, 0.0) == pytest.approx((21.0, 21.0))

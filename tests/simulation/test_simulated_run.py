@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
@@ -12,11 +13,13 @@ import pytest
 
 from p2pfl_torrent.cli import simulate_command
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.round_clock import RoundClock
 from p2pfl_torrent.simulation.fault_injector import KINDS, Fault, parse_fault
-from p2pfl_torrent.simulation.scenarios import SCENARIOS
+from p2pfl_torrent.simulation.scenarios import SCENARIOS, Scenario
 from p2pfl_torrent.simulation.seed_runner import run, run_seeds, shrink
-from p2pfl_torrent.simulation.simulated_run import Case
+from p2pfl_torrent.simulation.simulated_links import Link
+from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
 
 SEEDS = 3  # of each scenario; `p2pfl-torrent simulate` runs more
 
@@ -44,6 +47,53 @@ def test_no_invariant_is_broken_with_groups(scenario: str) -> None:
 @pytest.mark.parametrize("seed", [28, 283, 310])
 def test_a_peer_that_took_over_weights_learns_which_updates_they_contain(seed: int) -> None:
     assert not run(Case("churn", peers=12, rounds=4, seed=seed)).violation
+
+
+@pytest.mark.parametrize(
+    "case",
+    [Case("partition", 7, 4, 15), Case("partition", 7, 5, 102, mode="reduce", secure_sums=True)],
+    ids=["swarm", "secure sums"],
+)
+def test_a_peer_that_waited_for_connections_asks_for_the_round_again(case: Case) -> None:
+    assert not run(case).violation
+
+
+@pytest.mark.parametrize("seed", [2, 18, 21])
+def test_peers_that_finish_after_the_others_have_left_are_warned(seed: int) -> None:
+    simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=seed))
+    assert not simulated.run().violation
+    processes = [simulated.network.process(peer) for peer in simulated.network.nodes]
+    first = min(processes, key=lambda process: process.closed_at.get(6, math.inf))
+    late = [each for each in processes if each.peer.life.base_hash != first.peer.life.base_hash]
+    assert late
+    for process in late:
+        assert any("left with another" in str(event) for event in process.events)
+
+
+def test_no_update_counts_twice_if_only_distant_members_have_the_same_weights(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    faults = {"crash": (20, 3, 15), "freeze": (15, 5, 15), "join": (5, 0, 0), "cut": (3, 3, 15)}
+    scenario = Scenario("", faults, topologies=("ring", "tree", "mesh"), window=4.0)
+    monkeypatch.setitem(SCENARIOS, "x", scenario)
+    simulated = SimulatedRun(Case("x", peers=7, rounds=5, seed=38))
+    simulated.checker.open_faults += 1  # the window is too short for complete rounds
+    assert not simulated.run().violation
+
+
+def test_no_request_stays_open_on_a_link_that_was_very_slow() -> None:
+    assert not run(Case("slow", peers=7, rounds=4, seed=21)).violation
+
+
+def test_a_peer_requests_no_chunks_after_the_last_round() -> None:
+    simulated = SimulatedRun(Case("slow", peers=4, rounds=1, seed=0, faults=()))
+    network = simulated.network
+    simulated.links.links[PeerId("p000")] = Link(up=1e5, down=20.0)
+    network.run_until(lambda: "p000" in network.nodes and network.process(PeerId("p000")).round > 1)
+    downloader = network.process(PeerId("p000")).machine.downloader
+    requests = downloader.requests_sent
+    network.run(300.0)
+    assert downloader.requests_sent == requests
 
 
 def test_a_deadline_that_passes_while_a_peer_is_frozen_is_no_violation() -> None:

@@ -7,8 +7,10 @@ from collections.abc import Collection, Iterable
 
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
+from p2pfl_torrent.core.membership.statements import result_entry
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, MAX_ASKED
+from p2pfl_torrent.core.user_events import WarningIssued
 
 FIRST_PAUSE, MAX_PAUSE = 0.1, 2.0  # seconds between two checks; the pause doubles each time
 
@@ -26,14 +28,14 @@ class FinalHandover:
     run has more. If most of them have other weights, it takes those over. In a large swarm, each
     peer asks and waits for only the neighbours to which it is connected.
 
-    Args:
-        is_shared: whether all members have the same model after a round.
+    Members that were apart may have finished the run twice. So a peer warns unless most members are
+    known to have its model, and none has left with another.
     """
 
-    def __init__(self, life: Lifecycle, *, is_shared: bool) -> None:
+    def __init__(self, life: Lifecycle) -> None:
         self._life = life
         self._runtime = life.runtime
-        self._is_shared = is_shared
+        self._is_shared = life.machine.mode.has_common_model
         self._final: dict[PeerId, bytes] = {}  # hashes of the final weights of finished members
         self._ahead: set[PeerId] = set()  # members that have finished a later round
         self._progress: object = None  # what `_has_progressed` saw last
@@ -62,6 +64,7 @@ class FinalHandover:
             if idle >= linger / 2 or all(peer in self._final for peer in others):
                 taken = await self._adopt_majority() or taken
             if idle >= linger or self._is_done(others, is_restart=is_restart):
+                self._warn_of_other_models(is_restart=is_restart)
                 return taken
             await self._runtime.sleep(pause)
             pause = min(MAX_PAUSE, 2 * pause)
@@ -97,14 +100,44 @@ class FinalHandover:
         if not self._is_shared or final == own:
             return None
         holders = [peer for peer, theirs in self._final.items() if theirs == final]
+        contained = self._life.contained_at(holders)
         until = self._runtime.now() + self._life.terms.exchange_timeout
         arrays = await self._runtime.fetch_state(holders.copy, final, until)
         if arrays is None:
             return None
-        taken = TakenState(self._life.round, final, arrays, attested=True)
+        taken = TakenState(self._life.round, final, arrays, attested=True, contained=contained)
         await self._runtime.store_taken(taken)
         self._life.base_hash = final
+        self._life.membership.result = self._life.total, final
         return taken
+
+    def _warn_of_other_models(self, *, is_restart: bool) -> None:
+        """Warn the user if this peer's final model may not be the swarm's."""
+        life, membership = self._life, self._life.membership
+        table, local = membership.member_table, membership.local
+        members = {PeerId(each.peer) for each in table if each.joined_round} - membership.revoked()
+        results = {
+            PeerId(record.peer): record.addrs[0] == result_entry(life.total, life.base_hash)
+            for record in table
+            if record.addrs and record.addrs[0].startswith(result_entry(life.total))
+        }
+        others = sum(not is_same for is_same in results.values())
+        # Members of older versions leave without a result, and a large swarm is not asked in full.
+        assumed = membership.left().intersection(life.last_members) | (
+            set(self._runtime.others()) - set(self._others())
+        )
+        known = {peer: final == life.base_hash for peer, final in self._final.items()} | results
+        holders = sum({**dict.fromkeys(assumed, True), **known, local: True}.values())
+        count = max(len(members), life.most_members, holders + others)
+        if not self._is_shared or not (others or (2 * holders <= count and not is_restart)):
+            return
+        cause = f"{others} left with another" if others else "the others may have another"
+        message = (
+            f"This peer's final model may not be the swarm's: it is known to be that of {holders} "
+            f"of {count} members, and {cause}. They were apart when the run ended. Start all peers "
+            "again at the same time, and each takes the model that most of them have."
+        )
+        self._runtime.emit(WarningIssued("final model", message))
 
     def _has_progressed(self, others: Collection[PeerId]) -> bool:
         """Whether any member has come closer to the final model since the last call."""

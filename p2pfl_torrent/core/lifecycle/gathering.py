@@ -19,6 +19,7 @@ from p2pfl_torrent.core.user_events import WaitingForMembers
 
 PAUSE = 0.2  # seconds between two checks of the members
 ASK_PAUSE = 1.0  # seconds between two requests for the round that the members are in
+ANSWER_LIFETIME = 3.0  # seconds; members that began without this peer are soon in a later round
 REMINDER = 30.0  # seconds after which an unchanged number of members is reported again
 RECENT_ROUNDS = 3  # finished rounds that show how many members a run had before it stopped
 
@@ -198,6 +199,20 @@ class Gatherer:
         expected = {record.peer for record in records if record is not None and record.joined_round}
         while expected & membership.joining() and self._runtime.now() < until:
             await self._runtime.sleep(PAUSE)
+
+    async def ask_again(self, own_round: int, until: float) -> int:
+        """Return ``furthest``, after asking the members again unless they have just answered.
+
+        Members that wait for others in the middle of a run give no answer, and may be in a later
+        round. So this asks until one answers, or until a time.
+        """
+        runtime = self._runtime
+        self._is_answered &= runtime.now() < self._asked_at + ANSWER_LIFETIME
+        while not self._is_answered and runtime.others() and runtime.now() < until:
+            await runtime.sleep(max(0.0, self._asked_at + ASK_PAUSE - runtime.now()))
+            self._asked_at = -math.inf
+            self.furthest = await self._ask(self.here(own_round))
+        return self.furthest
 
     async def _ask(self, gathering: Gathering) -> int:
         """Ask the members for their round; 0 if they are in none, or are not asked this time.

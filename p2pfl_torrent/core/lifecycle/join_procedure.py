@@ -6,6 +6,7 @@ from p2pfl_torrent.core.errors import JoinError, P2PFLError
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
+from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE
 
 
 class JoinProcedure:
@@ -48,12 +49,12 @@ class JoinProcedure:
         while True:
             own_round = 0 if self._own is None else self._own.round
             step = await gatherer.next_step(own_round)
+            if step is Step.BEGIN:
+                step = await self._begin_together(gatherer, own_round)
             if step is Step.TAKE_OVER:
                 return await self._take_over(gatherer.furthest, is_expected=gatherer.is_restart)
-            if step in (Step.RESUME, Step.BEGIN):
+            if step is Step.RESUME:
                 assert self._own is not None
-                if step is Step.BEGIN:
-                    await self._begin_together(gatherer, self._own)
                 return self._resume(self._own)
             if self._damage is not None and (step is Step.GIVE_UP or not self._has_bootstrap):
                 raise self._damage
@@ -90,12 +91,18 @@ class JoinProcedure:
             self._has_announced_catching_up = True
             self._runtime.set_ready(min(ahead))
 
-    async def _begin_together(self, gatherer: Gatherer, own: OwnState) -> None:
-        """Wait until all peers that are online are ready and connected."""
-        self._runtime.set_ready(own.round)
+    async def _begin_together(self, gatherer: Gatherer, own_round: int) -> Step:
+        """Wait until all peers that are online are ready and connected, and return the next step.
+
+        Members that were cut off from this peer may have finished rounds in the meantime.
+        """
+        self._runtime.set_ready(own_round)
         until = self._runtime.now() + self._life.patience.edges
         await gatherer.until_ready(until)
         await self._runtime.open_edges(until)
+        until = self._runtime.now() + max(self._life.patience.members, ASK_PATIENCE)
+        is_behind = await gatherer.ask_again(own_round, until) > own_round
+        return Step.TAKE_OVER if is_behind else Step.RESUME
 
     async def _take_over(self, furthest: int, *, is_expected: bool) -> None:
         """Download the weights of the current round from other members, and begin it.

@@ -18,13 +18,14 @@ A peer that waits for members in the middle of a run returns from joining to the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, quorum_round, rank_states
@@ -72,6 +73,8 @@ class Lifecycle:
         phase: as ``PeerStatistics.phase``.
         is_waiting: whether this peer waits for members to return in the middle of the run.
         closed_at: when the last exchange ended, before its updates were averaged.
+        last_members: the live members when the current round began.
+        most_members: the most that this peer had in the rounds before it waited for members.
         sums: masks updates and opens their sums; None without secure sums.
     """
 
@@ -100,6 +103,8 @@ class Lifecycle:
         self.phase = "joining"
         self.is_waiting = False
         self.closed_at = 0.0
+        self.last_members: Collection[PeerId] = ()
+        self.most_members = 0
         self._recent_members = recent_members
         self._is_published = False
         self._final: TakenState | None = None  # the result of a run that ended without this peer
@@ -107,22 +112,34 @@ class Lifecycle:
 
     # --- beginning a round -------------------------------------------------------------------
 
-    def begin(self, round: int, base_hash: bytes, *, caught_up: bool = False) -> None:
+    def begin(
+        self,
+        round: int,
+        base_hash: bytes,
+        *,
+        caught_up: bool = False,
+        contained: tuple[bytes, ...] = (),
+    ) -> None:
         """Begin a round whose start weights are stored.
 
         ``total`` + 1 begins no training: this peer then only serves its final weights to others.
+
+        Args:
+            caught_up, contained: as in ``RoundOpened``.
         """
         self.round, self.base_hash = round, base_hash
         self._is_published, self._final = False, None
+        self.last_members = self.machine.live
+        self.membership.result = (self.total, base_hash) if round > self.total else None
         self.phase = "training" if round <= self.total else "seeding"
         if self.sums is not None:
             self.sums.machine.begin_round(round, base_hash)
-        self.runtime.begin_round(round, base_hash, caught_up=caught_up)
+        self.runtime.begin_round(ev.RoundOpened(round, (), caught_up, contained), base_hash)
 
     async def take_over(self, taken: TakenState) -> None:
         """Begin a round with weights that came from other members."""
         await self.runtime.store_taken(taken)
-        self.begin(taken.round, taken.base_hash, caught_up=True)
+        self.begin(taken.round, taken.base_hash, caught_up=True, contained=taken.contained)
         await self.runtime.record_merged()
 
     async def take(self, at_least: int, patience: float) -> TakenState | None:
@@ -138,7 +155,7 @@ class Lifecycle:
                 claims, at_least, asked, self.terms.quorum
             ):
                 holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
-                arrays = None
+                arrays, contained = None, self.contained_at(holders)
                 runtime.feed(ev.FetchingState(is_fetching=True))
                 try:
                     arrays = await runtime.fetch_state(holders.copy, base_hash, until)
@@ -146,16 +163,25 @@ class Lifecycle:
                     if arrays is None:
                         runtime.feed(ev.FetchingState(is_fetching=False))
                 if arrays is not None:
-                    return TakenState(round, base_hash, arrays, attested)
+                    return TakenState(round, base_hash, arrays, attested, contained)
             await runtime.sleep(min(pause, max(0.0, until - runtime.now())))
             pause = min(MAX_PAUSE, 2 * pause)
         return None
+
+    def contained_at(self, holders: Iterable[PeerId]) -> tuple[bytes, ...]:
+        """The short ids of the recent updates in the weights that these members have claimed.
+
+        A holder may list more than those, and one of an older version lists none.
+        """
+        return min(filter(None, map(self.runtime.contained_at, holders)), key=len, default=())
 
     # --- members -----------------------------------------------------------------------------
 
     def gatherer(self, seconds: float) -> Gatherer:
         """Create the object that waits for members; after these seconds, fewer are enough."""
-        needed = members_needed(self.terms, self._recent_members())
+        recent = self._recent_members()
+        self.most_members = max([self.most_members, *recent])
+        needed = members_needed(self.terms, recent)
         return Gatherer(self.runtime, self.membership, self.terms, needed=needed, seconds=seconds)
 
     async def prepare_exchange(self, *, has_data: bool) -> None:

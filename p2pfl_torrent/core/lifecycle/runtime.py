@@ -8,7 +8,12 @@ from typing import Protocol
 
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_events import CloseRound, ExchangeEvent, MissedRound
+from p2pfl_torrent.core.rounds.exchange_events import (
+    CloseRound,
+    ExchangeEvent,
+    MissedRound,
+    RoundOpened,
+)
 from p2pfl_torrent.core.rounds.state_votes import Claim
 from p2pfl_torrent.core.user_events import PeerEvent
 
@@ -33,12 +38,14 @@ class TakenState:
 
     Attributes:
         attested: whether a quorum of the members that were asked has these weights.
+        contained: the short ids of recent updates that they contain.
     """
 
     round: int
     base_hash: bytes
     arrays: dict[str, Array]
     attested: bool
+    contained: tuple[bytes, ...] = ()
 
 
 class Runtime(Protocol):
@@ -83,6 +90,10 @@ class Runtime(Protocol):
         """Ask some of the members for their round; returns the answers that arrive in time."""
         ...
 
+    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
+        """The short ids of recent updates in the weights that a member has last claimed."""
+        ...
+
     async def fetch_state(
         self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
     ) -> dict[str, Array] | None:
@@ -99,12 +110,8 @@ class Runtime(Protocol):
         """Get the start weights of round 1 from the user or another member; None if not in time."""
         ...
 
-    def begin_round(self, round: int, base_hash: bytes, *, caught_up: bool) -> None:
-        """Delete old updates, and begin a round in all parts of the peer.
-
-        Args:
-            caught_up: whether the start weights came from other members.
-        """
+    def begin_round(self, opened: RoundOpened, base_hash: bytes) -> None:
+        """Delete old updates, add them to the event, and begin its round in the whole peer."""
         ...
 
     def feed(self, event: ExchangeEvent) -> None:

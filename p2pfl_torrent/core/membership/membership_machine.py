@@ -53,10 +53,12 @@ from p2pfl_torrent.core.membership.statements import (
     JOINING,
     LEFT,
     MAX_INCARNATION,
+    RESULT,
     VERSION,
     MemberRecord,
     Suspicion,
     encode_batch,
+    result_entry,
     sign_record,
     sign_statement,
 )
@@ -81,6 +83,7 @@ class Membership:
         local: this peer.
         policy: timeouts and intervals of the failure detector.
         member_table: the newest statements about all members.
+        result: the last round and the hash of its model, once this peer has finished the run.
     """
 
     def __init__(
@@ -107,6 +110,7 @@ class Membership:
         """
         self.local = local
         self.policy = policy or FailureDetectorPolicy()
+        self.result: tuple[int, bytes] | None = None
         self._admission = admission
         self.member_table = MemberTable(
             swarm, verify, admission.verify_member if admission else None
@@ -201,7 +205,7 @@ class Membership:
     def addrs(self, peer: PeerId) -> tuple[str, ...]:
         """The addresses at which a peer can be dialled; empty if they are unknown."""
         record = self.member_table.get(peer)
-        return record.addrs if record is not None else ()
+        return tuple(a for a in record.addrs if not a.startswith(RESULT)) if record else ()
 
     def record(self) -> bytes:
         """This peer's own signed record, for a Hello message; ``receive_statements`` reads it."""
@@ -249,11 +253,13 @@ class Membership:
         return self._take_effects()
 
     def leave(self) -> list[MembershipEffect]:
-        """Announce that this peer leaves.
+        """Announce that this peer leaves, and with which ``result``.
 
         Afterwards it suspects no other member, and does not refute suspicions.
         """
         if self._own_record.status != LEFT:
+            if self.result is not None:
+                self._addrs = (result_entry(*self.result), *self._addrs)
             self._publish_record(status=LEFT)
             self._send_to_random(self.record())
         return self._take_effects()

@@ -32,6 +32,7 @@ MAX_BATCH_BYTES = 1 << 20  # in one message: 3,000 members with two addresses ea
 FINGERPRINT_BYTES = 8  # finding another statement with the same fingerprint takes 2^64 hashes
 
 JOINING, ACTIVE, LEFT = range(3)  # a record's status
+RESULT = "/result/"  # begins an entry among a record's addresses that is none; see ``result_entry``
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_PEER_ID)]
 Incarnation = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
@@ -45,7 +46,8 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True, tag=1):
         status: JOINING (connected, but no member yet), ACTIVE (a member) or LEFT.
         joined_round: the first round in which other members wait for this peer. While the peer is
             JOINING, the round that it can resume after a restart, or 0 if it has finished none.
-        addrs: multiaddrs at which the peer can be dialled, best first.
+        addrs: multiaddrs at which the peer can be dialled, best first. The record with which a peer
+            leaves after the last round has a ``result_entry`` before them.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
@@ -126,6 +128,14 @@ _decode_batch = msgspec.msgpack.Decoder(
     prepared(Annotated[tuple[_Wire, ...], msgspec.Meta(max_length=MAX_STATEMENTS)])
 ).decode
 _decode_statement = msgspec.msgpack.Decoder(prepared(Statement)).decode
+
+
+def result_entry(last_round: int, model_hash: bytes = b"") -> str:
+    """Return the entry that names a member's final model; without a hash, how it begins.
+
+    It stands among the addresses, because older versions refuse a record with another field.
+    """
+    return f"{RESULT}{last_round}/{model_hash.hex()}"
 
 
 def sign_statement(statement: Statement, sign: Sign) -> SignedStatement:

@@ -124,17 +124,24 @@ class RoundOpened(msgspec.Struct, frozen=True):
     Attributes:
         removed: updates that were deleted from the store.
         caught_up: the start weights were taken from other members, not averaged here.
+        contained: the short ids of recent updates that those weights contain.
     """
 
     round: int
     removed: tuple[UpdateId, ...] = ()
     caught_up: bool = False
+    contained: tuple[bytes, ...] = ()
 
 
 class Restarted(msgspec.Struct, frozen=True):
-    """This peer had finished the rounds before ``next_round`` when it was started."""
+    """This peer had finished the rounds before ``next_round`` when it was started.
+
+    Attributes:
+        merged: the ids or short ids of the updates in its weights, each with the round of merging.
+    """
 
     next_round: int
+    merged: Mapping[UpdateId, int] = {}
 
 
 class Restored(msgspec.Struct, frozen=True):

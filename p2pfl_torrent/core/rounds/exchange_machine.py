@@ -405,16 +405,15 @@ class ExchangeMachine:
     def _skip_if_merged(self, update: UpdateId) -> list[TransferEffect]:
         """Do not merge an update that the weights taken from other members already contain.
 
-        They do if some member merged it before the round in which this peer took its weights.
+        Those members list what they contain, except members of older versions. So it also counts
+        if some member merged the update before the round in which this peer took its weights.
         """
         known = self.registry.get(update)
-        if (
-            known is None
-            or known.merged_in is not None
-            or known.manifest.round >= self._caught_up_round
-        ):
+        if known is None or known.merged_in is not None:
             return []
-        merged_in = self.downloader.merged_by_peer(update, self._caught_up_round, self._members)
+        merged_in = self.registry.contained_since(known)
+        if merged_in is None and known.manifest.round < self._caught_up_round:
+            merged_in = self.downloader.merged_by_peer(update, self._caught_up_round, self._members)
         if merged_in is None:
             return []
         self.registry.mark_merged(update, known.held, merged_in)
@@ -675,6 +674,7 @@ class ExchangeMachine:
         self.picker.start_round(self.round)
         if event.caught_up:
             self._caught_up_round = self.round
+            self.registry.add_contained(dict.fromkeys(event.contained, self.round - 1))
         effects: list[TransferEffect] = []
         for update in event.removed:
             known = self.registry.get(update)
@@ -687,19 +687,24 @@ class ExchangeMachine:
             effects.extend(self._skip_if_merged(known.manifest.update))
             if event.caught_up:
                 effects.extend(self._skip_if_in_time(known, last_round))
-            if known.merged_in is not None:
+            if known.merged_in is not None or self.round > self.total:
                 effects.extend(self.downloader.stop_update(known.manifest.update))
         effects.extend(self._update_wanted_chunks())
         self.registry.remove_headers_before(self._oldest_round())
-        self.downloader.set_awaiting_state(False)
+        self.downloader.set_awaiting_state(self.round > self.total)  # then no chunk is of use
         self.downloader.prefetch_manifests(True)
         self.downloader.drop_manifests_before(self._oldest_round())
         for owner in self.registry.publishers(self.round):
             self.clock.add_publisher(owner)
         return effects + self._request_all(now)
 
+    def contained_updates(self) -> tuple[bytes, ...]:
+        """The short ids of the recent updates in the round's start weights."""
+        return self.registry.contained(range(self.round - self.terms.max_staleness, self.round))
+
     def _restarted(self, event: ev.Restarted, now: float) -> list[TransferEffect]:
         self._restart_round = event.next_round
+        self.registry.add_contained(event.merged)
         return []
 
     def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:

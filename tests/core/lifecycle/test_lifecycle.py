@@ -69,6 +69,9 @@ class FakeRuntime:
         self.asked.append((self.time, list(members)))
         return self.claims
 
+    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
+        return ()
+
     async def fetch_state(
         self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
     ) -> dict[str, Array] | None:
