@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64encode
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ MAX_RESPONSE = 16 << 10
 """Bytes of the proxy's answer."""
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
+_PROXY = re.compile(r"(?:(?P<scheme>\w+)://)?(?:(?P<login>.*)@)?(?P<place>.*)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,10 +72,14 @@ def _matches(exception: str, host: str, port: int) -> bool:
 
 
 def _parse_proxy(text: str) -> Proxy:
+    # The login is cut off first: for urlsplit, a # or / in a password would end the host's name.
+    parts = _PROXY.fullmatch(text)
+    assert parts is not None
+    scheme, (user, _, password) = parts["scheme"] or "http", (parts["login"] or "").partition(":")
     with suppress(ValueError):
-        url = urlsplit(text if "://" in text else f"http://{text}")
+        url = urlsplit(f"{scheme}://{parts['place']}")
         if url.scheme in _DEFAULT_PORTS and url.hostname:
-            login = f"{unquote(url.username)}:{unquote(url.password or '')}" if url.username else ""
+            login = f"{unquote(user)}:{unquote(password)}" if user else ""
             port = url.port or _DEFAULT_PORTS[url.scheme]
             return Proxy(url.hostname, port, url.scheme == "https", login)
     # The value is not repeated, since it may contain a password.

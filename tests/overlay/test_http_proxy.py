@@ -164,3 +164,12 @@ def test_a_malformed_proxy_is_refused(monkeypatch: pytest.MonkeyPatch, value: st
     monkeypatch.setenv("HTTPS_PROXY", value)
     with pytest.raises(DialError, match=r"^HTTPS_PROXY is not an HTTP proxy: write it like \S+$"):
         proxy_for(NAME, 443)
+
+
+@pytest.mark.parametrize("scheme", ["", "http://"])
+@pytest.mark.parametrize("password", ["12#ab", "12/ab", "12?ab", "a@b", "a:b", "[x", "a://b"])
+def test_no_part_of_a_password_is_taken_for_the_proxys_address(
+    monkeypatch: pytest.MonkeyPatch, scheme: str, password: str
+) -> None:
+    monkeypatch.setenv("HTTPS_PROXY", f"{scheme}ward:{password}@proxy.example.org:3128/")
+    assert proxy_for(NAME, 443) == Proxy("proxy.example.org", 3128, False, f"ward:{password}")

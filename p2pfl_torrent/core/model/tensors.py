@@ -37,9 +37,7 @@ FLOAT_DTYPES = frozenset({"F64", "F32", "F16", "BF16"})
 MAX_TENSORS = 1 << 16  # a transformer with 100 layers has about 1,600
 MAX_DIMENSIONS = 16
 MAX_NAME = 256
-FROZEN_HASH = (
-    "frozen"  # in ``ModelSpec.compared``, the subject of the frozen weights' hash
-)
+FROZEN_HASH = "frozen"  # in ``ModelSpec.compared``, the subject of the frozen weights' hash
 
 
 class TensorSpec(msgspec.Struct, frozen=True, array_like=True):
