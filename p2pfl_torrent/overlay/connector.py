@@ -92,13 +92,18 @@ class Connector:
         else:
             await self._dial_direct(peer, address)
 
-    async def _dial_direct(self, peer: ID, address: str) -> None:
-        """Dial one address, at each of its IP addresses if it has a host name."""
+    async def _dial_direct(self, peer: ID, address: str, listed_by: str = "") -> None:
+        """Dial one address, at each of its IP addresses if it has a host name.
+
+        Args:
+            listed_by: the ``/dnsaddr`` address that it comes from, if any.
+        """
         maddr = parse_peer_address(str(peer), address)
         full_address = address if maddr.get_peer_id() else f"{address}/p2p/{peer}"
         try:
             if (websocket := WebSocketAddress.parse(maddr)) is not None:
-                await self.websockets.dial(str(peer), maddr, websocket)
+                is_configured = self.websockets.is_configured(listed_by or address)
+                await self.websockets.dial(str(peer), maddr, websocket, is_configured=is_configured)
                 return
             targets = await self._name_lookup.resolve(maddr)
         except DialError as error:
@@ -114,7 +119,9 @@ class Connector:
         except DialError as error:
             raise DialError(f"{address}: {error}") from error
         ordered = dial_order(listed, local_interfaces())
-        failures = await happy_eyeballs(ordered, partial(self._dial, peer))
+        failures = await happy_eyeballs(
+            ordered, partial(self._dial_direct, peer, listed_by=address)
+        )
         if failures is not None:
             raise DialError(f"{address}: {'; '.join(failures)}")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -39,7 +40,8 @@ things worse: both sides lose the work they have done, the next dial starts from
 in the end none succeeds."""
 
 _HOST_PROTOCOLS = ("ip4", "ip6", "dns", "dns4", "dns6")
-_TRANSPORTS = ("tcp", "tcp/ws", "tcp/wss", "tcp/tls/ws", "tcp/tls/sni/ws")
+_TRANSPORT = re.compile(r"tcp(/(ws|wss|tls/ws|tls/sni/ws)(/http-path)?)?")
+_WITHOUT_PORT = re.compile(r"/[^/]+/[^/]+(?=/(ws|wss|tls)(/|$))")
 
 Attempt = Callable[[str], Awaitable[None]]
 
@@ -202,7 +204,7 @@ def parse_peer_address(peer_id: str, address: str) -> Multiaddr:
         DialError: the address is malformed, names another peer, or does not use TCP.
     """
     try:
-        maddr = Multiaddr(address)
+        maddr = Multiaddr(with_port(address))
         named_peer = maddr.get_peer_id()
         names = [protocol.name for protocol in maddr.protocols()]
     except (MultiaddrError, ValueError) as error:
@@ -210,9 +212,16 @@ def parse_peer_address(peer_id: str, address: str) -> Multiaddr:
     if named_peer not in (None, peer_id):
         raise DialError(f"{address} is another peer's address")
     transport = "/".join(names[1:]).removesuffix("/p2p")
-    if transport not in _TRANSPORTS or names[0] not in _HOST_PROTOCOLS:
+    if not _TRANSPORT.fullmatch(transport) or names[0] not in _HOST_PROTOCOLS:
         raise DialError(f"{address}: only TCP and WebSocket addresses can be reached")
     return maddr
+
+
+def with_port(address: str) -> str:
+    """Insert the usual port into a WebSocket's address that has none, as ``/dns/NAME/wss``."""
+    if (host := _WITHOUT_PORT.match(address)) is None:
+        return address
+    return f"{host[0]}/tcp/{80 if host[1] == 'ws' else 443}{address[host.end() :]}"
 
 
 def is_dialable(peer_id: str, address: str) -> bool:

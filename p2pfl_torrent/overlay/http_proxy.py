@@ -15,11 +15,13 @@ import h11
 import trio
 
 from p2pfl_torrent.overlay.dialing import DialError
+from p2pfl_torrent.overlay.identify import AGENT
 
 MAX_RESPONSE = 16 << 10
 """Bytes of the proxy's answer."""
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
+_LOGINS = ("Basic", "Digest", "NTLM", "Negotiate")
 _PROXY = re.compile(r"(?:(?P<scheme>\w+)://)?(?:(?P<login>.*)@)?(?P<place>.*)", re.DOTALL)
 
 
@@ -93,7 +95,7 @@ async def open_tunnel(stream: trio.abc.Stream, proxy: Proxy, target: str) -> Non
         DialError: the proxy refused, or did not answer in HTTP.
         trio.BrokenResourceError: the stream failed.
     """
-    headers = [("Host", target)]
+    headers = [("Host", target), ("User-Agent", AGENT)]
     if proxy.credentials:
         login = b64encode(proxy.credentials.encode(errors="surrogateescape")).decode()
         headers.append(("Proxy-Authorization", f"Basic {login}"))
@@ -101,21 +103,36 @@ async def open_tunnel(stream: trio.abc.Stream, proxy: Proxy, target: str) -> Non
     try:
         request = h11.Request(method="CONNECT", target=target, headers=headers)
         await stream.send_all(http.send(request) + http.send(h11.EndOfMessage()))
-        status = await _receive_status(stream, http)
+        answer = await _receive_answer(stream, http)
     except h11.ProtocolError as error:
         raise DialError(f"{proxy} does not answer like an HTTP proxy") from error
+    if answer.status_code >= HTTPStatus.MULTIPLE_CHOICES:
+        raise DialError(f"{proxy} {_describe_refusal(answer, target)}")
+
+
+def _describe_refusal(answer: h11.Response, target: str) -> str:
+    status = answer.status_code
     if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
-        raise DialError(
-            f"{proxy} wants a valid login: write it like http://USER:PASSWORD@HOST:PORT"
+        offers = b",".join(value for name, value in answer.headers if name == b"proxy-authenticate")
+        logins = [name for name in _LOGINS if re.search(rf"(?i)(^|,)\s*{name}\b".encode(), offers)]
+        if logins and "Basic" not in logins:
+            return (
+                f"wants a login by {' or '.join(logins)}, and only Basic is supported: ask its "
+                "staff for that, or use a local proxy that logs in for you"
+            )
+        return "wants a valid login: write it like http://USER:PASSWORD@HOST:PORT, with %25 for a %"
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return (
+            f"cannot reach {target} (status {status}): check the address, and whether that node is "
+            "running"
         )
-    if status >= HTTPStatus.MULTIPLE_CHOICES:
-        raise DialError(
-            f"{proxy} does not connect to {target} (status {status}): check the address, and ask "
-            "the proxy's staff whether it is allowed"
-        )
+    return (
+        f"does not connect to {target} (status {status}): check the address, and ask the proxy's "
+        "staff whether it is allowed"
+    )
 
 
-async def _receive_status(stream: trio.abc.Stream, http: h11.Connection) -> int:
+async def _receive_answer(stream: trio.abc.Stream, http: h11.Connection) -> h11.Response:
     remaining = MAX_RESPONSE
     while not isinstance(event := http.next_event(), h11.Response):
         if event is h11.NEED_DATA and remaining:
@@ -124,4 +141,4 @@ async def _receive_status(stream: trio.abc.Stream, http: h11.Connection) -> int:
             http.receive_data(bytes(data))
         elif not isinstance(event, h11.InformationalResponse):
             raise h11.RemoteProtocolError("the response is too long, or incomplete")
-    return event.status_code
+    return event

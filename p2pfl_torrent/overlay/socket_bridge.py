@@ -11,6 +11,8 @@ from contextlib import suppress
 
 import trio
 
+from p2pfl_torrent.overlay.websocket import WebSocketStream
+
 COPY_BYTES = 256 << 10
 CLOSE_TIMEOUT = 1.0  # seconds; the other side may be frozen
 
@@ -27,6 +29,8 @@ async def bridge(stream: trio.abc.Stream, near: trio.SocketStream) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_copy, stream, near, nursery.cancel_scope)
             nursery.start_soon(_copy, near, stream, nursery.cancel_scope)
+            if isinstance(stream, WebSocketStream):
+                nursery.start_soon(stream.keep_alive)
     finally:
         with suppress(OSError):  # ends the connection even if a forked process shares the socket
             near.socket.shutdown(socket.SHUT_RDWR)

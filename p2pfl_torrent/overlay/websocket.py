@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from http import HTTPStatus
 
 import h11
 import trio
@@ -19,11 +20,13 @@ from wsproto.events import (
 )
 from wsproto.utilities import ProtocolError
 
+from p2pfl_torrent.overlay.identify import AGENT
 from p2pfl_torrent.overlay.limits import EMPTY_FRAME_BURST, EMPTY_FRAME_RATE, TokenBuckets
 
 MAX_HANDSHAKE = 16 << 10
 """Bytes of the HTTP request or response that opens a WebSocket. Web servers allow as much."""
 
+PING_INTERVAL = 25.0  # seconds; nginx ends a connection that is silent for 60, others for 30
 READ_BYTES = 64 << 10
 NORMAL_CLOSURE = 1000
 BAD_REQUEST, FORBIDDEN = 400, 403
@@ -68,6 +71,17 @@ class WebSocketStream(trio.abc.Stream):
         del self._received[:max_bytes]
         return data
 
+    async def keep_alive(self) -> None:
+        """Ping until the WebSocket fails, if this is the client.
+
+        Web servers do not count TCP's probes as traffic. If both sides pinged, both could wait to
+        send their answers while neither reads.
+        """
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            while self._protocol.client:
+                await trio.sleep(PING_INTERVAL)
+                await self._send(Ping())
+
     async def aclose(self) -> None:
         try:
             if not self._is_in_frame:
@@ -104,7 +118,9 @@ class WebSocketStream(trio.abc.Stream):
             await self._send(ping.response())
 
 
-async def connect_websocket(transport: trio.abc.Stream, authority: str) -> WebSocketStream:
+async def connect_websocket(
+    transport: trio.abc.Stream, authority: str, path: str = "/"
+) -> WebSocketStream:
     """Open a WebSocket as the client.
 
     Args:
@@ -115,15 +131,33 @@ async def connect_websocket(transport: trio.abc.Stream, authority: str) -> WebSo
     """
     protocol = WSConnection(ConnectionType.CLIENT)
     try:
-        await transport.send_all(protocol.send(Request(host=authority, target="/")))
+        agent = (b"User-Agent", AGENT.encode())  # web filters refuse a request without it
+        await transport.send_all(protocol.send(Request(authority, path, extra_headers=[agent])))
         answer = await _receive_handshake(transport, protocol)
     except _MALFORMED as error:
         raise WebSocketError("what answers there is no WebSocket server") from error
     if isinstance(answer, RejectConnection):
         raise WebSocketError(
-            f"the web server there answers with status {answer.status_code} instead of a WebSocket"
+            f"the answer is status {answer.status_code} instead of a WebSocket: "
+            f"{_likely_cause(answer.status_code)}"
         )
     return WebSocketStream(transport, protocol)
+
+
+def _likely_cause(status: int) -> str:
+    if status in (BAD_REQUEST, HTTPStatus.UPGRADE_REQUIRED):
+        return (
+            "the web server there, or a proxy or firewall that inspects TLS, must pass on the "
+            "headers Upgrade and Connection"
+        )
+    if status in (HTTPStatus.UNAUTHORIZED, FORBIDDEN):
+        return "the web server there, or a proxy or firewall that inspects TLS, must allow it"
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return (
+            "the web server there cannot reach its node, or a proxy or firewall that inspects TLS "
+            "refuses the node's certificate"
+        )
+    return "if the node has a path of its own on a web server, add /http-path/PATH before /p2p/"
 
 
 async def accept_websocket(transport: trio.abc.Stream) -> WebSocketStream:

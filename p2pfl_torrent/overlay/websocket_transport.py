@@ -13,12 +13,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
+from urllib.parse import quote, unquote_to_bytes
 
 import trio
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.addresses import ip_of
-from p2pfl_torrent.overlay.dialing import DialError, happy_eyeballs
+from p2pfl_torrent.overlay.dialing import DialError, happy_eyeballs, with_port
 from p2pfl_torrent.overlay.http_proxy import Proxy, authority, open_tunnel, proxy_for
 from p2pfl_torrent.overlay.name_lookup import NameLookup
 from p2pfl_torrent.overlay.route import Route
@@ -52,12 +53,14 @@ class WebSocketAddress:
     Attributes:
         host: an IP address or a host name.
         server_name: the name that TLS and HTTP ask for.
+        path: the path that HTTP asks for.
     """
 
     host: str
     port: int
     uses_tls: bool
     server_name: str
+    path: str = "/"
 
     @classmethod
     def parse(cls, maddr: Multiaddr) -> WebSocketAddress | None:
@@ -74,7 +77,8 @@ class WebSocketAddress:
             host, name = (one.encode("idna").decode() for one in (host, parts.get("sni", host)))
         except UnicodeError as error:
             raise DialError("its host name is malformed") from error
-        return cls(host, int(parts["tcp"]), "tls" in parts or "wss" in parts, name)
+        path = "/" + quote(unquote_to_bytes(parts.get("http-path", "")).lstrip(b"/"))
+        return cls(host, int(parts["tcp"]), "tls" in parts or "wss" in parts, name, path)
 
 
 class WebSocketDialer:
@@ -87,20 +91,34 @@ class WebSocketDialer:
     def __init__(self, name_lookup: NameLookup, connect_over: ConnectOver) -> None:
         self._name_lookup = name_lookup
         self._connect_over = connect_over
-        self._proxied: set[str] | None = None  # None for all addresses
+        self._configured: set[str] | None = None  # None for all addresses
 
-    def limit_proxy_to(self, addresses: Iterable[str]) -> None:
-        """Use the proxy only for these addresses, so that other peers cannot choose its targets."""
-        self._proxied = {_without_peer(Multiaddr(address)) for address in addresses}
+    def limit_to_configured(self, addresses: Iterable[str]) -> None:
+        """Use the proxy and HTTP paths only for these addresses.
 
-    async def dial(self, peer_id: str, maddr: Multiaddr, target: WebSocketAddress) -> None:
+        Otherwise other peers could choose the proxy's targets, and what a site's own web servers
+        are asked for.
+        """
+        self._configured = set(map(_without_peer, addresses))
+
+    def is_configured(self, address: str) -> bool:
+        """Whether an address may use the proxy and an HTTP path."""
+        return self._configured is None or _without_peer(address) in self._configured
+
+    async def dial(
+        self, peer_id: str, maddr: Multiaddr, target: WebSocketAddress, *, is_configured: bool
+    ) -> None:
         """Connect to a peer at ``maddr``, which ``target`` was read from.
+
+        Args:
+            is_configured: whether the user has configured it, or the ``/dnsaddr`` that lists it.
 
         Raises:
             DialError: it cannot be reached there.
         """
-        is_proxied = self._proxied is None or _without_peer(maddr) in self._proxied
-        proxy = proxy_for(target.host, target.port) if target.uses_tls and is_proxied else None
+        if target.path != "/" and not is_configured:
+            raise DialError("an address with /http-path must be in network.bootstrap")
+        proxy = proxy_for(target.host, target.port) if target.uses_tls and is_configured else None
         if proxy is not None:  # it looks the name up, which this network may not allow
             await self._dial_at(peer_id, target, proxy, proxy.host, proxy.port)
             return
@@ -125,23 +143,46 @@ class WebSocketDialer:
             raise
 
 
-def _without_peer(address: Multiaddr) -> str:
-    return str(address).partition("/p2p/")[0]
+def _without_peer(address: str) -> str:
+    return with_port(address.partition("/p2p/")[0])
 
 
 async def _open_websocket(
     stream: trio.abc.Stream, target: WebSocketAddress, proxy: Proxy | None
 ) -> trio.abc.Stream:
+    if proxy is not None:
+        stream = await _open_proxy(stream, target, proxy)
     try:
-        if proxy is not None:
-            if proxy.uses_tls:  # verified, since it gets the password
-                stream = _tls_client(stream, ssl.create_default_context(), proxy.host)
-            await open_tunnel(stream, proxy, authority(target.host, target.port))
         if target.uses_tls:
             stream = _tls_client(stream, client_context(), target.server_name)
-        return await connect_websocket(stream, authority(target.server_name, target.port))
+        server = authority(target.server_name, target.port)
+        return await connect_websocket(stream, server, target.path)
     except (trio.BrokenResourceError, ValueError) as error:
-        raise DialError(_failure_reason(error)) from error
+        through = f"through {proxy}, " if proxy else ""
+        raise DialError(through + _failure_reason(error)) from error
+
+
+async def _open_proxy(
+    stream: trio.abc.Stream, target: WebSocketAddress, proxy: Proxy
+) -> trio.abc.Stream:
+    try:
+        if proxy.uses_tls:  # verified, since it gets the password
+            stream = _tls_client(stream, ssl.create_default_context(), proxy.host)
+        await open_tunnel(stream, proxy, authority(target.host, target.port))
+    except (trio.BrokenResourceError, ValueError) as error:
+        if isinstance(cause := error.__cause__, ssl.SSLCertVerificationError):
+            why = (
+                f"its certificate is not trusted ({cause.verify_message}): name its authority's "
+                "certificate in SSL_CERT_FILE"
+            )
+        elif proxy.uses_tls:
+            why = (
+                "it does not answer in TLS: write http:// instead of https://, as most proxies need"
+            )
+        else:
+            why = _failure_reason(error)
+        raise DialError(f"{proxy} cannot be used, since {why}") from error
+    return stream
 
 
 def _tls_client(stream: trio.abc.Stream, context: ssl.SSLContext, name: str) -> trio.abc.Stream:
@@ -151,8 +192,6 @@ def _tls_client(stream: trio.abc.Stream, context: ssl.SSLContext, name: str) -> 
 def _failure_reason(error: Exception) -> str:
     if isinstance(error, WebSocketError | ValueError):
         return str(error)
-    if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-        return f"the proxy's certificate is not trusted ({error.__cause__.verify_message})"
     if isinstance(error.__cause__, ssl.SSLError):
         return f"what answers there does not speak TLS ({error.__cause__.reason})"
     return RESET

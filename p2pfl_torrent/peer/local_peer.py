@@ -87,7 +87,7 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
             _open_lan(config, host, feed, rng) as lan,
             _open_router_port(config, host, traversal) as mapped,
         ):
-            host.connector.websockets.limit_proxy_to(configured)
+            host.connector.websockets.limit_to_configured(configured)
             admission.attach(host, gossip)
             serve_autonat(host)
             yield LocalPeer(

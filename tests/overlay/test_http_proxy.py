@@ -10,10 +10,12 @@ from dataclasses import dataclass, field
 import pytest
 import trio
 
+from p2pfl_torrent.overlay import name_lookup
 from p2pfl_torrent.overlay.addresses import endpoint_of
 from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.http_proxy import MAX_RESPONSE, Proxy, proxy_for
+from p2pfl_torrent.overlay.identify import AGENT
 from p2pfl_torrent.overlay.route import Route
 from p2pfl_torrent.overlay.socket_bridge import bridge
 from p2pfl_torrent.overlay.tls_contexts import server_context
@@ -73,6 +75,7 @@ async def test_the_proxy_gets_the_name_and_the_login(monkeypatch: pytest.MonkeyP
         assert ours.route_to(proxy.host.peer_id) == Route()  # the node's IP address is not known
     assert proxy.requests == [
         b"CONNECT meet.example.org:443 HTTP/1.1\r\nHost: meet.example.org:443\r\n"
+        b"User-Agent: " + AGENT.encode() + b"\r\n"
         b"Proxy-Authorization: Basic d2FyZDpwQHNz\r\n\r\n"
     ]
 
@@ -81,7 +84,7 @@ async def test_only_configured_addresses_go_through_the_proxy(monkeypatch) -> No
     async with a_proxy() as proxy, a_host() as ours:
         monkeypatch.setenv("HTTPS_PROXY", proxy.authority)
         peer = proxy.host.peer_id
-        ours.connector.websockets.limit_proxy_to([f"{ADDRESS}/p2p/{peer}"])
+        ours.connector.websockets.limit_to_configured([f"{ADDRESS}/p2p/{peer}"])
         with pytest.raises(DialError):
             await ours.connect(peer, ["/dns4/other.example.org/tcp/22/tls/ws"], PATIENCE)
         assert not proxy.requests
@@ -109,10 +112,13 @@ async def test_plain_addresses_and_loopback_bypass_the_proxy(
     [
         (b"HTTP/1.1 407 Login\r\n\r\n", "wants a valid login"),
         (b"HTTP/1.1 403 No\r\n\r\n", r"does not connect to meet.example.org:443 \(status 403\)"),
+        (b'HTTP/1.1 407 L\r\nProxy-Authenticate: Digest realm="Basic"\r\n\r\n', "by Digest,"),
+        (b"HTTP/1.1 407 L\r\nProxy-Authenticate: NTLM, Basic\r\n\r\n", "wants a valid login"),
+        (b"HTTP/1.1 503 Down\r\n\r\n", "cannot reach .* whether that node is running"),
         (b"", "does not answer like an HTTP proxy"),
         (b"HTTP/1.1 100 Wait\r\n\r\n" * (MAX_RESPONSE // 20), "does not answer like an HTTP proxy"),
     ],
-    ids=["login", "forbidden", "silent", "endless"],
+    ids=["login", "forbidden", "digest", "basic too", "down", "silent", "endless"],
 )
 async def test_a_refusal_names_the_proxy_but_not_the_password(
     monkeypatch: pytest.MonkeyPatch, answer: bytes, reason: str
@@ -173,3 +179,26 @@ def test_no_part_of_a_password_is_taken_for_the_proxys_address(
 ) -> None:
     monkeypatch.setenv("HTTPS_PROXY", f"{scheme}ward:{password}@proxy.example.org:3128/")
     assert proxy_for(NAME, 443) == Proxy("proxy.example.org", 3128, False, f"ward:{password}")
+
+
+async def test_a_proxy_without_tls_is_named_if_its_address_has_https(monkeypatch) -> None:
+    async with a_proxy(b"HTTP/1.1 400 Bad\r\n\r\n") as proxy, a_host() as ours:
+        monkeypatch.setenv("HTTPS_PROXY", f"https://{proxy.authority}")
+        with pytest.raises(
+            DialError, match=f"the proxy {proxy.authority} .* write http:// instead"
+        ):
+            await ours.connect(proxy.host.peer_id, [ADDRESS], PATIENCE)
+
+
+@pytest.mark.parametrize("address", [f"/dnsaddr/{NAME}", f"/dns/{NAME}/wss"])
+async def test_other_forms_of_a_configured_address_use_the_proxy(address, monkeypatch) -> None:
+    async def text_records(name: str) -> list[str]:
+        return [f"dnsaddr={ADDRESS}/p2p/{peer}"]
+
+    monkeypatch.setattr(name_lookup, "text_records", text_records)
+    async with a_proxy() as proxy, a_host() as ours:
+        monkeypatch.setenv("HTTPS_PROXY", proxy.authority)
+        peer = proxy.host.peer_id
+        ours.connector.websockets.limit_to_configured([f"{address}/p2p/{peer}"])
+        await ours.connect(peer, [f"{address}/p2p/{peer}"], PATIENCE)
+    assert proxy.requests[0].startswith(b"CONNECT meet.example.org:443 ")

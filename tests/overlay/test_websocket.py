@@ -15,6 +15,7 @@ from p2pfl_torrent.overlay.addresses import endpoint_of
 from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.limits import EMPTY_FRAME_BURST, HostLimits
+from p2pfl_torrent.overlay.socket_bridge import bridge, socket_pair
 from p2pfl_torrent.overlay.tls_contexts import client_context
 from p2pfl_torrent.overlay.websocket import (
     MAX_HANDSHAKE,
@@ -173,3 +174,43 @@ async def test_useless_frames_end_the_stream(
         await client.send_all(frames)
         with pytest.raises(WebSocketError, match=reason):
             await websocket.receive_some()
+
+
+@pytest.mark.parametrize(
+    ("status", "advice"),
+    [(400, "headers Upgrade and Connection"), (302, "add /http-path/PATH"), (503, "certificate")],
+)
+async def test_a_web_server_gets_path_and_agent_and_its_refusal_is_explained(
+    status, advice
+) -> None:
+    requests = []
+
+    async def refuse(client: trio.SocketStream) -> None:
+        requests.append(await client.receive_some())
+        await client.send_all(b"HTTP/1.1 %d No\r\nContent-Length: 0\r\n\r\n" % status)
+
+    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    address = f"/ip4/127.0.0.1/tcp/{listeners[0].socket.getsockname()[1]}/ws/http-path/a%2Fb%20c"
+    async with a_host() as ours, a_host() as theirs, trio.open_nursery() as nursery:
+        await nursery.start(trio.serve_listeners, refuse, listeners)
+        with pytest.raises(DialError, match=f"status {status} .*{advice}"):
+            await ours.connect(theirs.peer_id, [address], PATIENCE)
+        ours.connector.websockets.limit_to_configured([])
+        with pytest.raises(DialError, match=r"must be in network\.bootstrap"):
+            await ours.connect(theirs.peer_id, [address], PATIENCE)
+        nursery.cancel_scope.cancel()
+    [request] = requests
+    assert request.startswith(b"GET /a/b%20c HTTP/1.1\r\n")
+    assert b"\r\nUser-Agent: p2pfl_torrent/" in request
+
+
+async def test_an_idle_websocket_is_never_silent_for_half_a_minute(autojump_clock) -> None:
+    client, server = memory_stream_pair()
+    near, far = socket_pair()
+    async with far, trio.open_nursery() as nursery:
+        nursery.start_soon(accept_websocket, server)
+        nursery.start_soon(bridge, await connect_websocket(client, "a"), near)
+        for _ in range(5):
+            with trio.fail_after(30):
+                assert (await server.receive_some())[0] == 0x89  # a ping
+        nursery.cancel_scope.cancel()
