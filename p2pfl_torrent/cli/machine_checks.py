@@ -226,14 +226,15 @@ def check_configuration(config: PeerConfig) -> Iterator[CheckResult]:
 
 
 def _check_bootstrap(config: PeerConfig) -> Iterator[CheckResult]:
-    """Connect to each bootstrap peer as ``join`` does, and check that it answers."""
-    if not config.network.bootstrap:
+    """Connect to each bootstrap node and relay as ``join`` does, and check that it answers."""
+    if not (config.network.bootstrap or config.network.relay_nodes):
         return
     try:
         from p2pfl_torrent.peer.reachability import why_unreachable
         from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
 
         listed = parse_bootstrap(config.network.bootstrap)
+        relays = parse_bootstrap(config.network.relay_nodes)
     except (ImportError, OSError):
         return  # libp2p cannot be imported; `_check_libp2p` reports that
     except ConfigError as error:
@@ -249,6 +250,11 @@ def _check_bootstrap(config: PeerConfig) -> Iterator[CheckResult]:
             f"{why}. Check the address, whether that peer is running, and the firewalls in between."
             if why else f"{address} answers",
         )  # fmt: skip
+    for peer, address in relays:
+        if peer != own_id:
+            why = why_unreachable(peer, address, DIAL_SECONDS, is_relay=True)
+            text = f"{why}. Check network.relay_nodes." if why else f"{address} relays"
+            yield CheckResult("relay", "missing" if why else "works", text)
 
 
 def _own_id(config: PeerConfig) -> str:

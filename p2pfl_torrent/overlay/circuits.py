@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 MIN_USEFUL_BYTES = 16 << 20
 """A circuit that its relay ends after fewer bytes is used only to make a direct connection."""
 
+MIN_UNINTERRUPTED_SECONDS = 600  # the default deadline of an exchange
+
 UPGRADE_TIMEOUT = 15.0  # seconds that a dial over such a circuit waits for the direct connection
 
 UNUSED_TIMEOUT = 5.0
@@ -102,6 +104,19 @@ def is_too_limited(limit: pb.Limit) -> bool:
     return 0 < limit.data < MIN_USEFUL_BYTES
 
 
+def describe_limit(limit: pb.Limit) -> str:
+    """Return what a relay's limit means for chunks, as a predicate; "" if it does not matter."""
+    lasts = f"{limit.duration:,} s"
+    if is_too_limited(limit):
+        return (
+            f"carries only {limit.data:,} bytes{f' and {lasts}' if limit.duration else ''} for "
+            "each connection, which is enough only for hole punching"
+        )
+    if 0 < limit.duration < MIN_UNINTERRUPTED_SECONDS:
+        return f"ends each connection after {lasts}, which interrupts exchanges"
+    return ""
+
+
 class Circuits:
     """Lets a host dial circuit addresses, and accept circuits from the relays that it knows.
 
@@ -168,8 +183,8 @@ class Circuits:
                 await cast(YamuxConn, conn.muxed_conn).event_closed.wait()
             if self._host.route_to(peer) is None:
                 raise DialError(
-                    f"the relay carries only {answer.limit.data:,} bytes, and no direct connection "
-                    "could be made"
+                    f"the relay {describe_limit(answer.limit)}, and no direct connection could be "
+                    "made"
                 )
 
     async def _request_circuit(self, relay: str, peer: str) -> tuple[Stream, pb.HopMessage]:

@@ -140,7 +140,10 @@ class Host:
             DialError: no address answered within ``timeout`` seconds, or another peer answered.
         """
         if not is_peer_id(peer_id):
-            raise DialError(f"{peer_id[:80]!r} is not the id of an Ed25519 peer")
+            raise DialError(
+                f"{peer_id[:80]!r} is not the id of an Ed25519 peer (12D3KooW...), and no other "
+                "kind of key is supported"
+            )
         if peer_id == self.peer_id:
             raise DialError(f"{peer_id} is this peer itself")
         if self.route_to(peer_id) is None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import trio
 
@@ -58,7 +59,7 @@ class NatTraversal:
         self.circuits = Circuits(host, {**nodes, **relays}, nursery)
         self._host = host
         self._announce = tuple(announce)
-        self._added: list[str] = []
+        self._forwarded: tuple[str, ...] = ()
         self._nursery = nursery
         self._check = ReachabilityCheck(host, nodes)
         self._reservations = RelayReservations(host, relays or nodes, self._changed)
@@ -78,6 +79,16 @@ class NatTraversal:
         return self._reservations.relays if self.verdict.needs_relay else ()
 
     @property
+    def relay_limit(self) -> str:
+        """As ``RelayReservations.limit``."""
+        return self._reservations.limit
+
+    @property
+    def relay_failures(self) -> Mapping[str, str]:
+        """If this peer needs a relay and has none, why each one has failed."""
+        return self._reservations.failures if self.verdict.needs_relay and not self.relays else {}
+
+    @property
     def has_result(self) -> bool:
         """Whether the test has a result or a guess, and relays were tried if they are needed."""
         return self._has_verdict and (
@@ -93,15 +104,18 @@ class NatTraversal:
         """
         own = f"/p2p/{self._host.peer_id}"
         tested = [self.verdict.address + own] if self.verdict.address else []
-        direct = self._announce or without_loopback([*tested, *self._added, *self._host.addrs()])
+        found = [*tested, *self._forwarded, *self._host.addrs()]
+        direct = self._announce or without_loopback(found)
         circuits = self._reservations.addrs if self.verdict.needs_relay else ()
         if self.status == "hidden" and not circuits:
             circuits = (CIRCUIT + own,)
         return (*tuple(dict.fromkeys(direct))[: MAX_ADDRESSES - len(circuits)], *circuits)
 
-    def add_address(self, address: str) -> None:
-        """Announce and test one more direct address, such as a port that a router forwards."""
-        self._added += with_peer_id([address], self._host.peer_id)
+    def set_forwarded_address(self, address: str) -> None:
+        """Announce and test the port that a router forwards, instead of the one before."""
+        if f"{self.verdict.address}/p2p/{self._host.peer_id}" in self._forwarded:
+            self.verdict = replace(self.verdict, address=address)  # the old one is another's now
+        self._forwarded = with_peer_id([address], self._host.peer_id)
         if endpoint := endpoint_of(address):
             self._check.mapped_port = endpoint[1]
         self._changed()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from contextlib import suppress
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network
 from typing import Any, TypeVar
 
 import miniupnpc
@@ -23,6 +23,7 @@ ROUTER_TIMEOUT = 15.0
 
 CLOSE_TIMEOUT = 2.0
 OTHER_PORTS = 3  # tried if another machine has the peer's own port
+CARRIER_NAT = IPv4Network("100.64.0.0/10")  # RFC 6598
 DYNAMIC_PORTS = range(49152, 1 << 16)
 
 # miniupnpc raises plain exceptions, with the names of the protocol's errors.
@@ -80,7 +81,7 @@ class PortMapping:
         router = self._find_router()  # each time, since it has other URLs after a restart
         if router.lanaddr not in self._ports:
             raise PortMappingError(f"this peer does not listen on {router.lanaddr}")
-        public_ip = str(IPv4Address(router.externalipaddress()))
+        public_ip = _public_ip(router)
         own_port = self._ports[router.lanaddr]
         preferred = own_port if self._mapped is None else self._mapped[1]
         for port in (preferred, *random.sample(DYNAMIC_PORTS, OTHER_PORTS)):
@@ -103,6 +104,16 @@ class PortMapping:
         if self._mapped is not None:
             router, port = self._mapped
             router.deleteportmapping(port, "TCP")
+
+
+def _public_ip(router: Any) -> str:
+    ip = IPv4Address(router.externalipaddress() or 0)  # miniupnpd withholds a private one
+    if ip.is_unspecified or ip in CARRIER_NAT:
+        raise PortMappingError(
+            "the router has no public address: it is offline, or behind another NAT, such as a "
+            "carrier's"
+        )
+    return str(ip)
 
 
 def _add_mapping(router: Any, port: int, own_port: int, lease: int) -> bool:

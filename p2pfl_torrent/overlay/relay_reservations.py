@@ -13,7 +13,7 @@ from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 
 from p2pfl_torrent.core.peers import CIRCUIT
 from p2pfl_torrent.overlay.addresses import is_loopback
-from p2pfl_torrent.overlay.circuits import is_too_limited, request_from_relay
+from p2pfl_torrent.overlay.circuits import describe_limit, request_from_relay
 from p2pfl_torrent.overlay.dialing import DialError, is_dialable
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.libp2p_messages import decode_addresses
@@ -31,7 +31,16 @@ MIN_RENEWAL, MAX_RENEWAL = 10.0, 1800.0
 @dataclass(frozen=True, slots=True)
 class _Reservation:
     addrs: tuple[str, ...]
-    is_limited: bool
+    limit: str  # as ``describe_limit``
+
+
+async def limit_of_relay(host: Host, relay: str) -> str:
+    """Reserve once at a connected relay, and describe its limit; DialError if it refuses."""
+    stream, answer = await request_from_relay(
+        host, relay, pb.HopMessage(type=pb.HopMessage.RESERVE)
+    )
+    await stream.reset()
+    return describe_limit(answer.limit)
 
 
 class RelayReservations:
@@ -40,11 +49,15 @@ class RelayReservations:
     Args:
         relays: the candidates with their addresses. Those that answer first are used.
         on_change: called when ``addrs`` or ``has_settled`` may have changed.
+
+    Attributes:
+        failures: for each relay whose last attempt failed, the reason.
     """
 
     def __init__(
         self, host: Host, relays: Mapping[str, Sequence[str]], on_change: Callable[[], None]
     ) -> None:
+        self.failures: dict[str, str] = {}
         self._host = host
         self._relays = relays
         self._on_change = on_change
@@ -62,6 +75,12 @@ class RelayReservations:
     def addrs(self) -> tuple[str, ...]:
         """This peer's circuit addresses."""
         return tuple(address for relay in self.relays for address in self._held[relay].addrs)
+
+    @property
+    def limit(self) -> str:
+        """The limit of the relays, as ``describe_limit``; "" if one has none that matters."""
+        limits = [held.limit for held in self._held.values()]
+        return limits[0] if limits and all(limits) else ""
 
     @property
     def has_settled(self) -> bool:
@@ -93,6 +112,7 @@ class RelayReservations:
                 await self._hold(relay)
             except DialError as error:
                 log.debug("no reservation at %s: %s", relay, error)
+                self.failures[relay] = str(error)
             finally:
                 self._held.pop(relay, None)
                 self._attempt_ended(relay)
@@ -103,7 +123,7 @@ class RelayReservations:
 
     def _num_taken(self) -> int:
         """Relays that are being tried or can carry chunks. One limited relay does not count."""
-        limited = sum(held.is_limited for held in self._held.values())
+        limited = sum(bool(held.limit) for held in self._held.values())
         return len(self._attempting) + len(self._held) - min(limited, 1)
 
     def _attempt_ended(self, relay: str) -> None:
@@ -119,7 +139,8 @@ class RelayReservations:
             stream, answer = await request_from_relay(self._host, relay, request)
             await stream.reset()
             addrs = self._circuit_addrs(relay, decode_addresses(answer.reservation.addrs))
-            self._held[relay] = _Reservation(addrs, is_too_limited(answer.limit))
+            self._held[relay] = _Reservation(addrs, describe_limit(answer.limit))
+            self.failures.pop(relay, None)
             self._attempt_ended(relay)
             half_time = (answer.reservation.expire - time.time()) / 2
             with trio.move_on_after(min(MAX_RENEWAL, max(MIN_RENEWAL, half_time))):

@@ -8,7 +8,12 @@ import trio
 
 from p2pfl_torrent.core.membership.statements import LEFT
 from p2pfl_torrent.core.peers import CIRCUIT, PeerId, is_hidden
-from p2pfl_torrent.core.user_events import EdgeChanged, PeerEvent, ReachabilityChanged
+from p2pfl_torrent.core.user_events import (
+    EdgeChanged,
+    PeerEvent,
+    ReachabilityChanged,
+    WarningIssued,
+)
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.addresses import group_by_peer
@@ -104,6 +109,14 @@ class Connectivity:
         if traversal.has_result and has_news and event != self._reported:
             self._reported = event
             self._report(event)
+        if traversal.has_result and self._local.config.network.relay_nodes:
+            for relay, why in traversal.relay_failures.items():
+                text = (
+                    f"network.relay_nodes: {self._address_of(relay)} does not relay for this peer: "
+                    f"{why}. Members that cannot be dialled cannot reach it until a relay works: "
+                    "check that relay, or remove the key to use the bootstrap node."
+                )
+                self._report(WarningIssued(f"relay {relay}", text))
 
     async def _introduce(self, relay: str) -> None:
         """Send the members' records to a bootstrap node, which relays only for those it knows."""
@@ -145,10 +158,19 @@ class Connectivity:
         self.unreachable = {
             peer
             for peer in self.unreachable - machine.left()
-            if _lacks_relay(machine.addrs(peer)) and self._local.host.route_to(peer) is None
+            if (_lacks_relay(machine.addrs(peer)) or self._traversal.relay_limit)
+            and self._local.host.route_to(peer) is None
         }
 
     def _explain(self, peer: PeerId) -> str:
+        if limit := self._traversal.relay_limit:
+            self.unreachable.add(peer)
+            text = (
+                f"The relay {limit}, and this peer has no connection to {peer}. Start the relay "
+                "without limits, or let a bootstrap node relay instead of network.relay_nodes."
+            )
+            self._report(WarningIssued("relay limit", text))
+            return f"the relay {limit}"
         if not _lacks_relay(self._membership.machine.addrs(peer)):
             return self._dialer.failures.get(peer) or "neither it nor its relays answer"
         if not _lacks_relay(self._traversal.addrs):

@@ -133,7 +133,7 @@ async def _open_router_port(
     if not (config.network.upnp and config.bittorrent.enable):
         yield ()
         return
-    async with open_router_port(host.addrs(), traversal.add_address) as address:
+    async with open_router_port(host.addrs(), traversal.set_forwarded_address) as address:
         yield tuple(with_peer_id([address] if address else [], host.peer_id))
 
 

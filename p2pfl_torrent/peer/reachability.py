@@ -8,21 +8,25 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.dialing import DialError
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.relay_reservations import limit_of_relay
 
 
-def why_unreachable(peer: PeerId, address: str, timeout: float) -> str:
+def why_unreachable(peer: PeerId, address: str, timeout: float, *, is_relay: bool = False) -> str:
     """Dial a peer at one address. Return what went wrong, or an empty string if it answered.
 
     Args:
         timeout: seconds.
+        is_relay: whether it must also grant a reservation, without a limit that hinders chunks.
     """
-    return trio.run(_dial, peer, address, timeout)
+    return trio.run(_dial, peer, address, timeout, is_relay)
 
 
-async def _dial(peer: PeerId, address: str, timeout: float) -> str:
+async def _dial(peer: PeerId, address: str, timeout: float, is_relay: bool) -> str:
     async with open_host(Identity.ephemeral(), []) as host:
         try:
             await host.connect(peer, [address], timeout)
+            if is_relay and (limit := await limit_of_relay(host, peer)):
+                return f"{address} {limit}"
         except DialError as error:
             return str(error) if address in str(error) else f"{address}: {error}"
     return ""
