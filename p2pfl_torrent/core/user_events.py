@@ -416,11 +416,13 @@ class MemberChanged:
         member: the member.
         change: "joined", "suspected", "dead", "left" or "returned".
         witnesses: if it is suspected or dead, the members that could not reach it.
+        is_revoked: whether it counts as dead because its invitation was revoked or has ended.
     """
 
     member: PeerId
     change: str
     witnesses: tuple[PeerId, ...] = ()
+    is_revoked: bool = False
 
 
 @dataclass(frozen=True, slots=True)

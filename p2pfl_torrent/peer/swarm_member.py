@@ -166,6 +166,7 @@ class SwarmMember:
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
+        self._has_joined = False
         self._last_report: RoundReport | None = None
         self._has_adopted = False  # whether most members had other final weights
         if exchange.machine.mode.has_committees:
@@ -218,7 +219,13 @@ class SwarmMember:
         self.was_finished = self.life.round > self.life.total
         if self._privacy is not None and self.life.is_networked:
             await self._privacy.resume(self.life.round, 0 if own is None else own.round - 1)
+        self._has_joined = True
         return None
+
+    def _phase(self) -> str:
+        """The first round begins for the network while this peer still waits for the members."""
+        phase = self.life.phase
+        return "joining" if phase == "training" and not self._has_joined else phase
 
     def _interrupt_joining(self, result: SwarmInfo | JoinError) -> None:
         if not isinstance(self._join_result, JoinError):
@@ -326,7 +333,7 @@ class SwarmMember:
             swarm_id=self.genesis.swarm_id,
             round=self.round,
             total_rounds=self.life.total,
-            phase=self.life.phase,
+            phase=self._phase(),
             topology=self.genesis.terms.topology.type,
             members=tuple(self.connection.neighbourhood.members),
             now=trio.current_time(),

@@ -50,6 +50,8 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
                 f"waits up to {duration(event.in_seconds)} for {missing}: {event.members} of "
                 f"{event.wanted} are here{event.advice and f'. {event.advice}'}"
             )
+        case events.MemberChanged(is_revoked=True):
+            return f"{name_of(event.member)} was revoked, or its invitation has ended"
         case events.MemberChanged():
             return f"{name_of(event.member)} {MEMBER_CHANGES.get(event.change, event.change)}"
         case events.EdgeChanged(change="open"):

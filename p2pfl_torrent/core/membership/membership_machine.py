@@ -641,7 +641,8 @@ class Membership:
 
     def _report(self, peer: PeerId, change: str) -> None:
         witnesses = self.member_table.witnesses(peer) if change in {"suspected", "dead"} else ()
-        self._effects.append(ReportMemberChange(MemberChanged(peer, change, witnesses)))
+        is_revoked = change == "dead" and peer in self.revoked()
+        self._effects.append(ReportMemberChange(MemberChanged(peer, change, witnesses, is_revoked)))
 
     def _take_effects(self) -> list[MembershipEffect]:
         """Return the effects since the last call, with a RosterChanged if the roster is another."""
