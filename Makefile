@@ -1,6 +1,9 @@
 # `make demo` and `make test` are all that a fresh clone needs; both set up .venv first.
 
-PYTHON ?= python3
+# The first Python that libp2p supports. If there is none, check_machine.py says how to get one.
+SUITS := -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 13))'
+PYTHON ?= $(shell for one in python3 python3.13 python3.12 python3.11 python3.10; do \
+	$$one $(SUITS) 2>/dev/null && echo $$one && exit; done; echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.setup-done
@@ -24,8 +27,8 @@ setup: $(STAMP)  ## make .venv and install everything at the pinned versions
 $(STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 	@$(PYTHON) scripts/check_machine.py
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt $(TORCH_ARGS) torch
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[demo,dev,docker,plots,tensorboard]'
+	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt $(TORCH_ARGS) torch
+	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[demo,dev,docker,plots,tensorboard]'
 	@touch $(STAMP)
 
 demo: setup  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)

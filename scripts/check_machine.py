@@ -44,7 +44,8 @@ def what_is_missing() -> "str | None":
     if not (3, 10) <= sys.version_info[:2] <= (3, 13):
         return (
             f"p2pfl_torrent needs Python 3.10 to 3.13, but {sys.executable} is {version}: "
-            "choose another one, for example with `make setup PYTHON=python3.11`."
+            "get one, for example with `uv python install 3.13`, and run make again. If it is not "
+            "on the PATH, name it: `make setup PYTHON=/path/to/python`."
         )
     if importlib.util.find_spec("ensurepip") is None:
         return (

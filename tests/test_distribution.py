@@ -15,7 +15,7 @@ import yaml
 from p2pfl_torrent import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("p2pfl_torrent", "testnet", "benchmarks")
+PACKAGES = ("p2pfl_torrent", "testnet")
 
 pytestmark = pytest.mark.timeout(400)  # several programs one after the other
 
@@ -60,7 +60,7 @@ def test_every_file_of_the_packages_is_in_the_wheel(installed: Path) -> None:
             for root in (ROOT, installed)
         )
         assert ours == theirs
-    assert not (installed / "tests").exists()
+    assert {path.name for path in installed.iterdir() if path.suffix != ".dist-info"} == {*PACKAGES}
 
 
 def test_the_first_commands_of_a_new_user_work(installed: Path, tmp_path: Path) -> None:

@@ -54,11 +54,16 @@ os.register_at_fork(after_in_child=_close_inherited_sockets)
 
 def keep_alive(stream: trio.SocketStream) -> None:
     """Keep a silent TCP connection known to the routers on its way, and notice if it is lost."""
-    tcp = stdlib_socket.IPPROTO_TCP
+    options = {
+        "TCP_KEEPIDLE": KEEPALIVE_IDLE,
+        "TCP_KEEPALIVE": KEEPALIVE_IDLE,  # the same on macOS
+        "TCP_KEEPINTVL": KEEPALIVE_INTERVAL,
+        "TCP_USER_TIMEOUT": UNACKNOWLEDGED_TIMEOUT * 1000,  # only on Linux
+    }
     with suppress(OSError):  # it is closed already, or not TCP
-        stream.setsockopt(tcp, stdlib_socket.TCP_KEEPIDLE, KEEPALIVE_IDLE)
-        stream.setsockopt(tcp, stdlib_socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL)
-        stream.setsockopt(tcp, stdlib_socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_TIMEOUT * 1000)
+        for name, value in options.items():
+            if hasattr(stdlib_socket, name):
+                stream.setsockopt(stdlib_socket.IPPROTO_TCP, getattr(stdlib_socket, name), value)
         stream.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_KEEPALIVE, 1)
 
 

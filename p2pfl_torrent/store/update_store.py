@@ -213,7 +213,7 @@ class Store:
             try:
                 write_all(descriptor, data, 0)  # in place: a partial write was never published
                 os.ftruncate(descriptor, len(data))
-                os.fdatasync(descriptor)
+                getattr(os, "fdatasync", os.fsync)(descriptor)  # macOS has only fsync
             finally:
                 os.close(descriptor)
             if not self._is_published_durable:  # the last process may have been killed before this
