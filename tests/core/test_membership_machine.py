@@ -434,7 +434,7 @@ def test_a_member_with_an_expired_invitation_is_dead_until_it_is_renewed() -> No
     admission.tick(61 + CLOCK_TOLERANCE)
     effects = member.admission_changed(B)
     assert RosterChanged() in effects
-    assert ReportMemberChange(MemberChanged(B, "dead")) in effects
+    assert ReportMemberChange(MemberChanged(B, "dead", is_revoked=True)) in effects
     assert member.dead() == {B}
     effects = member.receive_statements(admitted("b", invited("b", 800), 2), C, 0.0)
     assert ReportMemberChange(MemberChanged(B, "returned")) in effects

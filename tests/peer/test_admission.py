@@ -33,14 +33,12 @@ from p2pfl_torrent.core.membership.statements import ACTIVE, encode_batch, sign_
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
-from p2pfl_torrent.core.user_events import MemberChanged
 from p2pfl_torrent.overlay.gossip import Gossip, open_gossip
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.stream import StreamBroken
 from p2pfl_torrent.peer import admission_controller
 from p2pfl_torrent.peer.admission_controller import send_admission_request
-from p2pfl_torrent.progress.event_text import describe_event
 from p2pfl_torrent.protocols.admission_protocol import (
     AdmissionResponse,
     Admitted,
@@ -365,10 +363,6 @@ async def test_a_revoked_peer_is_disconnected_by_all_members_and_refused_by_new_
             assert await send_admission_request(host, first.id, statement) == noted
         await until(lambda: not any(knows(member, revoked) for member in members))
         await until(lambda: "was revoked on" in revoked.message)
-        for member in members:
-            [death] = [each for each in member.events_of(MemberChanged) if each.change == "dead"]
-            assert (death.member, death.is_revoked) == (revoked.id, True)
-            assert "was revoked" in describe_event(death, str)
         disk.full = False
         await until((tmp_path / "2" / "revocations.msgpack").exists)
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from p2pfl_torrent import MemberChanged
 from p2pfl_torrent.core.user_events import ImportanceSwitched
 from p2pfl_torrent.fleetlog.run_history import short_id
 from p2pfl_torrent.progress.event_text import describe_event, describe_round
@@ -72,3 +73,8 @@ def test_sizes(count: float, text: str) -> None:
 def test_a_very_low_rate_is_a_dash() -> None:
     assert rate(0.0) == rate(99.0) == "-"
     assert rate(2_000_000) == "2.0 MB/s"
+
+
+def test_a_revocation_is_not_described_as_a_crash() -> None:
+    revoked = MemberChanged("b", "dead", is_revoked=True)
+    assert describe_event(revoked, str) == "b was revoked, or its invitation has ended"
