@@ -6,38 +6,38 @@ import os
 import signal
 from collections.abc import Callable
 
-from p2pfl_torrent.core.reduce.reduce_machine import ReduceMachine
 from p2pfl_torrent.core.rounds.exchange_events import ExchangeEvent
+from p2pfl_torrent.core.routes.committees import CommitteeRoute
 from p2pfl_torrent.peer.node import Node
 
 
 def chunks_led(node: Node) -> list[int]:
     """Return the chunks that a peer leads in its round; none in other modes than ``reduce``."""
-    machine = node.member.connection.exchange.machine
-    return _chunks_led(machine) if isinstance(machine, ReduceMachine) else []
+    route = node.member.connection.exchange.machine.route
+    return _chunks_led(route) if isinstance(route, CommitteeRoute) else []
 
 
-def _chunks_led(machine: ReduceMachine) -> list[int]:
-    chunks = range(len(machine.layout.chunks))
-    return [chunk for chunk in chunks if machine.state.committees.of(chunk)[0] == machine.local]
+def _chunks_led(route: CommitteeRoute) -> list[int]:
+    chunks = range(len(route.exchange.layout.chunks))
+    return [chunk for chunk in chunks if route.state.committees.of(chunk)[0] == route.local]
 
 
-def _is_collecting(machine: ReduceMachine) -> bool:
-    updates = (machine.registry.find(peer, machine.round) for peer in machine.live)
-    return sum(bool(known and known.held.count) for known in updates) > len(machine.live) // 2
+def _is_collecting(route: CommitteeRoute) -> bool:
+    updates = (route.registry.find(peer, route.exchange.round) for peer in route.group)
+    return sum(bool(known and known.held.count) for known in updates) > len(route.group) // 2
 
 
-def _has_signed(machine: ReduceMachine) -> bool:
-    return any(machine.local in machine.state.tally.signers(k) for k in _chunks_led(machine))
+def _has_signed(route: CommitteeRoute) -> bool:
+    return any(route.local in route.state.tally.signers(k) for k in _chunks_led(route))
 
 
-def _is_spreading(machine: ReduceMachine) -> bool:
-    averages = (each for k in _chunks_led(machine) for each in machine.state.tally.averages(k))
+def _is_spreading(route: CommitteeRoute) -> bool:
+    averages = (each for k in _chunks_led(route) for each in route.state.tally.averages(k))
     return any(average.is_confirmed for average in averages)
 
 
-PHASES: dict[str, Callable[[ReduceMachine], bool]] = {
-    "training": lambda machine: True,
+PHASES: dict[str, Callable[[CommitteeRoute], bool]] = {
+    "training": lambda route: True,
     "collecting": _is_collecting,
     "signed": _has_signed,
     "spreading": _is_spreading,
@@ -48,11 +48,11 @@ PHASES: dict[str, Callable[[ReduceMachine], bool]] = {
 def die_in(node: Node, phase: str) -> None:
     """Kill this process when it has reached a phase, before it handles the next event."""
     driver = node.member.connection.exchange
-    machine, feed = driver.machine, driver.feed
-    assert isinstance(machine, ReduceMachine)
+    route, feed = driver.machine.route, driver.feed
+    assert isinstance(route, CommitteeRoute)
 
     def check() -> None:
-        if PHASES[phase](machine):
+        if PHASES[phase](route):
             os.kill(os.getpid(), signal.SIGKILL)
 
     def check_and_feed(event: ExchangeEvent) -> None:

@@ -109,6 +109,7 @@ CORE_LAYERS = (
     "membership",
     "rounds",
     "reduce",
+    "routes",
     "lifecycle",
 )
 """The packages in core, the lowest first. Each may import those below it.

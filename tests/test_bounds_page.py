@@ -18,10 +18,10 @@ PACKAGE = "p2pfl_torrent."
 WIRE = (
     "core.genesis", "core.membership.admission", "core.membership.credentials",
     "core.membership.member_messages", "core.membership.member_table",
-    "core.membership.statements", "core.model.tensors", "core.rounds.exchange_machine",
+    "core.membership.statements", "core.model.tensors", "core.rounds.inbox",
     "core.secure_sums.secret_sharing", "core.secure_sums.sum_group",
     "core.secure_sums.sum_messages", "protocols.sum_protocol",
-    "core.reduce.reduce_machine", "core.transfer.average_manifest",
+    "core.routes.committees", "core.transfer.average_manifest",
     "core.transfer.manifest", "core.transfer.manifest_requests", "core.transfer.messages",
     "core.transfer.reputation", "core.transfer.update_aliases", "exchange.edges",
     "exchange.exchange_driver", "exchange.membership_driver", "overlay.dialing",

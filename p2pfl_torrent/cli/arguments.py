@@ -333,7 +333,7 @@ def _scenarios() -> dict[str, str]:
 
 def _exchange_modes() -> list[str]:
     """The names of all exchange modes; importing them takes a moment."""
-    from p2pfl_torrent.core.rounds.exchange_modes import MODES
+    from p2pfl_torrent.core.routes import MODES
 
     return list(MODES)
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
 from p2pfl_torrent.core.rounds.exchange_time import exchange_seconds, least_timeout
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.runlog import RunLogError, read_events, read_samples
 from p2pfl_torrent.statistics import ManifestSeen
 from p2pfl_torrent.wording import duration, size

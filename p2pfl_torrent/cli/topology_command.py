@@ -21,7 +21,7 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.membership.overlay_topology import diameter, neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.progress.display import create_console
 from p2pfl_torrent.progress.graph import Canvas, Edge, Point, node_positions
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.model.aggregators import Aggregator
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.shared_metrics import MAX_METRIC_NAME, MetricTerms
 
 if TYPE_CHECKING:

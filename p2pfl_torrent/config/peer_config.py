@@ -54,7 +54,7 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.reduce.committees import chunks_to_share_out
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.routes import MODES
 
 OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
 """Names a YAML file whose keys replace those of every configuration; ``p2pfl-torrent run`` sets it

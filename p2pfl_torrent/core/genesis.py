@@ -114,7 +114,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
     Attributes:
         name: the swarm's name.
-        mode: which peers receive which updates, one of ``exchange_modes.MODES``.
+        mode: which peers receive which updates, one of ``core.routes.MODES``.
         aggregator: the registered name of the rule that combines the updates.
         seed: from which all peers derive the same overlay.
         model: fingerprint of the model's tensors. The core does not interpret it.
@@ -123,8 +123,8 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         aggregation: the aggregator's settings; the defaults are not encoded.
         architecture: the structure along which the model is divided into chunks; ``auto`` is not
             encoded.
-        fragment_share: for the mode ``fragment``, see ``exchange_modes.ModeTerms``; 1 is not
-            encoded.
+        fragment_share: for the mode ``fragment``, the share of an update's chunks that each peer
+            fetches; 1 is not encoded.
         collect_share: for the mode ``reduce``, the share of the exchange window in which updates
             are collected; 0, in other modes, is not encoded.
         overlap: whether a round is exchanged while the next one is trained, from weights that are

@@ -502,7 +502,7 @@ class ExchangeDriver:
 
     def ban_for_violation(self, error: RemoteProtocolError) -> None:
         """Ban a peer that violated a protocol, here or elsewhere."""
-        self._apply(self.machine.ban_for_violation(error, None, trio.current_time()))
+        self._apply(self.machine.inbox.ban_for_violation(error, None, trio.current_time()))
 
     def banned_for(self, peer: PeerId) -> float:
         """Seconds until a peer's ban ends; 0 if it is not banned."""

@@ -16,10 +16,10 @@ from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.group_machine import machine_class
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
+from p2pfl_torrent.core.routes import MODES, route_of
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
@@ -79,7 +79,7 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
     is_reduced = MODES[genesis.terms.mode].has_committees  # which replaces no missing chunk
 
     def decode(data: bytes) -> Manifest:
-        return machine_class(genesis.terms).decode_manifest(
+        return route_of(genesis.terms).decode_manifest(
             data,
             layout=layout,
             swarm=genesis.swarm_id,
@@ -112,7 +112,8 @@ def make_exchange_machine(local: LocalPeer, genesis: Genesis, setup: SwarmSetup)
         uploads=UploadPolicy(upload_slots=torrent.upload_slots),
         uplink=round(local.config.network.uplink * 1e6 / 8),
     )
-    return machine_class(genesis.terms)(
+    return ExchangeMachine(
+        route=route_of(genesis.terms),
         local=local.id,
         genesis=genesis,
         rounds=setup.terms.rounds,

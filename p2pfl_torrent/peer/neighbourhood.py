@@ -72,7 +72,7 @@ class Neighbourhood:
             return
         seed = overlay_seed(self._seed, self._topology, self._exchange.machine.round)
         hidden = {peer for peer, member in self.members.items() if is_hidden(member.addrs)}
-        if not self._exchange.machine.mode.has_common_model:
+        if not self._exchange.machine.route.has_common_model:
             hidden.clear()  # the overlay decides what is averaged: networks must not change that
         overlay = neighbours(list(self.members), self._topology, seed, hidden)
         addrs = {peer: self.members[peer].addrs for peer in overlay.get(self._local.id, ())}

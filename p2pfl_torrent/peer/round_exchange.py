@@ -361,7 +361,7 @@ class RoundExchange:
         self, weights: dict[str, Array], round: int, start: Arrays, counted: Collection[int]
     ) -> dict[str, Array]:
         """Add what this peer learned in a round to the weights, where the averages lack it."""
-        is_needed = self._exchange.machine.mode.has_committees
+        is_needed = self._exchange.machine.route.has_committees
         if not is_needed or len(counted) == len(self._layout.chunks):
             return weights
         if self._hides_updates:  # it would add mostly noise, or put one change into two sums
@@ -412,7 +412,7 @@ class RoundExchange:
             expected=close.absentees.expected,
             never_joined=close.absentees.never_joined,
             unconfirmed=close.unconfirmed,
-            group=machine.group_number,
+            group=machine.route.group_number,
             late=self._has_missed_averages(close),
         )
         await self._runtime.record_merged()
@@ -491,7 +491,7 @@ class RoundExchange:
 
         None where there are none, or where every peer has a model of its own.
         """
-        if not self._exchange.machine.mode.has_common_model:
+        if not self._exchange.machine.route.has_common_model:
             return None
         bases = [
             known.manifest.header.base_hash

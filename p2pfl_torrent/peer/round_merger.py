@@ -15,8 +15,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.masked_jobs import start_of_most
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import plan_merge
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
 from p2pfl_torrent.core.rounds.round_closing import other_start
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.exchange.disk_writer import DiskWriter

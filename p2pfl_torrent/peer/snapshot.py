@@ -34,8 +34,8 @@ def take_statistics(
 ) -> PeerStatistics:
     """Return a snapshot at trio's time ``now``. ``relayed`` are the bytes down and up."""
     machine = exchange.machine
-    progress = machine.progress()
-    deadline = machine.clock.deadline if machine.clock is not None else None
+    progress = machine.route.progress()
+    deadline = machine.state.clock.deadline if machine.state.clock is not None else None
     edges = [edge for _, edge in sorted(exchange.edges.items())]
     all_edges = [*edges, exchange.removed_edges]
     return PeerStatistics(
@@ -46,7 +46,7 @@ def take_statistics(
         phase=phase,
         deadline_in=None if deadline is None else max(0.0, deadline - now),
         members=tuple(members),
-        dead=tuple(sorted(machine.dead)),
+        dead=tuple(sorted(machine.state.dead)),
         topology=topology,
         neighbours=tuple(_neighbour(edge, machine, now) for edge in edges if edge.open),
         progress=tuple(

@@ -169,7 +169,7 @@ class SwarmMember:
         self._has_joined = False
         self._last_report: RoundReport | None = None
         self._has_adopted = False  # whether most members had other final weights
-        if exchange.machine.mode.has_committees:
+        if exchange.machine.route.has_committees:
             worker = AverageWorker(
                 genesis=genesis,
                 sign=local.identity.sign,

@@ -15,11 +15,10 @@ from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
 from p2pfl_torrent.core.model.chunking import encode_plain_slices
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.group_machine import GroupMachine
 from p2pfl_torrent.core.reduce.jobs import average_chunks
-from p2pfl_torrent.core.reduce.reduce_machine import ReduceMachine
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_clock import quorum
+from p2pfl_torrent.core.routes.committees import CommitteeRoute
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -156,7 +155,7 @@ class Invariants:
         """No exchange window opens early before a quorum of the members has published."""
         if event.why != "quorum":
             return
-        members = process.machine.group.keys()
+        members = process.machine.route.group.keys()
         number = len(self.published.get(event.round, set()) & members)
         if number < quorum(self.terms, len(members)):
             raise self._violation(process, f"a window opened when {number} had published")
@@ -217,14 +216,13 @@ class Invariants:
 
     def takes_true_averages(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
         """No average with two signatures is wrong, unless both signers cheat."""
-        if not isinstance(process.machine, ReduceMachine) or close.averages is None:
+        route = process.machine.route
+        if not isinstance(route, CommitteeRoute) or close.averages is None:
             return
         if self.network.layout.is_masked:
             return  # ``opens_one_exact_sum`` has checked them
-        machine = process.machine
-        state = machine.totals if isinstance(machine, GroupMachine) else machine.state
         for chunk, (_, copy, _) in close.averages.items():
-            averages = state.tally.averages(chunk)
+            averages = route.levels[-1].tally.averages(chunk)
             average = next(each for each in averages if copy in each.signatures.values())
             signers = map(self.network.process, average.signatures)
             if copy and average.is_confirmed and not all(signer.has_lied for signer in signers):
@@ -338,7 +336,7 @@ class Invariants:
 
     def converges(self, process: SimulatedProcess, round: int) -> None:
         """After 2 + `max_staleness` rounds without faults, all peers have the same model."""
-        if not process.machine.mode.has_common_model:
+        if not process.machine.route.has_common_model:
             return
         is_calm = self.is_ample and self._were_calm(round, 2 + self.terms.max_staleness)
         if is_calm and len(self.models[round]) > 1:
@@ -354,7 +352,7 @@ class Invariants:
         """All peers that finish the run without a warning have the same model."""
         self.final_models.pop(process.name, None)
         is_warned = any(isinstance(event, WarningIssued) for event in process.events)
-        if process.machine.mode.has_common_model and not is_warned:
+        if process.machine.route.has_common_model and not is_warned:
             self.final_models[process.name] = process.peer.life.base_hash
         if len(set(self.final_models.values())) > 1:
             raise self._violation(process, "a peer finished with another model, and no warning")

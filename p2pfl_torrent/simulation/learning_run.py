@@ -244,7 +244,7 @@ class LearningRun:
             ranks=ranks,
         )
         self._training.publishes(peer, trained)
-        if node.machine.mode.has_committees:
+        if node.machine.route.has_committees:
             self._trained[peer] = trained
         self._delivered[peer] = {
             chunk: decode_chunk_file(layout, chunk, data, start) for chunk, data in enumerate(files)

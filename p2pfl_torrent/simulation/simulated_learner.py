@@ -12,7 +12,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.control_variates import control_arrays, without_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.routes import MODES
 
 LastDelivered = Callable[[int], Sequence[Array]]
 """Returns a chunk's slices, given its index, as the others last received them from this peer."""

@@ -20,9 +20,10 @@ from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Sign
-from p2pfl_torrent.core.reduce.group_machine import machine_class
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
+from p2pfl_torrent.core.routes import route_of
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes
 from p2pfl_torrent.core.transfer.messages import (
     FRAME_HEADER,
@@ -137,7 +138,8 @@ class SimulatedNetwork:
         Args:
             uplink: the bytes per second that it announces; 0 for none.
         """
-        machine = machine_class(self.genesis.terms)(
+        machine = ExchangeMachine(
+            route=route_of(self.genesis.terms),
             local=peer,
             genesis=self.genesis,
             layout=self.layout,

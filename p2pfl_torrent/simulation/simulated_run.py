@@ -19,7 +19,7 @@ from p2pfl_torrent.core.model.chunking import Layout, cut_model
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.sum_group import (
     MAX_SUM_MEMBERS,
     MIN_SUM_MEMBERS,

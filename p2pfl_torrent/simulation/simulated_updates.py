@@ -68,7 +68,7 @@ def average_round(
     Returns:
         The new weights, with the state of the aggregator, and what was left out.
     """
-    layout, terms, mode = network.layout, network.genesis.terms, node.machine.mode
+    layout, terms, mode = network.layout, network.genesis.terms, node.machine.route
     tensors = aggregator.state_spec(layout.spec).tensors
     merged = {tensor.name: np.empty_like(start[tensor.name]) for tensor in tensors}
 

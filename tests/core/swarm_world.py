@@ -20,7 +20,8 @@ from p2pfl_torrent.core.model.tensors import Array, ModelHasher, ModelSpec, Tens
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import chunk_sources
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine, ExchangePolicy
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId, block_hashes, make_manifest
 from p2pfl_torrent.simulation.simulated_network import sign_as
 

@@ -12,7 +12,7 @@ import pytest
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_modes import ModeTerms, make_mode
+from tests.core.small_routes import make_route
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "overlay.json").read_text("utf-8"))
 SEED, ROUND, ROSTER = VECTORS["seed"], VECTORS["round"], [PeerId(it) for it in VECTORS["roster"]]
@@ -28,6 +28,6 @@ def test_the_overlay_has_these_edges(case: dict[str, Any]) -> None:
 def test_a_receiver_draws_these_chunks() -> None:
     case = VECTORS["fragment"]
     full = TopologyTerms(type="full", connections=3, arity=2, custom_graph=(), members=())
-    terms = ModeTerms("fragment", case["fragment_share"], SEED, full, case["num_chunks"])
-    mode = make_mode(terms, PeerId(case["receiver"]), ROSTER)
+    terms = ("fragment", case["fragment_share"], SEED, full, case["num_chunks"])
+    mode = make_route(*terms, PeerId(case["receiver"]), ROSTER)
     assert list(mode.chunks_to_fetch(PeerId(case["owner"]), ROUND)) == case["chunks"]

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangePolicy
+from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
 from tests.core.swarm_world import World
 
 POLICY = ExchangePolicy()

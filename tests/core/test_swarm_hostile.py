@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import MAX_PARKED_MANIFESTS, ExchangeMachine
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.rounds.inbox import MAX_PARKED_MANIFESTS
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.manifest_requests import HEDGE_AFTER

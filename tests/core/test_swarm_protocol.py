@@ -7,7 +7,7 @@ import pytest
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangePolicy
+from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy

@@ -9,7 +9,7 @@ from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangePolicy
+from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.messages import Availability, GetManifest, Have, HeldChunks
 from p2pfl_torrent.core.transfer.request_pipeline import PickerPolicy
@@ -465,7 +465,7 @@ def test_several_slow_holders_together_can_deliver_a_chunk_in_time() -> None:
     for name in "acdefghi":
         world.publish(name, 2)
     world.run(1.0)
-    clock = world["a"].machine.clock
+    clock = world["a"].machine.state.clock
     assert clock is not None
     assert clock.deadline is not None
     world.run(clock.deadline - 4.0 - world.now)

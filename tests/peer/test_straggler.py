@@ -61,7 +61,7 @@ class Straggler:
 
 def is_over(member: Member) -> bool:
     """Whether the deadline of the member's round has passed on its own clock."""
-    clock = member.exchange_driver.machine.clock
+    clock = member.exchange_driver.machine.state.clock
     return clock is not None and clock.is_over(trio.current_time())
 
 

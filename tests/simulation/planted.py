@@ -21,6 +21,7 @@ from p2pfl_torrent.core.membership.sync_scheduler import SyncScheduler
 from p2pfl_torrent.core.model import aggregation
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.rounds.inbox import Inbox
 from p2pfl_torrent.core.rounds.round_clock import RoundClock
 from p2pfl_torrent.core.rounds.round_closing import DeadlineWindow
 from p2pfl_torrent.core.transfer.downloader import Downloader
@@ -77,7 +78,7 @@ def _ignore_cancel(right: Any) -> Any:
 
 
 def _announce_early(right: Any) -> Any:
-    def piece(self: ExchangeMachine, peer: Any, piece: Any, now: float) -> Any:
+    def piece(self: Inbox, peer: Any, piece: Any, now: float) -> Any:
         request = self.picker._holders[peer].pipeline.open.get(piece.number)
         if request is not None:
             self.announcer.add_chunk(request.update, request.chunk)
@@ -131,7 +132,7 @@ BUGS = (
         lambda right: lambda self, owner, round: False),
     Bug("a merged update is merged again", "churn", 0, (UpdateRegistry, "mark_merged"),
         _merge_again),
-    Bug("a chunk is announced before it is complete", "poison", 1, (ExchangeMachine, "_piece"),
+    Bug("a chunk is announced before it is complete", "poison", 1, (Inbox, "_piece"),
         _announce_early),
     Bug("updates of the next round are merged", "churn", 1, (UpdateRegistry, "mergeable"),
         lambda right: lambda self, round, max_staleness: right(self, round + 1, max_staleness + 1)),

@@ -86,8 +86,8 @@ def test_a_delegate_that_is_killed_at_any_time_is_replaced(at):
 def test_the_group_of_a_silent_delegate_gets_the_totals_and_counts_in_the_next_round():
     run = grouped(rounds=2)
     machine = run.world.nodes[LEAD].machine
-    advance = machine._advance
-    machine._advance = lambda now: advance(now) if machine.round > 1 else []
+    advance = machine.route.advance
+    machine.route.advance = lambda now: advance(now) if machine.round > 1 else []
     run.run()
     member = next(peer for peer in GROUP if peer != LEAD)
     first = run.world.nodes[member].closed[1]

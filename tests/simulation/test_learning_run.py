@@ -17,7 +17,6 @@ from p2pfl_torrent.core.model.compression import PLAIN, Compression
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_modes import make_mode
 from p2pfl_torrent.simulation import (
     LastDelivered,
     Learner,
@@ -239,7 +238,7 @@ def test_each_fragment_is_averaged_over_the_peers_it_was_fetched_from() -> None:
     members = [PeerId(name) for name in "abcdef"]
     layout = run.world.layout
     for peer in members:
-        mode = make_mode(run.world.nodes[peer].machine.mode.terms, peer, members)
+        mode = run.world.nodes[peer].machine.route
         drawn = 0
         for chunk in layout.chunks:
             fetched = [mode.chunks_to_fetch(owner, 1) for owner in members]
@@ -322,7 +321,7 @@ def test_a_restarted_peer_still_has_what_it_received(mode: str) -> None:
     [outcome] = [outcome for outcome in run.outcomes if outcome.peer == "b"]
     assert outcome.completeness == 1.0
     counted = {count.manifest.owner: set(count.chunks) for count in node.closed[1].contributions}
-    fetched = {owner: set(node.machine.mode.chunks_to_fetch(owner, 1)) for owner in run.learners}
+    fetched = {owner: set(node.machine.route.chunks_to_fetch(owner, 1)) for owner in run.learners}
     assert counted == {owner: chunks for owner, chunks in fetched.items() if chunks}
     assert len(counted) == 4
 

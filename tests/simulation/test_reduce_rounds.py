@@ -9,8 +9,8 @@ import pytest
 
 from p2pfl_torrent.core.model.chunking import encode_plain_slices
 from p2pfl_torrent.core.reduce.committees import Committees, rate_candidates
-from p2pfl_torrent.core.reduce.reduce_machine import MAX_SIGNATURES, MAX_SUMS
 from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.routes.committees import MAX_SIGNATURES, MAX_SUMS
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import GetSums, ManifestData, Request
@@ -90,7 +90,7 @@ def test_a_lead_that_is_killed_at_any_time_is_replaced(at):
 
 def test_a_lead_that_is_alive_but_signs_nothing_is_replaced_before_the_deadline():
     lead, run = busiest_lead(), reducing()
-    run.world.nodes[lead].machine._advance = lambda now: []
+    run.world.nodes[lead].machine.route.advance = lambda now: []
     run.run()
     assert values_of(run, but=[lead]) == {MEAN}
     others = [node for peer, node in run.world.nodes.items() if peer != lead]
@@ -140,7 +140,7 @@ def forge(run, signer, at, value, sources):
         node.keep(manifest, [average.file])
         world.feed(signer, ev.ChunksAveraged(0, manifest))
 
-    world.at(0.1, lambda: node.machine._duties[Level.GROUP].mark_signed([0]))
+    world.at(0.1, lambda: node.machine.route._duties[Level.GROUP].mark_signed([0]))
     world.at(at, sign)
 
 

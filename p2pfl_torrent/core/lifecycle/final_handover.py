@@ -35,7 +35,7 @@ class FinalHandover:
     def __init__(self, life: Lifecycle) -> None:
         self._life = life
         self._runtime = life.runtime
-        self._is_shared = life.machine.mode.has_common_model
+        self._is_shared = life.machine.route.has_common_model
         self._final: dict[PeerId, bytes] = {}  # hashes of the final weights of finished members
         self._ahead: set[PeerId] = set()  # members that have finished a later round
         self._progress: object = None  # what `_has_progressed` saw last

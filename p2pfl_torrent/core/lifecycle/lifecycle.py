@@ -231,7 +231,7 @@ class Lifecycle:
         """
         rounds = [each for peer, each in self.machine.live.items() if peer != self.machine.local]
         finished = sum(joined_round > self.total for joined_round in rounds)
-        if not finished or 2 * finished < len(rounds) or not self.machine.mode.has_common_model:
+        if not finished or 2 * finished < len(rounds) or not self.machine.route.has_common_model:
             return False
         claims = await self.runtime.ask_claims(self.runtime.others(), ASK_PATIENCE)
         return quorum_round(claims, self.terms.quorum) > self.total
@@ -248,7 +248,7 @@ class Lifecycle:
         In the last round, the update of a member that has left is enough, because members that
         have finished the run do not return.
         """
-        return self.machine.has_too_few_members and not (
+        return self.machine.state.has_too_few_members and not (
             self._is_last_round and self._has_others_update()
         )
 

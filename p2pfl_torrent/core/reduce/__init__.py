@@ -8,6 +8,6 @@ The way of a chunk (docs/specs/reduce.md):
 4. ``tally``: two signatures *confirm* an average. Every peer then fetches it.
 
 If a member dies, is silent or signs a wrong average, the next one of the committee does its work.
-``reduce_machine`` connects these parts with the chunk transfer, and ``jobs`` does the arithmetic.
-Large swarms do all this twice, in groups and then between them: see ``group_machine``.
+``core.routes`` connects these parts with the chunk transfer, and ``jobs`` does the arithmetic.
+Large swarms do all this twice, in groups and then between them: see ``totals``.
 """

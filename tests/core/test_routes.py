@@ -1,4 +1,4 @@
-"""Exchange modes: whose chunks a peer takes, and with what weight."""
+"""Routes: whose chunks a peer takes, and with what weight."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_modes import ExchangeMode, ModeTerms, make_mode
+from p2pfl_torrent.core.rounds.route import Route
+from tests.core.small_routes import make_route
 
 RING = TopologyTerms("ring", 3, 2, (), ())
 MESH = TopologyTerms("mesh", 3, 2, (), ())
@@ -25,9 +26,9 @@ def peers(count: int) -> list[PeerId]:
 
 def part_in(
     mode: str, count: int, local: int = 0, *, topology: TopologyTerms = RING, share: float = 0.25
-) -> ExchangeMode:
+) -> Route:
     members = peers(count)
-    return make_mode(ModeTerms(mode, share, 7, topology, 40), members[local], members)
+    return make_route(mode, share, 7, topology, 40, members[local], members)
 
 
 def test_a_swarm_takes_everything_of_everybody() -> None:
@@ -111,6 +112,6 @@ def test_without_redrawing_a_round_changes_no_seed() -> None:
 def test_members_that_go_are_taken_from_no_more() -> None:
     mine = part_in("neighbour", 6)
     (gone, *_) = [owner for owner in peers(6) if owner != mine.local and mine.waits_for(owner, 1)]
-    left = mine.with_members([peer for peer in peers(6) if peer != gone])
-    assert not left.waits_for(gone, 1)
-    assert sum(left.waits_for(owner, 1) for owner in peers(6)) == 3
+    mine.set_members([peer for peer in peers(6) if peer != gone])
+    assert not mine.waits_for(gone, 1)
+    assert sum(mine.waits_for(owner, 1) for owner in peers(6)) == 3

@@ -1,4 +1,4 @@
-"""The exchange machine of the mode ``reduce`` for a swarm with groups.
+"""The route of the mode ``reduce`` for a swarm with groups.
 
 The way of a chunk:
 
@@ -13,21 +13,18 @@ The way of a chunk:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
-from typing import Any
 
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.duties import DelegateDuties, Duties
 from p2pfl_torrent.core.reduce.group_result import GroupResult
-from p2pfl_torrent.core.reduce.reduce_machine import NUM_FOLLOWERS, ReduceMachine, followers
 from p2pfl_torrent.core.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, UNCONFIRMED_AFTER
 from p2pfl_torrent.core.reduce.tally import SIGNATURES_NEEDED
 from p2pfl_torrent.core.reduce.totals import SectionCommittees, TotalState
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.attendance import Attendance
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.exchange_modes import MODES
+from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
+from p2pfl_torrent.core.routes.committees import NUM_FOLLOWERS, CommitteeRoute, followers
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
@@ -37,15 +34,8 @@ GRACE_PERIODS_IN_GROUP = UNCONFIRMED_AFTER + 1
 NUM_FOLLOWERS_OUTSIDE = 2  # in other groups; so totals reach a group whose delegate is silent
 
 
-def machine_class(terms: Terms) -> type[ExchangeMachine]:
-    """The kind of exchange machine that a swarm's mode and topology need."""
-    if not MODES[terms.mode].has_committees:
-        return ExchangeMachine
-    return GroupMachine if terms.topology.groups > 1 else ReduceMachine
-
-
-class GroupMachine(ReduceMachine):
-    """A ``ReduceMachine`` that averages in its own group, and takes the totals of all groups.
+class GroupRoute(CommitteeRoute):
+    """A peer averages in its own group, and takes the totals of all groups.
 
     Attributes:
         totals: what this peer knows of the round's totals; ``state`` is about its group.
@@ -54,19 +44,18 @@ class GroupMachine(ReduceMachine):
     grace_periods = GRACE_PERIODS_IN_GROUP + GRACE_PERIODS_AFTER_COLLECTING
     _result: GroupResult
 
-    def __init__(self, **arguments: Any) -> None:
-        local, terms = arguments["local"], arguments["genesis"].terms
+    def __init__(self, exchange: ExchangeState) -> None:
+        local, terms = exchange.local, exchange.agreed
         self._groups = form_groups((local,), terms.topology, terms.seed)
         self._group = {local: 1}
         self._followers_outside: list[PeerId] = []
         self._sections: SectionCommittees | None = None
         self.group_number: int = self._groups.group_of(local)
-        super().__init__(**arguments)
-        self._attendance = Attendance(client_num=0)  # a group has no configured size
+        super().__init__(exchange)
+        self.attendance = Attendance(client_num=0)  # a group has no configured size
 
     @property
     def group(self) -> Mapping[PeerId, int]:
-        """As ``ExchangeMachine.group``."""
         return self._group
 
     def _is_in_group(self, peer: PeerId) -> bool:
@@ -82,45 +71,50 @@ class GroupMachine(ReduceMachine):
     # --- members and rounds ------------------------------------------------------------------
 
     def _begin_round(self) -> None:
+        exchange = self.exchange
         super()._begin_round()
         self.totals = TotalState(
             local=self.local,
-            round=self.round,
+            round=exchange.round,
             registry=self.registry,
-            downloader=self.downloader,
-            live=self.live,
+            downloader=exchange.downloader,
+            live=exchange.live,
             committees=self._choose_sections(),
             spread_seconds=GRACE_PERIODS_AFTER_COLLECTING * self.state.grace_period,
             grace_period=self.state.grace_period,
             is_robust=False,
         )
-        self._states.append(self.totals)
+        self.levels.append(self.totals)
         self._duties[Level.COPY] = DelegateDuties(
-            self.state, self.layout, weight=self._weight, is_delegate=self._is_delegate
+            self.state, exchange.layout, weight=self._weight, is_delegate=self._is_delegate
         )
         self._duties[Level.TOTAL] = Duties(
             self.totals,
-            self.layout,
+            exchange.layout,
             level=Level.TOTAL,
             weight=lambda copies, chunk: copies.weights[chunk],
             is_linear=True,
-            secret=self._rng.randbytes(32),
+            secret=exchange.rng.randbytes(32),
         )
-        self._result = GroupResult(self.totals, self.state, self.layout)
+        self._result = GroupResult(self.totals, self.state, exchange.layout)
 
     def _choose_sections(self) -> SectionCommittees:
-        seed, num_chunks = self._agreed.seed, len(self.layout.chunks)
+        exchange = self.exchange
+        seed, num_chunks = exchange.agreed.seed, exchange.num_chunks
         self._sections = SectionCommittees(
-            seed, self.round, num_chunks, self._groups, self.live, self._sections
+            seed, exchange.round, num_chunks, self._groups, exchange.live, self._sections
         )
         return self._sections
 
     def _update_committees(self, now: float) -> None:
         super()._update_committees(now)
-        self.totals.set_members(self.live, self._choose_sections(), now)
+        self.totals.set_members(self.exchange.live, self._choose_sections(), now)
 
-    def _arrange_members(self, live: Mapping[PeerId, int]) -> None:
-        self._groups = form_groups(tuple(live), self._agreed.topology, self._agreed.seed)
+    def _arrange_members(self, roster: ev.RosterUpdated) -> ev.RosterUpdated:
+        live = roster.live
+        self._groups = form_groups(
+            tuple(live), self.exchange.agreed.topology, self.exchange.agreed.seed
+        )
         own_group = self._groups.members.get(self.group_number, ())
         self._group = {peer: live[peer] for peer in own_group}
         self._followers = followers(self.local, own_group, NUM_FOLLOWERS)
@@ -129,25 +123,22 @@ class GroupMachine(ReduceMachine):
             for delegates in self._groups.colleagues(self.local)
             for peer in followers(self.local, delegates, NUM_FOLLOWERS_OUTSIDE)
         ]
+        self._neighbours = set(self._group).union(*self._groups.colleagues(self.local))
+        gone = (roster.dead, roster.left, roster.revoked)
+        return ev.RosterUpdated(
+            self._group, *(frozenset(filter(self._is_in_group, each)) for each in gone)
+        )
 
-    def _neighbours(self) -> Set[PeerId]:
-        return set(self._group).union(*self._groups.colleagues(self.local))
-
-    def _observed_members(self) -> Iterable[Collection[PeerId]]:
+    def observed_members(self) -> Iterable[Collection[PeerId]]:
         """Also delegates, since a whole group can be left behind."""
         return self._group, self._delegates(), *self._groups.colleagues(self.local)
 
-    def _record_attendance(self, roster: ev.RosterUpdated) -> None:
-        gone = (roster.dead, roster.left, roster.revoked)
-        dead, left, revoked = (frozenset(filter(self._is_in_group, each)) for each in gone)
-        super()._record_attendance(ev.RosterUpdated(self._group, dead, left, revoked))
-
-    def _was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
-        return super()._was_cut_off(contributions) and not self._result.has_other_groups()
+    def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
+        return super().was_cut_off(contributions) and not self._result.has_other_groups()
 
     # --- who gets which manifests and chunks -------------------------------------------------
 
-    def _is_for(self, peer: PeerId, manifest: Manifest) -> bool:
+    def is_for(self, peer: PeerId, manifest: Manifest) -> bool:
         """Totals are for all, copies also for delegates, and the rest for the signer's group."""
         if manifest.level is Level.TOTAL:
             return True
@@ -159,19 +150,20 @@ class GroupMachine(ReduceMachine):
         # Any neighbour in another group may be a delegate: rosters differ for a moment.
         return manifest.owner == self.local or peer == self.local or not self._is_in_group(peer)
 
-    def _streams_work(self, since: float) -> bool:
+    def streams_work(self, since: float) -> bool:
         return True  # gossip would carry this peer's manifest to all groups
 
-    def _forward_manifest(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
+    def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
+        exchange = self.exchange
         manifest = known.manifest
         if manifest.level is Level.TOTAL or self._is_in_group(manifest.owner):
-            self.announcer.add_chunks_for(self._followers, manifest.update)
+            exchange.announcer.add_chunks_for(self._followers, manifest.update)
         if manifest.level is Level.TOTAL or (
             manifest.level is Level.COPY and any(map(self._is_delegate, manifest.sources))
         ):
-            self.announcer.add_chunks_for(self._followers_outside, manifest.update)
+            exchange.announcer.add_chunks_for(self._followers_outside, manifest.update)
         if manifest.level is Level.TOTAL and via == manifest.owner and not self._is_in_group(via):
-            return self.announcer.send_to(self._group, manifest)
+            return exchange.announcer.send_to(self._group, manifest)
         return []
 
     def _announce_signed(self, known: KnownUpdate) -> list[TransferEffect]:
@@ -181,8 +173,8 @@ class GroupMachine(ReduceMachine):
         for chunk in manifest.sources:
             delegates = self.totals.committees.delegates(chunk).values()
             recipients = *delegates, *self._next_recipients(manifest, chunk)
-            self.announcer.add_chunks_for(recipients, manifest.update, chunk)
-        return self.announcer.send_to_all(manifest)
+            self.exchange.announcer.add_chunks_for(recipients, manifest.update, chunk)
+        return self.exchange.announcer.send_to_all(manifest)
 
     def _count_signatures(self, manifest: Manifest, now: float) -> None:
         if manifest.level is Level.GROUP:
@@ -199,9 +191,9 @@ class GroupMachine(ReduceMachine):
         if averages.level is Level.COPY:
             return ()
         if averages.level is Level.GROUP:  # only the next signer and the delegate may need it
-            return () if averages.owner in self.live else self._group
-        if averages.owner not in self.live:
-            return self._neighbours()
+            return () if averages.owner in self.exchange.live else self._group
+        if averages.owner not in self.exchange.live:
+            return self._neighbours
         # The group's committees were chosen by their uplinks, and the delegates were not.
         spreaders = self.state.committees.of(chunk)[:SIGNATURES_NEEDED]
         if self.local in spreaders:

@@ -1,0 +1,230 @@
+"""The route of the mode ``swarm``: each peer fetches all updates, and averages them itself."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
+from p2pfl_torrent.core.rounds.round_closing import (
+    RoundProgress,
+    close_decision,
+    is_awaited,
+    measure_progress,
+    select_contributions,
+)
+from p2pfl_torrent.core.rounds.route import Route
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.messages import Availability, Have
+from p2pfl_torrent.core.transfer.picker import Picker
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+
+MESHED_TOPOLOGIES = ("full", "mesh")  # topologies in which a peer's neighbours are also connected
+# to each other, and so can exchange chunks
+
+
+@dataclass(frozen=True, slots=True)
+class _MemberDownloads:
+    """The picker's progress, without chunks that only non-members have announced.
+
+    A round does not wait for those: a non-member could announce chunks and never send them.
+    """
+
+    picker: Picker
+    live: Mapping[PeerId, int]
+
+    def bytes_verified(self, update: UpdateId) -> int:
+        return self.picker.bytes_verified(update)
+
+    def missing_available(self, update: UpdateId) -> bool:
+        return self.picker.missing_available(update, among=self.live)
+
+
+class EverybodyRoute(Route):
+    """Every peer fetches every update and averages them by their number of samples.
+
+    That is FedAvg (McMahan et al., AISTATS 2017). Other routes on which a peer averages updates
+    itself override the first methods.
+    """
+
+    def __init__(self, exchange: ExchangeState) -> None:
+        super().__init__(exchange)
+        self._all = Bitfield.full(exchange.num_chunks)  # returned to callers, so never changed
+        self._caught_up_round = 0  # the last round whose start weights came from other members
+        self._awaited: PeerId | None = None  # one of the members that the round waits for
+
+    @staticmethod
+    def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
+        return members - 1
+
+    def waits_for(self, owner: PeerId, round: int) -> bool:
+        """Whether this peer needs an owner's update to complete a round."""
+        return True
+
+    def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
+        """The chunks of an owner's update that a peer fetches. Callers must not change them.
+
+        The owner calls this too, so it may depend only on the terms, the members and the round.
+        """
+        return self._all
+
+    def weight(self, owner: PeerId, round: int, num_samples: int) -> float:
+        """The weight of an owner's update in this peer's average of the same round."""
+        return float(num_samples)
+
+    # --- manifests and chunks ----------------------------------------------------------------
+
+    def chunks_to_fetch(self, owner: PeerId, round: int) -> Bitfield:
+        return self.chunks_fetched_by(self.local, owner, round)
+
+    def fetcher_view(self, peer: PeerId, known: KnownUpdate) -> tuple[Bitfield | None, Bitfield]:
+        manifest = known.manifest
+        wanted = self.chunks_fetched_by(peer, manifest.owner, manifest.round)
+        return self.exchange.downloader.announced_by(peer, manifest.update), wanted
+
+    def streams_work(self, since: float) -> bool:
+        return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
+
+    def update_published(self, manifest: Manifest, now: float) -> None:
+        if self.exchange.agreed.topology.type in MESHED_TOPOLOGIES:
+            self.exchange.uploader.start_super_seeding(manifest, self._all, now)
+
+    def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
+        exchange = self.exchange
+        effects = self._skip_if_merged(known.manifest.update)
+        others = exchange.live.keys() - {self.local}
+        # If everybody is connected with everybody, the owner sends its manifest to all itself.
+        is_sent_by_owner = (
+            exchange.agreed.topology.type == "full" and others <= exchange.uploader.fetchers
+        )
+        recipients = () if is_sent_by_owner else others
+        return effects + exchange.announcer.forward_manifest(known, via, recipients)
+
+    def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
+        exchange = self.exchange
+        exchange.may_close |= known.is_complete
+        exchange.gossip.add_update(known.manifest.update, now)
+        exchange.announcer.add_chunk(known.manifest.update, chunk)
+
+    # --- updates that weights from other members contain ---------------------------------------
+
+    def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
+        if event.caught_up:
+            self._caught_up_round = event.round
+        effects: list[TransferEffect] = []
+        for known in list(self.registry):
+            effects += self._skip_if_merged(known.manifest.update)
+            if event.caught_up:
+                effects += self._skip_if_in_time(known, seen)
+            if known.merged_in is not None or event.round > self.exchange.terms.total:
+                effects += self.exchange.downloader.stop_update(known.manifest.update)
+        return effects
+
+    def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
+        effects = super().members_changed(roster)
+        for known in list(self.registry) if self._caught_up_round else ():
+            effects += self._skip_if_merged(
+                known.manifest.update
+            )  # newcomers may have announced it
+        return effects
+
+    def announced(self, message: Have | Availability) -> list[TransferEffect]:
+        if isinstance(message, Have) or not self._caught_up_round:
+            return []
+        updates = (UpdateId(item.update) for item in message.updates)
+        return [effect for update in updates for effect in self._skip_if_merged(update)]
+
+    def _skip_if_merged(self, update: UpdateId) -> list[TransferEffect]:
+        """Do not merge an update that the weights taken from other members already contain.
+
+        Those members list what they contain, except members of older versions. So it also counts
+        if some member merged the update before the round in which this peer took its weights.
+        """
+        exchange = self.exchange
+        known = self.registry.get(update)
+        if known is None or known.merged_in is not None:
+            return []
+        merged_in = self.registry.contained_since(known)
+        if merged_in is None and known.manifest.round < self._caught_up_round:
+            merged_in = exchange.downloader.merged_by_peer(
+                update, self._caught_up_round, exchange.members
+            )
+        if merged_in is None:
+            return []
+        self.registry.mark_merged(update, known.held, merged_in)
+        exchange.may_close = True
+        # Neighbours that took the same weights may have no other peer to learn this from.
+        exchange.announcer.add_chunks_for(exchange.live, update)
+        return exchange.downloader.stop_update(update)
+
+    def _skip_if_in_time(self, known: KnownUpdate, last_round: int) -> list[TransferEffect]:
+        """Do not merge an update that arrived in time in a round up to ``last_round``.
+
+        The weights taken from other members contain it. About updates that were late here, or of
+        rounds in which this peer had no part, ask the holders whether they merged them.
+        """
+        exchange = self.exchange
+        update, round = known.manifest.update, known.manifest.round
+        if known.merged_in is not None or round >= exchange.round:
+            return []
+        if (known.arrived_late or round > last_round) and round >= exchange.oldest_round():
+            return exchange.downloader.query_merged(update)
+        if not known.arrived_late:
+            self.registry.mark_merged(update, known.held, exchange.round - 1)
+            exchange.announcer.add_chunks_for(exchange.live, update)
+        return []
+
+    # --- closing a round ---------------------------------------------------------------------
+
+    def close_decision(self, now: float) -> str | None:
+        exchange, clock = self.exchange, self.exchange.clock
+        assert clock is not None
+        if self._is_waiting() and not clock.is_over(now) and now < exchange.give_up_at(now):
+            return None
+        return close_decision(
+            self.progress(),
+            exchange.window(now),
+            exchange.terms.min_completion_ratio,
+            lambda: exchange.give_up_at(now) <= now,
+        )
+
+    def _is_waiting(self) -> bool:
+        """Whether the round waits for any member. Checks first the one found by the last call."""
+        if self._awaited is None or not self._is_awaited(self._awaited):
+            self._awaited = next(filter(self._is_awaited, self.exchange.live), None)
+        return self._awaited is not None
+
+    def _is_awaited(self, member: PeerId) -> bool:
+        exchange = self.exchange
+        is_expected = self.waits_for(member, exchange.round)
+        return is_expected and is_awaited(
+            member, self.local, exchange.round, self.registry, exchange.live
+        )
+
+    def progress(self) -> RoundProgress:
+        exchange = self.exchange
+        round, live = exchange.round, exchange.live
+        return measure_progress(
+            local=self.local,
+            round=round,
+            terms=exchange.terms,
+            registry=self.registry,
+            downloads=_MemberDownloads(exchange.picker, live),
+            expected={peer: since for peer, since in live.items() if self.waits_for(peer, round)},
+        )
+
+    def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
+        exchange = self.exchange
+        return select_contributions(
+            local=self.local,
+            round=exchange.round,
+            terms=exchange.terms,
+            registry=self.registry,
+            dead=exchange.dead,
+            weight=lambda owner, samples: self.weight(owner, exchange.round, samples),
+            without_late=without_late,
+        )

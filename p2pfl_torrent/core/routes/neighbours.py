@@ -1,0 +1,156 @@
+"""The routes of the modes ``neighbour`` and ``fragment``."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection
+
+from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbours, overlay_seed
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
+from p2pfl_torrent.core.routes.everybody import EverybodyRoute
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+
+MAX_FRAGMENTS = 1024  # cached, since they are requested again and again during a round
+
+
+class PartialRoute(EverybodyRoute):
+    """A peer fetches only from its neighbours in the overlay, and so has a model of its own."""
+
+    has_common_model = False
+
+    def __init__(self, exchange: ExchangeState) -> None:
+        super().__init__(exchange)
+        self._none = Bitfield(exchange.num_chunks)
+        self.set_members((self.local,))
+
+    def set_members(self, members: Collection[PeerId]) -> None:
+        """Use the overlay of these members, which are given in join order."""
+        self._roster = tuple(members)
+        self._overlays: dict[int, Neighbours] = {}
+
+    def _neighbours_of(self, peer: PeerId, round: int) -> frozenset[PeerId]:
+        agreed = self.exchange.agreed
+        epoch = overlay_seed(agreed.seed, agreed.topology, round)
+        overlay = self._overlays.get(epoch)
+        if overlay is None:
+            overlay = neighbours(self._roster, agreed.topology, epoch)
+            self._overlays = {**dict(list(self._overlays.items())[-1:]), epoch: overlay}
+        return overlay.get(peer, frozenset())
+
+    def waits_for(self, owner: PeerId, round: int) -> bool:
+        return owner == self.local or owner in self._neighbours_of(self.local, round)
+
+    def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
+        is_fetched = peer == owner or owner in self._neighbours_of(peer, round)
+        return self._all if is_fetched else self._none
+
+    def update_published(self, manifest: Manifest, now: float) -> None:
+        pass  # no super-seeding, since no fetcher passes chunks on to all others
+
+    def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
+        return self._update_wanted_chunks() + super().members_changed(roster)
+
+    def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
+        return super().round_opened(event, seen, now) + self._update_wanted_chunks()
+
+    def _update_wanted_chunks(self) -> list[TransferEffect]:
+        """Choose again which chunks to fetch, because the round or the members have changed.
+
+        This ends with the training: once a peer has published its update, members that come or go
+        change nothing for the round. It also ends after the last round, when members leave one by
+        one.
+        """
+        exchange = self.exchange
+        if exchange.phase != "training" or exchange.round > exchange.terms.total:
+            return []
+        self.set_members(exchange.live)
+        exchange.announcer.reannounce_all()  # others may want other chunks now
+        effects: list[TransferEffect] = []
+        for known in self.registry:
+            update, owner, round = known.manifest.update, known.manifest.owner, known.manifest.round
+            is_open = round >= exchange.round or update in exchange.restored_blocks
+            if known.merged_in is not None or not is_open:
+                continue
+            wanted = self.chunks_to_fetch(owner, round)
+            if wanted == known.wanted:
+                continue
+            self.registry.set_wanted(known, wanted)
+            effects.extend(exchange.downloader.stop_update(update))
+            if not known.is_complete:
+                blocks = exchange.restored_blocks.get(update, {})
+                ages = self.registry.rounds_since_merged(owner, round)
+                exchange.downloader.resume_update(known, ages, blocks)
+        return effects
+
+
+class NeighbourRoute(PartialRoute):
+    """A peer fetches its overlay neighbours' updates.
+
+    That is decentralised SGD (Lian et al., NeurIPS 2017) with Metropolis weights (Xiao, Boyd, Kim
+    2007). They are doubly stochastic, so a complete round keeps the mean over all peers. The weight
+    of an update that did not arrive goes to the others in proportion.
+    """
+
+    uses_num_samples = False
+
+    @staticmethod
+    def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
+        return neighbours
+
+    def weight(self, owner: PeerId, round: int, num_samples: int) -> float:
+        """1 / (1 + the larger degree) for a neighbour, and the rest for the peer itself."""
+        mine = self._neighbours_of(self.local, round)
+
+        def metropolis(other: PeerId) -> float:
+            degree = len(self._neighbours_of(other, round))
+            return 1.0 / (1.0 + max(len(mine), degree))
+
+        if owner != self.local:
+            return metropolis(owner)
+        return 1.0 - sum(metropolis(other) for other in sorted(mine))
+
+
+class FragmentRoute(PartialRoute):
+    """A peer fetches a random share of the chunks of each neighbour's update.
+
+    The chunks are drawn anew for each round, owner and receiver, so that each peer gets another
+    mix. Each chunk is averaged over the versions that arrived, by their number of samples. On a
+    full overlay that is DivShare (de Vos et al., WWW 2025), except that DivShare fixes how many
+    peers receive a chunk, and here each receives it with the same probability.
+    """
+
+    fetches_whole_updates = False
+
+    @staticmethod
+    def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
+        return fragment_share * neighbours
+
+    def __init__(self, exchange: ExchangeState) -> None:
+        super().__init__(exchange)
+        self._fragments: dict[tuple[PeerId, PeerId, int], Bitfield] = {}
+
+    def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
+        chunks = super().chunks_fetched_by(peer, owner, round)
+        if peer == owner or not chunks.count:
+            return chunks
+        key = peer, owner, round
+        if key not in self._fragments:
+            if len(self._fragments) >= MAX_FRAGMENTS:
+                del self._fragments[next(iter(self._fragments))]
+            self._fragments[key] = self._draw(peer, owner, round)
+        return self._fragments[key]
+
+    def _draw(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
+        chunks, agreed = self.exchange.num_chunks, self.exchange.agreed
+        start = hashlib.sha256(f"fragment {agreed.seed} {round} {owner} {peer} ".encode())
+        drawn = Bitfield(chunks)
+        for chunk in range(chunks):
+            draw = start.copy()
+            draw.update(chunk.to_bytes(4, "big"))
+            if int.from_bytes(draw.digest()[:8], "big") < agreed.fragment_share * 2**64:
+                drawn.add(chunk)
+        return drawn
