@@ -27,9 +27,7 @@ Methods return effects, which the caller carries out in order. None of them bloc
 from __future__ import annotations
 
 import random
-from bisect import bisect_left, insort
 from collections.abc import Iterable, Sequence
-from operator import itemgetter
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.membership.admission import Admission
@@ -47,7 +45,7 @@ from p2pfl_torrent.core.membership.membership_effects import (
     RosterChanged,
     SyncWith,
 )
-from p2pfl_torrent.core.membership.overlay_topology import seeded_hash
+from p2pfl_torrent.core.membership.roster import Roster
 from p2pfl_torrent.core.membership.statements import (
     ACTIVE,
     JOINING,
@@ -65,11 +63,6 @@ from p2pfl_torrent.core.membership.statements import (
 from p2pfl_torrent.core.membership.sync_scheduler import PeerAddress, SyncScheduler
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.user_events import MemberChanged
-
-_Row = tuple[tuple[int, bytes], Member]
-"""A member with its sort key, which is the round in which it joined and a hash of its id."""
-
-_SORT_KEY = itemgetter(0)
 
 MAX_FOREIGN_RECORDS = 4  # after a restart, several members may each send an old one
 NUM_DIRECT = 2
@@ -121,19 +114,11 @@ class Membership:
         )
         others = [at for at in entry_points if at[0] != local]
         self._sync_scheduler = SyncScheduler(self.policy, others, rng, now)
-        self._seed = seed
         self._sign = sign
         self._round = 0
-        self._status: dict[PeerId, str] = {}
-        self._reported: set[PeerId] = set()  # peers whose joining was reported to the user
+        self._roster = Roster(self.member_table, self._votes, seed)
         # Members that were asked to confirm a suspicion and have been silent since this time.
         self._silent_confirmers: dict[PeerId, float] = {}
-        self._roster: tuple[Member, ...] = ()
-        self._last_roster: tuple[Member, ...] = self._roster
-        self._is_roster_outdated = False
-        self._rows: list[_Row] = []  # the roster, sorted
-        # The row of each member, with the record from which it was made.
-        self._row_of: dict[PeerId, tuple[MemberRecord, _Row]] = {}
         self._last_tick = now
         self._must_refute = False
         self._foreign_records = 0  # received records of this peer that another process signed
@@ -152,36 +137,15 @@ class Membership:
 
     def roster(self) -> tuple[Member, ...]:
         """The live and suspected members in join order, with this peer if it is ready."""
-        if self._is_roster_outdated:
-            self._roster = tuple(member for _, member in self._rows)
-            self._is_roster_outdated = False
-        return self._roster
-
-    def _update_roster(self, peer: PeerId) -> None:
-        """Add a peer to the roster, move it, or remove it, according to its newest record."""
-        record = self.member_table.get(peer)
-        if record is not None and not self._votes.is_member(record):
-            record = None
-        old_record, old_row = self._row_of.get(peer, (None, None))
-        if record is old_record:
-            return
-        self._is_roster_outdated = True
-        if old_row is not None:
-            del self._rows[bisect_left(self._rows, _SORT_KEY(old_row), key=_SORT_KEY)]
-            del self._row_of[peer]
-        if record is not None:
-            sort_key = record.joined_round, seeded_hash(self._seed, peer)
-            row = sort_key, Member(peer, record.addrs, record.joined_round)
-            insort(self._rows, row, key=_SORT_KEY)
-            self._row_of[peer] = record, row
+        return self._roster.members()
 
     def dead(self) -> frozenset[PeerId]:
         """Members that were declared dead."""
-        return self._with_status("dead")
+        return self._roster.with_status("dead")
 
     def left(self) -> frozenset[PeerId]:
         """Members that have left."""
-        return self._with_status("left")
+        return self._roster.with_status("left")
 
     def revoked(self) -> frozenset[PeerId]:
         """Members whose access was revoked or has ended. They are among the dead, too."""
@@ -196,11 +160,11 @@ class Membership:
 
     def joining(self) -> frozenset[PeerId]:
         """Peers that have joined but are not ready yet."""
-        return self._with_status("joining")
+        return self._roster.with_status("joining")
 
     def suspected(self) -> frozenset[PeerId]:
         """Live members that at least one member suspects."""
-        return self._with_status("suspected")
+        return self._roster.with_status("suspected")
 
     def addrs(self, peer: PeerId) -> tuple[str, ...]:
         """The addresses at which a peer can be dialled; empty if they are unknown."""
@@ -620,36 +584,17 @@ class Membership:
 
     # --- status --------------------------------------------------------------------------------
 
-    def _with_status(self, status: str) -> frozenset[PeerId]:
-        return frozenset(peer for peer, current in self._status.items() if current == status)
-
     def _update_status(self, peer: PeerId) -> None:
         """Update the status of a peer and report a change to the user."""
-        self._votes.reset_counts()
-        self._update_roster(peer)
-        old, new = self._status.get(peer, "unknown"), self._votes.status_of(peer)
-        self._status[peer] = new
-        if old == new:
-            return
-        if new in {"live", "suspected"} and peer not in self._reported:
-            self._reported.add(peer)
-            self._report(peer, "joined")
-        elif new == "live":
-            self._report(peer, "returned")
-        if new in {"suspected", "dead", "left"} and peer in self._reported:
-            self._report(peer, new)
-
-    def _report(self, peer: PeerId, change: str) -> None:
-        witnesses = self.member_table.witnesses(peer) if change in {"suspected", "dead"} else ()
-        is_revoked = change == "dead" and peer in self.revoked()
-        self._effects.append(ReportMemberChange(MemberChanged(peer, change, witnesses, is_revoked)))
+        for change in self._roster.update(peer):
+            witnesses = self.member_table.witnesses(peer) if change in {"suspected", "dead"} else ()
+            is_revoked = change == "dead" and peer in self.revoked()
+            event = MemberChanged(peer, change, witnesses, is_revoked)
+            self._effects.append(ReportMemberChange(event))
 
     def _take_effects(self) -> list[MembershipEffect]:
         """Return the effects since the last call, with a RosterChanged if the roster is another."""
-        roster = self.roster()
-        if roster is not self._last_roster:
-            if roster != self._last_roster:
-                self._effects.append(RosterChanged())
-            self._last_roster = roster
+        if self._roster.take_change():
+            self._effects.append(RosterChanged())
         effects, self._effects = self._effects, []
         return effects

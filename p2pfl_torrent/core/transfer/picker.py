@@ -26,8 +26,6 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial as bind
 
-import msgspec
-
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -40,26 +38,13 @@ from p2pfl_torrent.core.transfer.request_pipeline import (
     BlockRequest,
     ChunkKey,
     PickerPolicy,
+    RateSummary,
     RequestPipeline,
+    VerifiedPiece,
+    summarize_rates,
 )
 
 __all__ = ["BlockRequest", "Picker", "PickerPolicy", "VerifiedPiece"]
-
-
-class VerifiedPiece(msgspec.Struct, frozen=True):
-    """The result of a piece whose blocks were checked.
-
-    Attributes:
-        duplicate_bytes: size of the blocks that were here already.
-        chunk_complete: all blocks of the chunk are here now.
-        cancels: requests to other holders that are no longer needed.
-        blocks: numbers of the blocks that were not here before.
-    """
-
-    duplicate_bytes: int
-    chunk_complete: bool
-    cancels: tuple[BlockRequest, ...]
-    blocks: tuple[int, ...] = ()
 
 
 @dataclass(slots=True)
@@ -89,21 +74,6 @@ class _Deferral:
     peers: set[PeerId] = field(default_factory=set)
 
 
-class _RateSummary(msgspec.Struct, frozen=True):
-    """Totals over all holders, cached until one of their pipelines changes.
-
-    Attributes:
-        rate: sum of the measured rates in bytes per second.
-        unmeasured: number of holders without a measured rate.
-        late_after, expires_at: the earliest of all holders.
-    """
-
-    rate: float
-    unmeasured: int
-    late_after: float
-    expires_at: float
-
-
 class Picker:
     """Decides what to request from each holder, and tracks the requests."""
 
@@ -115,7 +85,7 @@ class Picker:
         self._missing = MissingChunks(layout.block_size)
         self._order = ChunkOrder(self._missing, policy, rng)
         self._deferred: dict[ChunkKey, _Deferral] = {}  # in the order in which they end
-        self._rate_summary: _RateSummary | None = None
+        self._rate_summary: RateSummary | None = None
 
     # --- updates and holders -----------------------------------------------------------------
 
@@ -502,20 +472,9 @@ class Picker:
     def _invalidate_rates(self) -> None:
         self._rate_summary = None
 
-    def _summarize_rates(self) -> _RateSummary:
+    def _summarize_rates(self) -> RateSummary:
         if self._rate_summary is None:
-            rate, unmeasured, late_after, expires_at = 0.0, 0, math.inf, math.inf
-            for holder in self._holders.values():
-                pipeline = holder.pipeline
-                if pipeline.rate is None:
-                    unmeasured += 1
-                else:
-                    rate += pipeline.rate
-                if pipeline.late_after < late_after:
-                    late_after = pipeline.late_after
-                if pipeline.expires_at < expires_at:
-                    expires_at = pipeline.expires_at
-            self._rate_summary = _RateSummary(rate, unmeasured, late_after, expires_at)
+            self._rate_summary = summarize_rates(each.pipeline for each in self._holders.values())
         return self._rate_summary
 
     def _release_blocks(self, request: BlockRequest, *, keep: bool = False) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import msgspec
@@ -125,6 +125,22 @@ class BlockRequest(msgspec.Struct, frozen=True):
     def due(self) -> float:
         """Time at which the answer was expected."""
         return self.sent_at + self.expected
+
+
+class VerifiedPiece(msgspec.Struct, frozen=True):
+    """The result of a piece whose blocks were checked.
+
+    Attributes:
+        duplicate_bytes: size of the blocks that were here already.
+        chunk_complete: all blocks of the chunk are here now.
+        cancels: requests to other holders that are no longer needed.
+        blocks: numbers of the blocks that were not here before.
+    """
+
+    duplicate_bytes: int
+    chunk_complete: bool
+    cancels: tuple[BlockRequest, ...]
+    blocks: tuple[int, ...] = ()
 
 
 class RequestPipeline:
@@ -366,3 +382,33 @@ class RequestPipeline:
         if self.rate is not None:
             self.rate /= 2
             self._on_change()
+
+
+class RateSummary(msgspec.Struct, frozen=True):
+    """Totals over all holders.
+
+    Attributes:
+        rate: sum of the measured rates in bytes per second.
+        unmeasured: number of holders without a measured rate.
+        late_after, expires_at: the earliest of all holders.
+    """
+
+    rate: float
+    unmeasured: int
+    late_after: float
+    expires_at: float
+
+
+def summarize_rates(pipelines: Iterable[RequestPipeline]) -> RateSummary:
+    """Add up the rates of pipelines, and find their earliest deadlines."""
+    rate, unmeasured, late_after, expires_at = 0.0, 0, math.inf, math.inf
+    for pipeline in pipelines:
+        if pipeline.rate is None:
+            unmeasured += 1
+        else:
+            rate += pipeline.rate
+        if pipeline.late_after < late_after:
+            late_after = pipeline.late_after
+        if pipeline.expires_at < expires_at:
+            expires_at = pipeline.expires_at
+    return RateSummary(rate, unmeasured, late_after, expires_at)
