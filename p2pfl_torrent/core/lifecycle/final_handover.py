@@ -61,9 +61,10 @@ class FinalHandover:
             idle = self._runtime.now() - progress_at
             # Do not wait until `linger` is over for members that are still downloading: the others
             # leave then, and could no longer provide their weights.
-            if idle >= linger / 2 or all(peer in self._final for peer in others):
+            is_early = is_restart and self._may_be_outvoted()
+            if idle >= linger / 2 or (all(peer in self._final for peer in others) and not is_early):
                 taken = await self._adopt_majority() or taken
-            if idle >= linger or self._is_done(others, is_restart=is_restart):
+            if idle >= linger or (self._is_done(others, is_restart=is_restart) and not is_early):
                 self._warn_of_other_models(is_restart=is_restart)
                 return taken
             await self._runtime.sleep(pause)
@@ -74,6 +75,19 @@ class FinalHandover:
         others = self._runtime.others()
         asked = others if len(others) <= MAX_ASKED else self._runtime.neighbours()
         return [peer for peer in asked if peer not in self._ahead]
+
+    def _not_asked(self) -> set[PeerId]:
+        return set(self._runtime.others()) - set(self._others())
+
+    def _may_be_outvoted(self) -> bool:
+        """Whether members that are still starting could make another model the most common."""
+        counts, not_asked = (
+            Counter([self._life.base_hash, *self._final.values()]),
+            self._not_asked(),
+        )
+        missing = self._life.terms.client_num - counts.total() - len(not_asked)
+        (_, first), (_, second), *_ = *counts.most_common(2), (b"", 0)
+        return self._is_shared and missing > 0 and second + missing >= first + len(not_asked)
 
     def _is_done(self, others: Collection[PeerId], *, is_restart: bool) -> bool:
         """Whether no other member needs this peer any more."""
@@ -123,12 +137,11 @@ class FinalHandover:
         }
         others = sum(not is_same for is_same in results.values())
         # Members of older versions leave without a result, and a large swarm is not asked in full.
-        assumed = membership.left().intersection(life.last_members) | (
-            set(self._runtime.others()) - set(self._others())
-        )
+        assumed = membership.left().intersection(life.last_members) | self._not_asked()
         known = {peer: final == life.base_hash for peer, final in self._final.items()} | results
         holders = sum({**dict.fromkeys(assumed, True), **known, local: True}.values())
-        count = max(len(members), life.most_members, holders + others)
+        configured = life.terms.client_num - len(membership.revoked())
+        count = max(len(members), configured, life.most_members, holders + others)
         if not self._is_shared or not (others or (2 * holders <= count and not is_restart)):
             return
         cause = f"{others} left with another" if others else "the others may have another"

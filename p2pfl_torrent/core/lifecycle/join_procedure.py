@@ -96,13 +96,16 @@ class JoinProcedure:
 
         Members that were cut off from this peer may have finished rounds in the meantime.
         """
+        had_others = bool(self._runtime.others())
         self._runtime.set_ready(own_round)
         until = self._runtime.now() + self._life.patience.edges
         await gatherer.until_ready(until)
         await self._runtime.open_edges(until)
         until = self._runtime.now() + max(self._life.patience.members, ASK_PATIENCE)
-        is_behind = await gatherer.ask_again(own_round, until) > own_round
-        return Step.TAKE_OVER if is_behind else Step.RESUME
+        if await gatherer.ask_again(own_round, until) > own_round:
+            return Step.TAKE_OVER
+        # Records can be those of members that have finished the run and left.
+        return Step.WAIT if had_others and not self._runtime.others() else Step.RESUME
 
     async def _take_over(self, furthest: int, *, is_expected: bool) -> None:
         """Download the weights of the current round from other members, and begin it.
