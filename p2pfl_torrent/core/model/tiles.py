@@ -96,16 +96,18 @@ def _bfloat16_bits(values: npt.NDArray[np.float64]) -> Array:
     flat = values.reshape(-1)
     with np.errstate(over="ignore"):
         nearest = flat.astype(np.float32)
+    if not flat.size or np.isnan(nearest.max()):
+        return float64_to_bfloat16(values)
     bits = nearest.view(np.uint32)
-    doubtful = np.flatnonzero((bits.astype(np.uint16) == 0x8000) | np.isnan(nearest))
-    doubtful = doubtful[nearest[doubtful] != flat[doubtful]]  # means often are exact ties
-    is_odd = bits >> 16
-    is_odd &= 1
-    bits += is_odd
-    bits += 0x7FFF
+    lower = bits.astype(np.uint16)
+    ties = np.flatnonzero(lower == 0x8000)
+    doubtful = ties[nearest[ties] != flat[ties]]  # means often are exact ties
     bits >>= 16
-    bits[doubtful] = float64_to_bfloat16(flat[doubtful])
-    return bits.reshape(values.shape)
+    upper = bits.astype(np.uint16)
+    lower |= upper & 1  # ties go to the even neighbour
+    upper += lower > 0x8000
+    upper[doubtful] = float64_to_bfloat16(flat[doubtful])
+    return upper.reshape(values.shape)
 
 
 def map_tiles(
