@@ -201,22 +201,24 @@ class ExchangeSchedule:
     def _begin_round(self, *, is_first: bool = False) -> None:
         """Skip the steps of rounds that were missed, and decide at which step this round ends."""
         round, steps, total = next(self._rounds, None), self._steps, self._training.total
+        is_repeated = round == self._round and not is_first
         self.is_over, self._round = round is None, round or 0
         self._evaluated = {}
         if round is None:
             return
         last = self.config.federate.total_round_num
         plans_all = total >= last * steps
+        end: float = self.step_count + steps
         if plans_all and self.step_count < round * steps:
             if (missed := (round - 1) * steps - self.step_count) > 0:
                 self._training.skip(missed)
                 self.step_count += missed
-            end: float = round * steps
-        else:
+            end = round * steps
+        elif not is_repeated:
             # With federate.overlap, a restart can be one round behind its checkpoint.
             if is_first and not (plans_all and self.step_count < (round + 1) * steps):
                 self._check_steps_left(round, total - self.step_count)
-            end = min(self.step_count + steps, total - (last - round) * steps)
+            end = min(end, total - (last - round) * steps)  # leaves steps for the later rounds
         self._round_begin, self._round_end = self.step_count, max(int(end), self.step_count + 1)
 
     # --- rounds ------------------------------------------------------------------------------
@@ -257,10 +259,13 @@ class ExchangeSchedule:
         """Make sure that the model is the swarm's or warn; leave if this schedule has joined."""
         try:
             if not self.is_over:
+                advice = "To stop early at all sites together, set federate.patience instead."
+                if self.step_count >= self._training.total:
+                    advice = "Repeated rounds have used its steps: start it again, with more steps."
                 warn_user(
                     f"The trainer stopped in round {self._round} of "
                     f"{self.config.federate.total_round_num}, so its model is not the swarm's "
-                    "final one. To stop early at all sites together, set federate.patience instead."
+                    f"final one. {advice}"
                 )
             elif self.peer.restore_weights():
                 warn_user(

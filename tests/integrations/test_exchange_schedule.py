@@ -84,3 +84,19 @@ def test_wrong_arguments_are_refused(peer):
         ExchangeSchedule("swarm.yaml", 1, 1)
     with pytest.raises(ConfigError, match="takes no on_address"):
         ExchangeSchedule(peer, 1, 1, {"on_address": print})
+
+
+@pytest.mark.parametrize(
+    ("rounds", "ends"),
+    [([1, 1, 2, 3], [4, 8, 9, 12]), ([1, 3], [4, 12])],
+    ids=["repeated", "missed"],
+)
+def test_the_last_round_ends_with_the_trainers_last_step(rounds, ends, peer, monkeypatch):
+    schedule, found = ExchangeSchedule(peer, 4, 1), []
+    schedule.config = peer.config.with_values(federate__total_round_num=3)
+    monkeypatch.setattr(peer, "rounds", lambda: iter(rounds))
+    monkeypatch.setattr(peer, "exchange", lambda *_: found.append(schedule.step_count))
+    schedule.begin(Training(peer.model, None, epoch=4, total=12))
+    while not schedule.step(lambda: None):
+        pass
+    assert found == ends
