@@ -63,7 +63,7 @@ CODE = (
     ("core/transfer/announcer.py", "", "availability"),
     ("core/rounds/inbox.py", "_manifest", "manifests"),
     ("core/rounds/inbox.py", "_add_update", "manifests"),
-    ("peer/round_exchange.py", "", "updates"),
+    ("core/pipeline/", "", "updates"),
     ("core/", "", "requests and pieces"),
     ("exchange/", "", "requests and pieces"),
     ("store/", "", "requests and pieces"),

@@ -94,7 +94,7 @@ def average(
     if way.startswith("secure"):
         layout = cut_model(SPEC, num_chunks=1, block_size=1024)
         fixed_point = FixedPoint(layout, members, terms.largest_change)
-        words = [fixed_point.encode(0, each, before, 1)[0] for each in shared]
+        words = [fixed_point.encode(0, each, before, 1) for each in shared]
         slices = fixed_point.decode(0, np.sum(words, axis=0, dtype=np.uint32), before, members)
         assert slices is not None
         return slices[0].astype(np.float64)

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
         JoinError,
         P2PFLError,
         P2PFLWarning,
+        UpdateError,
     )
     from p2pfl_torrent.core.membership.credentials import CredentialError
     from p2pfl_torrent.core.model.aggregators import (
@@ -65,7 +66,6 @@ if TYPE_CHECKING:
         PeerStoppedError,
         Scaffold,
     )
-    from p2pfl_torrent.peer.update_publisher import UpdateError
 
     __version__: str
 
@@ -127,6 +127,8 @@ __all__ = [
     "UpdateError",
 ]
 
+_ERRORS = "ConfigError GenesisMismatchError JoinError P2PFLError P2PFLWarning UpdateError".split()
+
 
 def __getattr__(name: str) -> Any:
     # Imported on first use: torch, libp2p, numpy and networkx take seconds to import, which
@@ -151,7 +153,7 @@ def __getattr__(name: str) -> Any:
         from p2pfl_torrent import config as home
     elif name in ("AggregationTerms", "Aggregator", "register_aggregator"):
         from p2pfl_torrent.core.model import aggregators as home
-    elif name in ("ConfigError", "GenesisMismatchError", "JoinError", "P2PFLError", "P2PFLWarning"):
+    elif name in _ERRORS:
         from p2pfl_torrent.core import errors as home
     elif name == "register_importance":
         from p2pfl_torrent.core.model import importance as home
@@ -161,8 +163,6 @@ def __getattr__(name: str) -> Any:
         from p2pfl_torrent.integrations import lightning as home
     elif name == "CredentialError":
         from p2pfl_torrent.core.membership import credentials as home
-    elif name == "UpdateError":
-        from p2pfl_torrent.peer import update_publisher as home
     else:
         from p2pfl_torrent.core import user_events as home
     return getattr(home, name)

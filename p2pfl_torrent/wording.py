@@ -30,6 +30,12 @@ def named(labels: Sequence[str]) -> str:
     return joined(labels) if len(labels) <= MAX_NAMED else f"{len(labels)} peers"
 
 
+def some_of(names: Sequence[str]) -> str:
+    """List the first names, and the number of the others."""
+    more = [f"{len(names) - MAX_NAMED} more"] if len(names) > MAX_NAMED else []
+    return joined([*names[:MAX_NAMED], *more])
+
+
 def ranges(numbers: Iterable[int]) -> str:
     """List numbers as ranges, as in ``4 and 6-8``; if there are too many, give their number."""
     ordered = sorted(set(numbers))

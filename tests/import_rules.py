@@ -111,6 +111,7 @@ CORE_LAYERS = (
     "reduce",
     "routes",
     "lifecycle",
+    "pipeline",
 )
 """The packages in core, the lowest first. Each may import those below it.
 

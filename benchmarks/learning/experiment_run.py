@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from statistics import fmean
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -18,7 +18,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.compression import Codec, Compression
+from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.control_variates import without_controls
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
@@ -299,8 +299,7 @@ def _world(
 
 
 def _compression(condition: Condition) -> Compression:
-    codec = cast("Codec", condition.compression)
-    return Compression(codec, condition.delta, condition.topk_share)
+    return Compression(condition.compression, condition.delta, condition.topk_share)
 
 
 def _genesis(condition: Condition, layout: Layout, start: Arrays) -> Genesis:

@@ -357,6 +357,8 @@ def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
         help="with --mode reduce: average in groups, as topology.group_size")  # fmt: skip
     add("--secure-sums", action="store_true",
         help="with --mode reduce: mask updates, as federate.secure_sums")  # fmt: skip
+    add("--draw-settings", action="store_true",
+        help="let each seed also choose mode, codec, aggregator and the rest")  # fmt: skip
     add("--seed", type=_whole_number(0), metavar="S",
         help="first seed (0); a seed always gives the same run")  # fmt: skip
     add("--seeds", type=_whole_number(1), metavar="N",

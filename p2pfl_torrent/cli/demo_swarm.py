@@ -74,10 +74,8 @@ def max_demo_seconds(arguments: Namespace, config: PeerConfig) -> float:
 
 def topology_name(config: PeerConfig) -> str:
     """Return a short name of the configured overlay, such as ``mesh of 3``."""
-    topology = config.topology
-    if not topology.use:
-        return "full"
-    return f"mesh of {topology.connections}" if topology.type == "mesh" else topology.type
+    kind = config.topology_type()
+    return f"mesh of {config.topology.connections}" if kind == "mesh" else kind
 
 
 def read_graph(path: Path) -> dict[int, list[int]]:

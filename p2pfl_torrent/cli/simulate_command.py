@@ -25,14 +25,15 @@ def run(arguments: Namespace) -> int:
     first = arguments.seed or 0
     seeds = arguments.seeds or (DEFAULT_SEEDS if arguments.seed is None else 1)
     sizes = arguments.scenario, arguments.peers, arguments.rounds
-    cases = [
-        Case(*sizes, seed, faults, arguments.mode, arguments.secure_sums, arguments.group_size)
-        for seed in range(first, first + seeds)
-    ]
+    options = arguments.mode, arguments.secure_sums, arguments.group_size, arguments.draw_settings
+    cases = [Case(*sizes, seed, faults, *options) for seed in range(first, first + seeds)]
     output, failed_cases = progress_stream(arguments.json), []
 
     def on_failure(result: Result) -> None:
         print(f"seed {result.case.seed}: {result.violation}", file=output)
+        if result.case.draws_settings:
+            settings = (f"{key}: {value}" for key, value in result.case.settings().items())
+            print(f"  with {', '.join(settings)}", file=output)
         print(f"  repeat it: {repeat_command(result.case)}", file=output, flush=True)
         failed_cases.append(result.case)
 
@@ -66,6 +67,8 @@ def repeat_command(case: Case) -> str:
         words += ["--group-size", str(case.group_size)]
     if case.secure_sums:
         words.append("--secure-sums")
+    if case.draws_settings:
+        words.append("--draw-settings")
     for fault in case.faults or ():
         words += ["--mishap", str(fault)]
     return shlex.join(words)

@@ -105,7 +105,7 @@ def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Itera
     )
     if overlay.exchange is not None:
         yield str(overlay.exchange)
-    if config.topology.type in ("mesh", "ring", "tree", "groups") and config.topology.use:
+    if config.topology_type() in ("mesh", "ring", "tree", "groups"):
         yield "In a real run, the PeerIds determine each peer's position."
     # Checks and groups add to the cost of committees, by a share that differs from round to round.
     precision = "about" if MODES[config.federate.mode].has_committees else "up to"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pfl_torrent.cli.training_task import configured_recipe
-from p2pfl_torrent.config import PeerConfig, learning_warnings, privacy_warnings
+from p2pfl_torrent.config import PeerConfig, config_warnings
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 
 
@@ -32,7 +32,7 @@ def choose_training_method(config: PeerConfig) -> TrainingMethod:
         ConfigError: the recipe does not exist.
     """
     federate, mu = config.federate, config.task.proximal
-    notes = [*learning_warnings(config), *privacy_warnings(config)]
+    notes = list(config_warnings(config))
     has_controls = make_aggregator(federate.aggregator).has_controls
     if has_controls:
         momentum = configured_recipe(config.task).momentum

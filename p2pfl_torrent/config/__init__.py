@@ -7,6 +7,7 @@ value_conversion  converts a value to the type of its key
 key_validation    rejects unknown keys and words type errors for users
 address_validation  rejects malformed addresses and PeerIds
 peer_config       PeerConfig, and the terms and layout that follow from it
+stages            what each setting needs, prevents and reads; refusals follow from that
 privacy_settings  checks the keys about privacy, and derives their terms
 term_differences  lists the keys in which two peers' configurations differ
 key_texts         describes the keys, for docs/reference and in a new configuration file
@@ -14,7 +15,12 @@ key_texts         describes the keys, for docs/reference and in a new configurat
 
 from p2pfl_torrent.config.config_schema import MAX_BOOTSTRAP, ChunkSection, TaskSection
 from p2pfl_torrent.config.key_texts import KeyReference, annotated_yaml, list_keys
-from p2pfl_torrent.config.peer_config import OVERRIDES_VARIABLE, PeerConfig, learning_warnings
+from p2pfl_torrent.config.peer_config import (
+    OVERRIDES_VARIABLE,
+    PeerConfig,
+    config_warnings,
+    learning_warnings,
+)
 from p2pfl_torrent.config.privacy_settings import privacy_warnings
 from p2pfl_torrent.config.term_differences import explain_differences, tensor_order_in_swarm
 from p2pfl_torrent.config.text_file import read_text
@@ -30,6 +36,7 @@ __all__ = [
     "TaskSection",
     "annotated_yaml",
     "coerce",
+    "config_warnings",
     "explain_differences",
     "learning_warnings",
     "privacy_warnings",

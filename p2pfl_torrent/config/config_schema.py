@@ -13,7 +13,7 @@ from p2pfl_torrent.core.genesis import CRITICAL_SHARE
 from p2pfl_torrent.core.membership.credentials import MAX_AUTHORITIES, TEXT_PREFIX, Policy
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.model.aggregators import aggregator_names
-from p2pfl_torrent.core.model.compression import MAX_ZSTD_LEVEL, Codec
+from p2pfl_torrent.core.model.compression import MAX_ZSTD_LEVEL
 from p2pfl_torrent.core.model.importance import MAX_METHOD_NAME, importance_methods
 from p2pfl_torrent.core.quantities import MEGABITS, SHARE, SIZE, TIME, QuantityKind
 from p2pfl_torrent.core.shared_metrics import MAX_METRICS
@@ -300,7 +300,8 @@ class FederateSection:
     )
     secure_sums: bool = shared_key(
         False,
-        "for mode `reduce` with an allowlist: mask updates, so that only their sum can be read",
+        "for mode `reduce`, with the members in `security.allow`: mask updates, so that only their "
+        "sum can be read",
         "needs three members or more; docs/how-to/privacy.md says what it protects",
     )
     secure_absent: int = shared_key(
@@ -634,7 +635,7 @@ class ChunkSection:
         "else `send`",
         "a loop of your own may unfreeze layers later",
     )
-    compression: Codec = shared_key(
+    compression: Literal["none", "fp16", "bf16", "int8", "topk"] = shared_key(
         "none",
         "how updates are made smaller: `fp16` and `bf16` halve them, `int8` sends a quarter, "
         "`topk` the largest changes only",
@@ -733,7 +734,8 @@ class SecuritySection:
     )
     allow: list[str] = shared_key(
         [],
-        "for `allowlist`: PeerIds that may take part, this peer's included",
+        "for `allowlist`, and for `federate.secure_sums`: PeerIds that may take part, this peer's "
+        "included",
         "`p2pfl-torrent id` prints a PeerId",
         Bounds(most=4096),
         normalize=_without_blanks,

@@ -5,8 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.model.aggregators import Aggregator
-from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.shared_metrics import MAX_METRIC_NAME, MetricTerms
 
 if TYPE_CHECKING:
@@ -22,8 +20,8 @@ def metric_terms(config: PeerConfig) -> MetricTerms | None:
     return MetricTerms(names, federate.best_metric, federate.greater_is_better, federate.patience)
 
 
-def check_metrics(config: PeerConfig, aggregator: Aggregator) -> None:
-    """Raise ConfigError if shared metrics cannot work with the other settings."""
+def check_metrics(config: PeerConfig) -> None:
+    """Raise ConfigError if the keys about shared metrics do not fit each other."""
     federate = config.federate
     shared, best = federate.shared_metrics, federate.best_metric
     for name in shared:
@@ -39,20 +37,3 @@ def check_metrics(config: PeerConfig, aggregator: Aggregator) -> None:
     if not best and (federate.patience or federate.greater_is_better):
         key = "patience" if federate.patience else "greater_is_better"
         raise ConfigError(f"federate.{key} is set, but federate.best_metric is not: set that too.")
-    if best and federate.overlap:
-        raise ConfigError(
-            "federate.best_metric scores the swarm's model, which no site holds with "
-            "federate.overlap: remove one of them."
-        )
-    reasons = {
-        f"with federate.mode: {federate.mode}, each peer would get another mean": (
-            not MODES[federate.mode].has_common_model
-        ),
-        f"federate.aggregator: {aggregator.name} would leave out sites with unusual metrics": (
-            aggregator.choose is not None
-        ),
-        "privacy.clip_norm and its noise would not cover them": config.privacy.clip_norm > 0,
-    }
-    for reason, applies in reasons.items():
-        if shared and applies:
-            raise ConfigError(f"federate.shared_metrics is set, but {reason}: remove one of them.")

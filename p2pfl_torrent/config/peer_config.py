@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
 from operator import attrgetter
@@ -35,8 +35,10 @@ from p2pfl_torrent.config.metric_settings import check_metrics, metric_terms
 from p2pfl_torrent.config.privacy_settings import (
     check_privacy,
     privacy_terms,
+    privacy_warnings,
     secure_sum_terms,
 )
+from p2pfl_torrent.config.stages import check_stages, unread_keys
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
@@ -165,25 +167,14 @@ class PeerConfig:
                 f"federate.min_members is {federate.min_members}, above federate.client_num "
                 f"({federate.client_num}): the first rounds would merge nothing."
             )
-        self._check_topology()
         aggregator = make_aggregator(federate.aggregator, self._aggregation())
-        self._check_mode(aggregator)
+        check_stages(self, aggregator)
+        self._check_topology()
         if federate.client_num < aggregator.least:
             raise ConfigError(
                 f"federate.aggregator is {federate.aggregator}, which needs federate.client_num of "
                 f"at least {aggregator.least}, not {federate.client_num}: with fewer updates it "
                 "cannot tell which one is bad. Raise that, or use fedavg."
-            )
-        if federate.overlap and aggregator.has_controls:
-            raise ConfigError(
-                f"federate.overlap is on, but {federate.aggregator} corrects gradients with the "
-                "weights at the round's start, which then arrive too late: turn it off, or choose "
-                "another federate.aggregator."
-            )
-        if federate.importance_weighting and not aggregator.is_weighted:
-            raise ConfigError(
-                f"federate.importance_weighting is on, but {federate.aggregator} has no weights: "
-                "turn it off, or choose another federate.aggregator."
             )
         needed = 2 * federate.byzantine + 3
         if federate.aggregator in ("krum", "multi_krum") and federate.client_num < needed:
@@ -193,8 +184,8 @@ class PeerConfig:
                 "or lower federate.byzantine."
             )
         self._check_num_updates(aggregator)
-        check_privacy(self, aggregator)
-        check_metrics(self, aggregator)
+        check_privacy(self)
+        check_metrics(self)
         return self
 
     def _check_num_updates(self, aggregator: Aggregator) -> None:
@@ -203,12 +194,6 @@ class PeerConfig:
         mode = MODES[federate.mode]
         if mode.has_common_model:
             return
-        if not mode.fetches_whole_updates and aggregator.choose is not None:
-            raise ConfigError(
-                f"federate.aggregator: {aggregator.name} compares whole updates, and with "
-                f"federate.mode: {federate.mode} a peer has parts of them: choose fedmedian or "
-                "trimmed_mean, or another mode."
-            )
         near = min_neighbours(self.topology_terms(), federate.client_num)
         share = federate.fragment_share
         versions = 1 + mode.updates_per_round(near, federate.client_num, share)
@@ -224,49 +209,6 @@ class PeerConfig:
                 f"each more neighbours ({keys}), or choose another aggregator."
             )
 
-    def _check_mode(self, aggregator: Aggregator) -> None:
-        """Reject settings that need the same model at all peers if ``federate.mode`` has others."""
-        name = self.federate.mode
-        mode = MODES[name]
-        if not mode.has_common_model:
-            needs = {
-                f"federate.aggregator: {aggregator.name}": (
-                    aggregator.optimizer is not None or aggregator.has_controls
-                ),
-                "chunk.delta": self.chunk.delta,
-                "chunk.compression: topk": self.chunk.compression == "topk",
-                "bittorrent.fill: recycle": self.bittorrent.fill == "recycle",
-            }
-            _refuse(
-                needs,
-                "{} needs the same weights at every peer when a round starts, but with "
-                f"federate.mode: {name} they differ: choose another, or mode: swarm.",
-            )
-        if mode.has_committees:
-            self._check_averaging_by_chunk(aggregator)
-        if not mode.uses_num_samples and self.federate.importance_weighting:
-            raise ConfigError(
-                f"federate.importance_weighting is on, but federate.mode: {name} does not use it: "
-                "turn it off, or choose another mode."
-            )
-
-    def _check_averaging_by_chunk(self, aggregator: Aggregator) -> None:
-        """Reject settings that need whole updates or more than an average in one place."""
-        refused = {
-            f"federate.aggregator: {aggregator.name}": (
-                aggregator.choose is not None or aggregator.has_controls
-            ),
-            "chunk.delta": self.chunk.delta,
-            f"chunk.compression: {self.chunk.compression}": self.chunk.compression != "none",
-            "federate.overlap": self.federate.overlap,
-            f"topology.type: {self.topology.type}": self.topology.type not in ("full", "groups"),
-        }
-        _refuse(
-            refused,
-            f"federate.mode: {self.federate.mode} does not work with {{}}: change that, or choose "
-            "mode: swarm.",
-        )
-
     def _check_admission(self) -> None:
         security = self.security
         policy = security.admission
@@ -281,7 +223,7 @@ class PeerConfig:
                 "PeerIds of the keys that may invite ('p2pfl-torrent id DIR' makes one)."
             )
         unread = {
-            "allow": security.allow and policy != "allowlist",
+            "allow": security.allow and policy != "allowlist" and not self.federate.secure_sums,
             "authorities": security.authorities and policy == "open",
             "invitation": security.invitation and policy != "invitation",
         }
@@ -305,27 +247,14 @@ class PeerConfig:
                 f"topology.{unread} is given, but topology.type is {topology.type}: make the type "
                 "custom, or remove it."
             )
-        if topology.use and topology.type == "groups":
-            self._check_groups()
         validate_topology(self.topology_terms(), self.federate.client_num)
 
-    def _check_groups(self) -> None:
-        federate = self.federate
-        aggregator = make_aggregator(federate.aggregator, self._aggregation())
-        refused = {
-            f"federate.mode: {federate.mode}": not MODES[federate.mode].has_committees,
-            f"federate.aggregator: {aggregator.name}": aggregator.combine is not None,
-            "federate.clip_norm": federate.clip_norm > 0,
-            "federate.secure_sums": federate.secure_sums,
-            "topology.redraw": self.topology.redraw > 0,
-        }
-        _refuse(
-            refused,
-            "topology.type: groups is for weighted means in the mode reduce, and does not work "
-            "with {}: change that, or choose type: full.",
-        )
-
     # --- terms and layout, as other packages need them -----------------------------------------
+
+    def topology_type(self) -> str:
+        """Return the type of the overlay. Members that average for each other need no mesh."""
+        is_mesh_unneeded = self.topology.type == "mesh" and MODES[self.federate.mode].has_committees
+        return "full" if is_mesh_unneeded or not self.topology.use else self.topology.type
 
     def topology_terms(self) -> TopologyTerms:
         """Return the genesis's terms about the overlay."""
@@ -333,7 +262,7 @@ class PeerConfig:
         if topology.use and topology.type == "groups":
             groups, sections = count_groups(self.federate.client_num, topology.group_size)
         return TopologyTerms(
-            type=topology.type if topology.use else "full",
+            type=self.topology_type(),
             connections=topology.connections,
             arity=topology.arity,
             custom_graph=tuple(
@@ -352,7 +281,7 @@ class PeerConfig:
         return AdmissionTerms(
             policy=security.admission,
             authorities=tuple(sorted(set(security.authorities))),
-            allowed=merkle_root(security.allow) if security.allow else "",
+            allowed=merkle_root(security.allow) if security.admission == "allowlist" else "",
         )
 
     def plan_layout(
@@ -383,8 +312,15 @@ class PeerConfig:
             plain = cut_by_architecture(
                 spec, architecture, num_chunks=num_chunks, block_size=block_size
             )
+        return self.with_stages(plain)
+
+    def with_stages(self, cut: Layout) -> Layout:
+        """Return a layout with the files that the configured stages write."""
         layout = replace(
-            plain, compression=self._compression(), is_masked=self.federate.secure_sums
+            cut,
+            compression=self._compression(),
+            is_masked=self.federate.secure_sums,
+            has_wide_means=make_aggregator(self.federate.aggregator).optimizer is not None,
         )
         for chunk in layout.chunks:
             layout.file_bounds(chunk.index)  # raises early if a tensor's name cannot be used
@@ -397,7 +333,8 @@ class PeerConfig:
                 f"chunk.zstd_level is {chunk.zstd_level}, which needs a missing package: "
                 f"{install_command('zstd')}, or set it to 0 at every peer."
             )
-        return Compression(chunk.compression, chunk.delta, chunk.topk_share, chunk.zstd_level)
+        delta = chunk.delta and not self.federate.secure_sums  # masked updates are changes already
+        return Compression(chunk.compression, delta, chunk.topk_share, chunk.zstd_level)
 
     def terms(self, spec: ModelSpec, layout: Layout) -> Terms:
         """Return the genesis's terms: all settings that the peers of a swarm must share."""
@@ -486,11 +423,11 @@ def _convert(kind: type[PeerConfig], data: object) -> tuple[dict[str, Any], Peer
         raise ConfigError(readable_error(kind, str(error), plain)) from error
 
 
-def _refuse(settings: Mapping[str, bool], problem: str) -> None:
-    """Raise ConfigError for the first setting that is on; ``{}`` in the text is its name."""
-    for name, is_on in settings.items():
-        if is_on:
-            raise ConfigError(problem.format(name))
+def config_warnings(config: PeerConfig) -> Iterator[str]:
+    """Yield a warning for each setting that does less than a user may expect."""
+    yield from unread_keys(config, make_aggregator(config.federate.aggregator))
+    yield from learning_warnings(config)
+    yield from privacy_warnings(config)
 
 
 def learning_warnings(config: PeerConfig) -> Iterator[str]:

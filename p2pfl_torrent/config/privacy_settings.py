@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.model.aggregators import Aggregator
+from p2pfl_torrent.core.membership.credentials import merkle_root
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
 from p2pfl_torrent.core.secure_sums.sum_group import (
     MAX_SUM_CHUNKS,
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 MIN_NOISE_MULTIPLIER = 0.001  # epsilon is half a million after one update
 
 
-def check_privacy(config: PeerConfig, aggregator: Aggregator) -> None:
+def check_privacy(config: PeerConfig) -> None:
     """Raise a ConfigError if noise or secure sums do not fit the other settings."""
-    _check_noise(config, aggregator)
+    _check_noise(config)
     if config.federate.secure_sums:
-        _check_secure_settings(config, aggregator)
+        _check_secure_settings(config)
         _check_secure_numbers(config)
 
 
-def _check_noise(config: PeerConfig, aggregator: Aggregator) -> None:
+def _check_noise(config: PeerConfig) -> None:
     privacy = config.privacy
     if privacy.noise_multiplier and not privacy.clip_norm:
         raise ConfigError(
@@ -48,35 +48,16 @@ def _check_noise(config: PeerConfig, aggregator: Aggregator) -> None:
             f"privacy.noise_multiplier is {privacy.noise_multiplier:g}, which protects nothing: "
             f"make it {MIN_NOISE_MULTIPLIER} or more, or 0."
         )
-    if privacy.clip_norm and aggregator.has_controls:
-        raise ConfigError(
-            f"privacy.clip_norm is set, but {aggregator.name} also shares control variates, which "
-            "it does not protect: choose another federate.aggregator."
-        )
 
 
-def _check_secure_settings(config: PeerConfig, aggregator: Aggregator) -> None:
-    federate, chunk, security = config.federate, config.chunk, config.security
-    if federate.mode != "reduce" or security.admission != "allowlist" or security.authorities:
+def _check_secure_settings(config: PeerConfig) -> None:
+    chunk, security = config.chunk, config.security
+    is_listed = security.admission == "allowlist" and not security.authorities
+    if not is_listed and not (security.admission == "invitation" and security.allow):
         raise ConfigError(
-            "federate.secure_sums needs federate.mode: reduce, and security.admission: allowlist "
-            "without security.authorities, so that all members are known: set these, or turn it "
-            "off."
+            "federate.secure_sums needs all members to be known: list them in security.allow, and "
+            "set security.admission to invitation, or to allowlist without security.authorities."
         )
-    needs_single_values = {
-        f"federate.aggregator: {aggregator.name}": aggregator.combine is not None,
-        "federate.clip_norm": federate.clip_norm > 0,
-        "federate.importance_weighting": federate.importance_weighting,
-        f"chunk.compression: {chunk.compression}": chunk.compression != "none",
-        "chunk.delta": chunk.delta,
-        "chunk.zstd_level": chunk.zstd_level > 0,
-    }
-    for setting, is_on in needs_single_values.items():
-        if is_on:
-            raise ConfigError(
-                f"federate.secure_sums does not work with {setting}, because masked values can "
-                "only be added: turn one of them off."
-            )
     if chunk.num_chunks > MAX_SUM_CHUNKS:
         raise ConfigError(
             f"chunk.num_chunks is {chunk.num_chunks}: with federate.secure_sums it must be at most "
@@ -151,7 +132,9 @@ def secure_sum_terms(config: PeerConfig) -> SecureSumTerms | None:
     privacy = privacy_terms(config)
     # A clipped update is never cut: that would remove some of its noise.
     largest = config.federate.secure_range if privacy is None else privacy.largest_change
-    return SecureSumTerms(_members_and_needed(config)[1], largest)
+    is_invited = config.security.admission == "invitation"
+    members = merkle_root(config.security.allow) if is_invited else ""
+    return SecureSumTerms(_members_and_needed(config)[1], largest, members)
 
 
 def privacy_terms(config: PeerConfig) -> PrivacyTerms | None:

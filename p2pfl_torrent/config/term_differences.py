@@ -34,6 +34,7 @@ _KEYS = {
     "admission.authorities": "security.authorities",
     "privacy.noise_shares": "the number of members that share the noise",
     "secure_sums.needed": "the size of a sum (federate.secure_sums, secure_absent)",
+    "secure_sums.members": "the hash of security.allow",
     "secure_sums.range": "federate.secure_range",
     "rounds.total": "federate.total_round_num",
     "rounds.exchange_timeout": "bittorrent.timeout",

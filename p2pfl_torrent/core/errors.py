@@ -32,6 +32,10 @@ class CompressionError(P2PFLError):
     """The swarm's compression cannot encode a tensor; the message names the tensor and the key."""
 
 
+class UpdateError(P2PFLError):
+    """The update handed to ``exchange`` cannot be shared; the model is left as it was."""
+
+
 class DiskFullError(P2PFLError):
     """The disk is full. The operation can be repeated when there is space again."""
 

@@ -18,7 +18,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionTerms
-from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms
+from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms, make_aggregator
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
 from p2pfl_torrent.core.secure_sums.sum_group import SecureSumTerms
 from p2pfl_torrent.core.shared_metrics import MetricTerms
@@ -173,6 +173,12 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         )
         return msgspec.structs.replace(self, rounds=changed)
 
+    def least_updates(self) -> int:
+        """Return the number of updates without which a round has no average."""
+        if self.secure_sums is not None:
+            return self.secure_sums.needed
+        return make_aggregator(self.aggregator, self.aggregation).least
+
     def is_compatible(self, other: Terms) -> bool:
         """Whether other terms are the same, apart from the schedule."""
         return self.with_schedule(other.rounds) == other
@@ -184,19 +190,22 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         return msgspec.structs.replace(self, topology=self.topology.hashed())
 
 
-class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The definition of a swarm.
 
     Attributes:
         run_id: random, so that two runs of the same configuration are two swarms.
         creator: the peer that created the swarm.
         initial_hash: hex model_hash of the initial weights.
+        frozen: a hex number whose bit i is set if tensor i was frozen at the creator. Empty, and
+            not encoded, if none was, or if no stage of the round would change it.
     """
 
     terms: Terms
     run_id: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
     creator: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
     initial_hash: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
+    frozen: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$", max_length=1 << 14)] = ""
 
     def encode(self) -> bytes:
         """Canonical encoding, as for ``encode_terms``."""

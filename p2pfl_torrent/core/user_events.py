@@ -12,6 +12,8 @@ from p2pfl_torrent.core.peers import PeerId
 
 MAX_BANS = 16  # in a snapshot; non-members can cause thousands
 MERGED = ("complete", "partial", "late", "dead")  # statuses of updates that were averaged
+SOLO = "solo"  # ``closed_by`` of a round with too few members
+TAKEN = "late"  # and of one whose result was downloaded from other members
 UNDERWAY = "underway"  # ``closed_by`` of a round that is exchanged while the next one is trained
 
 
@@ -208,7 +210,7 @@ class RoundReport:
     @property
     def solo(self) -> bool:
         """Whether there were too few members, so that nothing was merged."""
-        return self.closed_by == "solo"
+        return self.closed_by == SOLO
 
     @property
     def underway(self) -> bool:

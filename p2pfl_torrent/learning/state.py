@@ -99,7 +99,11 @@ def describe(
         is_parameter = state[first].untyped_storage().data_ptr() in parameters
         if not is_parameter or torch.isinf(state[first]).any():  # masks can be parameters too
             buffers.add(first)
-    spec = ModelSpec(tuple(tensors), tuple(aliases), frozenset(buffers))
+    trained = _storage_addresses(each for each in model.parameters() if each.requires_grad)
+    still = {t.name for t in tensors if state[t.name].untyped_storage().data_ptr() not in trained}
+    spec = ModelSpec(
+        tuple(tensors), tuple(aliases), frozenset(buffers), frozen=frozenset(still - buffers)
+    )
     spec.validate()
     return spec
 

@@ -1,4 +1,4 @@
-"""Loads and fetches the models that updates were trained from, and keeps what updates left out.
+"""Loads and fetches the models that updates were trained from.
 
 Needed only if the swarm sends changes instead of weights (``chunk.delta``, ``topk``), or fills
 missing chunks with earlier changes (``bittorrent.fill: recycle``).
@@ -8,26 +8,19 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 
-import numpy as np
 import trio
 
-from p2pfl_torrent.core.model.chunk_files import UnsentWriter
-from p2pfl_torrent.core.model.chunking import Layout, TensorSlice
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.peer.control_variate_store import load_last_before
 from p2pfl_torrent.peer.state_fetcher import StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 
 MAX_FETCHED = 2  # bases fetched in one round; each is a whole model in memory until the merge
 MAX_BASE_SHARES = 2  # bases that may share a slot's time, if there are more bases than slots
 MAX_OWNER_SHARES = 4  # owners that may share a base's time; a large model needs much of it
-KEPT_RESIDUALS = 2  # of the update in progress, and of the one before it
 
 
 class BaseModels:
@@ -101,9 +94,11 @@ class BaseModels:
             for update, base in bases.items()
         }
 
-    async def fetch_start_weights(self, start: bytes, owners: Collection[PeerId]) -> Arrays | None:
+    async def fetch_start_weights(
+        self, start: bytes, owners: Collection[PeerId], timeout: float | None = None
+    ) -> Arrays | None:
         """Fetch start weights from the peers that trained from them; None if that fails."""
-        return await self._fetch_one(start, owners, self._timeout)
+        return await self._fetch_one(start, owners, timeout or self._timeout)
 
     async def _fetch_one(
         self, base_hash: bytes, owners: Collection[PeerId], timeout: float
@@ -178,50 +173,3 @@ class _FetchFairness:
 def updates_without_base(bases: Mapping[UpdateId, Arrays | None]) -> set[UpdateId]:
     """Return the updates that cannot be decoded, because their base is missing."""
     return {update for update, base in bases.items() if base is None}
-
-
-class Residuals:
-    """Stores what this peer's updates left out, so that a restart can add it to the next update.
-
-    ``<state>/unsent/checkpoints/round-N.safetensors`` holds what is left after the update of round
-    N. It is on the disk before that update is published.
-    """
-
-    def __init__(self, state_dir: Path, layout: Layout) -> None:
-        tensors = layout.spec.tensors
-        trained = [k for k, tensor in enumerate(tensors) if layout.spec.is_trained(tensor)]
-        self._index_in_spec = {index: position for position, index in enumerate(trained)}
-        spec = ModelSpec(
-            tuple(
-                TensorSpec(t.name, "F64" if t.dtype == "F64" else "F32", t.shape)
-                for t in (tensors[index] for index in trained)
-            )
-        )
-        self._checkpoints = Checkpoints(state_dir / "unsent", spec)
-
-    def load_before(self, round: int) -> Arrays | None:
-        """Return what earlier updates left out before ``round``; None if nothing, or it is damaged.
-
-        Values that are not finite are replaced by 0: added to a change, they would make every later
-        update invalid.
-        """
-        left_out = load_last_before(self._checkpoints, round)
-        if left_out is None:
-            return None
-        return {
-            name: array if np.isfinite(array).all() else np.where(np.isfinite(array), array, 0)
-            for name, array in left_out.items()
-        }
-
-    @contextmanager
-    def draft(self, round: int) -> Iterator[UnsentWriter]:
-        """Yield a function that stores what one slice of this round's update leaves out."""
-        with self._checkpoints.open_writer(round) as draft:
-
-            def keep(part: TensorSlice, rows: Array) -> None:
-                draft.write_slice(
-                    TensorSlice(self._index_in_spec[part.tensor], part.start, part.stop), rows
-                )
-
-            yield keep
-        self._checkpoints.prune(KEPT_RESIDUALS)

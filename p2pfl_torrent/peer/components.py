@@ -6,12 +6,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 
+import msgspec
 import trio
 
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
@@ -33,7 +36,6 @@ from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.importance_scorer import GradientHistory, GradientSource, ImportanceScorer
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
-from p2pfl_torrent.peer.round_exchange import recent_members
 from p2pfl_torrent.peer.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.peer.swarm_setup import SwarmSetup
@@ -157,6 +159,21 @@ def make_membership_machine(
     if next_round > 1:
         machine.set_resumable(next_round)
     return machine
+
+
+class _Finished(msgspec.Struct):
+    """The number of members in a stored report; 0 if the round's model was downloaded instead."""
+
+    members: int = 0
+
+
+def recent_members(store: Store) -> list[int]:
+    """Return the number of live members in each of the last rounds that this peer finished."""
+    found = []
+    for report in store.last_reports(RECENT_ROUNDS):
+        with suppress(msgspec.MsgspecError):
+            found.append(msgspec.json.decode(report, type=prepared(_Finished)).members)
+    return [members for members in found if members]
 
 
 def make_lifecycle(

@@ -20,8 +20,8 @@ from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.local_model import Evaluate, LocalModel
-from p2pfl_torrent.peer.round_exchange import FinalWeights
 from p2pfl_torrent.peer.site_ranks import SiteRanks, Task
+from p2pfl_torrent.peer.swarm_member import FinalWeights
 
 NOT_COVERED = (
     "This site failed, so its model may hold training that epsilon does not cover. Start the site "

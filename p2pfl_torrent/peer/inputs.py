@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from p2pfl_torrent.core.errors import quoted
+from p2pfl_torrent.core.errors import UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_float, as_int
 from p2pfl_torrent.peer.event_logging import log
-from p2pfl_torrent.peer.update_publisher import UpdateError
 
 
 def sample_count(num_samples: object) -> int:

@@ -11,11 +11,12 @@ from typing import Any
 
 import msgspec
 
-from p2pfl_torrent.config import ChunkSection, PeerConfig, learning_warnings, privacy_warnings
+from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
 from p2pfl_torrent.core.user_events import RoundReport, WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names, hash_tensors
@@ -35,16 +36,14 @@ from p2pfl_torrent.learning.weight_copies import copy_in_state, trains_copies
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, without_opacus
 from p2pfl_torrent.peer.event_logging import log_event
 from p2pfl_torrent.peer.inputs import scores
-from p2pfl_torrent.peer.round_exchange import ExchangeResult, FinalWeights
+from p2pfl_torrent.peer.swarm_member import FinalWeights
 from p2pfl_torrent.peer.user_warnings import warn_user
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.spilled_arrays import copy_arrays
-from p2pfl_torrent.wording import joined
+from p2pfl_torrent.wording import some_of
 
 Evaluate = Callable[[Module], Mapping[str, float]]
 """Scores a model. Reports show ``loss`` and ``accuracy`` from before and after each merge."""
-
-MAX_NAMED = 4  # tensors in a warning
 
 COPY_BACK = (
     "If it writes its own copies into the model, its next step undoes each average, and this site "
@@ -104,7 +103,7 @@ class LocalModel:
             raise ConfigError(
                 "chunk.norm_policy is recalibrate: give the Peer batches, as calibration=..."
             )
-        for warning in (*learning_warnings(config), *privacy_warnings(config)):
+        for warning in config_warnings(config):
             warn_user(warning)
         self.model = model
         self._exchanged = _exchanged_module(config, model)
@@ -157,7 +156,7 @@ class LocalModel:
             model, self.spec, chunk.include, chunk.exclude, chunk.norm_policy
         ):
             warn_user(
-                f"chunk.include leaves out {_listed(names)}, which this site trains, so the sites' "
+                f"chunk.include leaves out {some_of(names)}, which this site trains, so the sites' "
                 "models will differ. Use chunk.frozen: compare instead, or confirm this in "
                 "chunk.exclude."
             )
@@ -180,7 +179,7 @@ class LocalModel:
         """Return the exchanged tensors. CPU tensors are views of the model, not copies."""
         if self._frozen and (names := set(self._frozen) - set(frozen_names(self._exchanged))):
             message = (
-                f"This site now trains {_listed(sorted(names))}, but what was frozen at the start "
+                f"This site now trains {some_of(sorted(names))}, but what was frozen at the start "
                 "is not exchanged, so the sites' models will differ. Set chunk.frozen: send."
             )
             self._emit(WarningIssued("unfrozen", message))
@@ -208,7 +207,7 @@ class LocalModel:
         if local:
             message = (
                 f"The model has the swarm's weights of round {round - 1}, except for "
-                f"{_listed(local)}: what is not exchanged is not restored. "
+                f"{some_of(local)}: what is not exchanged is not restored. "
                 "Unless your program loads it from a file of its own, it has its initial values."
             )
             self._emit(WarningIssued("not restored", message))
@@ -336,8 +335,3 @@ def _exchanged_module(config: PeerConfig, model: Module) -> Module:
             if stored is not None and f'"{OPACUS_PREFIX}' in stored.terms.model:
                 return model
     return inner
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = [f"{len(names) - MAX_NAMED} more"] if len(names) > MAX_NAMED else []
-    return joined([*names[:MAX_NAMED], *more])

@@ -11,6 +11,7 @@ from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
 from p2pfl_torrent.core.shared_metrics import with_metrics
 from p2pfl_torrent.core.user_events import Left, PeerStatistics, RoundReport, TrainingProgress
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
@@ -21,9 +22,8 @@ from p2pfl_torrent.peer.connectivity import describe_unreachable
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.peer.round_exchange import ExchangeResult, FinalWeights
 from p2pfl_torrent.peer.swarm_discovery import SwarmInfo
-from p2pfl_torrent.peer.swarm_member import SwarmMember
+from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
 from p2pfl_torrent.peer.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.swarm_setup import make_setup
 from p2pfl_torrent.peer.user_warnings import warn_user
@@ -170,7 +170,7 @@ class Node:
         return None if self._member is None else self._member.final_weights
 
     def start_weights(self) -> dict[str, Array]:
-        """Load the weights that this round starts from, with the swarm's control variates."""
+        """Return the weights to train the current round from, with the swarm's control variates."""
         return self.member.start_weights()
 
     def own_controls(self) -> Arrays | None:

@@ -9,34 +9,18 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from p2pfl_torrent.core.genesis import Genesis, RoundTerms
+from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
-from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import Claim
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
+from p2pfl_torrent.core.user_events import TAKEN, PeerEvent, RoundStarted
 from p2pfl_torrent.peer.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.swarm_setup import StartWeights
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
-
-TAKEN = "late"  # ``closed_by`` of a round whose result was downloaded from other members
-KEPT_CHECKPOINTS = 3  # the current start weights, and two more that others may be fetching
-
-
-def kept_checkpoints(compression: Compression, terms: RoundTerms) -> int:
-    """Return how many checkpoints a peer keeps.
-
-    If updates contain changes, late updates and substitutes need the older models that they were
-    trained from.
-    """
-    oldest = terms.max_staleness if compression.needs_base else 0
-    if terms.fill == "recycle" or (terms.fill == "last" and compression.needs_base):
-        oldest = max(oldest, terms.fill_max_age)
-    return max(KEPT_CHECKPOINTS, oldest + 1)
 
 
 class PeerRuntime:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from p2pfl_torrent.core.genesis import Terms
-from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.secure_sums.fixed_point import Rounding
 from p2pfl_torrent.core.user_events import RoundReport, WarningIssued
-from p2pfl_torrent.wording import describe_unsummed, named
+from p2pfl_torrent.wording import describe_unsummed, named, some_of
 
 MORE_TIME = "Raise bittorrent.timeout at every peer, or train less in a round at the slow ones."
 
@@ -23,6 +23,33 @@ def round_warnings(
     """
     for topic, problem in _problems(report, terms, local, live, num_chunks):
         yield WarningIssued(topic, f"In round {report.round}, {problem}")
+
+
+def secure_sum_warnings(round: int, rounding: Rounding, total: int) -> Iterator[WarningIssued]:
+    """Yield the warnings about this peer's masked update.
+
+    Args:
+        total: the weight of the round's sums; 1 if it is not known.
+    """
+    if rounding.cut:
+        message = (
+            f"In round {round}, changes of {some_of(sorted(rounding.cut))} were cut, so the "
+            "average has too little of them. Raise federate.secure_range at every peer."
+        )
+        yield WarningIssued("values cut", message)
+    if rounding.mostly_lost:
+        message = (
+            f"In round {round}, most changes of {some_of(rounding.mostly_lost)} were rounded to 0, "
+            "so the swarm does not learn them. Lower federate.secure_range at every peer."
+        )
+        yield WarningIssued("rounded to zero", message)
+    if rounding.weight < total < 2 * rounding.weight:
+        message = (
+            f"In round {round}, this site has {rounding.weight / total:.0%} of the weight in the "
+            "sum, so the average reveals most of its update. Pass a smaller num_samples, or agree "
+            "on one value for all sites."
+        )
+        yield WarningIssued("largest site", message)
 
 
 def _problems(
@@ -59,11 +86,9 @@ def _problems(
 
 
 def _too_few(terms: Terms) -> str:
-    if terms.secure_sums is not None:
-        return f"a secure sum needs {terms.secure_sums.needed} updates, and fewer came in time"
-    least = make_aggregator(terms.aggregator, terms.aggregation).least
-    if least > 1:
-        return f"{terms.aggregator} needs {least} updates, and fewer came in time"
+    if (least := terms.least_updates()) > 1:
+        rule = terms.aggregator if terms.secure_sums is None else "a secure sum"
+        return f"{rule} needs {least} updates, and fewer came in time"
     return "no usable update came in time"
 
 

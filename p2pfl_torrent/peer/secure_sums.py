@@ -6,11 +6,11 @@ from collections import defaultdict
 from dataclasses import replace
 from functools import partial
 
-from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.errors import ConfigError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
+from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint, Rounding
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.secure_sums.sum_group import SumGroup
 from p2pfl_torrent.core.secure_sums.sum_machine import SumMachine
@@ -27,6 +27,7 @@ from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.adapters import StreamAdapter, open_stream
 from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.round_warnings import secure_sum_warnings
 from p2pfl_torrent.peer.swarm_connection import SwarmConnection
 from p2pfl_torrent.protocols.member_protocol import RequestLimit
 from p2pfl_torrent.protocols.sum_protocol import request_sums, serve_sums
@@ -49,6 +50,11 @@ class SecureSums:
         terms, swarm = genesis.terms.secure_sums, genesis.swarm_id
         assert terms is not None
         members = tuple(map(PeerId, sorted(set(local.config.security.allow))))
+        if local.id not in members:
+            raise ConfigError(
+                f"This peer, {local.id}, is not in security.allow, which federate.secure_sums "
+                "needs: add it at every peer, and start a new run."
+            )
         self._local = local
         self._connection = connection
         self._group = SumGroup(swarm, members, terms.needed, len(layout.chunks))
@@ -80,20 +86,26 @@ class SecureSums:
         finally:
             self._local.host.remove_handler(PROTOCOL_ID)
 
-    def add_warnings(self, report: RoundReport) -> RoundReport:
-        """Add the warnings of secure sums to the report of the round that has just ended."""
-        if report.solo:
+    def review(self, report: RoundReport) -> RoundReport:
+        """Add what secure sums know to the report of the round that has just ended, and warn."""
+        if report.solo or report.underway:
             return report
         # A lead can omit a member from the sums it opens, and still name it in its averages.
         missing = set(self.rounds.machine.missing_before)
         chunks = {owner.owner: owner.chunks for owner in report.owners}
         most = max(chunks.values(), default=0)
         missing.update(peer for peer in self._group.members if chunks.get(peer, 0) < most)
-        values_cut = self.rounds.values_cut.pop(report.round, 0)
-        is_rounded = report.round in self.rounds.rounded_to_zero
-        self.rounds.rounded_to_zero.discard(report.round)
-        unsummed = tuple(sorted(missing))
-        return replace(report, unsummed=unsummed, values_cut=values_cut, rounded_to_zero=is_rounded)
+        rounding = self.rounds.rounding.pop(report.round, Rounding())
+        manifests = (known.manifest for known in self._connection.exchange.machine.registry)
+        totals = [m.header.num_samples for m in manifests if m.round == report.round]
+        for warning in secure_sum_warnings(report.round, rounding, max(totals, default=0)):
+            self._local.feed.emit(warning)
+        return replace(
+            report,
+            unsummed=tuple(sorted(missing)),
+            values_cut=rounding.cut.total(),
+            rounded_to_zero=bool(rounding.mostly_lost),
+        )
 
     async def _ask(self, peer: PeerId, request: SumRequest) -> SumResponse:
         if self._connection.exchange.banned_for(peer):

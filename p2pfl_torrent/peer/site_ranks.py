@@ -9,11 +9,16 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
-from p2pfl_torrent.core.errors import ConfigError, GenesisMismatchError, JoinError, P2PFLError
+from p2pfl_torrent.core.errors import (
+    ConfigError,
+    GenesisMismatchError,
+    JoinError,
+    P2PFLError,
+    UpdateError,
+)
 from p2pfl_torrent.core.membership.credentials import CredentialError
 from p2pfl_torrent.learning.rank_group import RankError, RankGroup
 from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
-from p2pfl_torrent.peer.update_publisher import UpdateError
 
 T = TypeVar("T")
 

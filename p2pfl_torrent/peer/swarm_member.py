@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import astuple, replace
+from dataclasses import astuple, dataclass, replace
+from functools import partial
 
 import trio
 
@@ -12,9 +13,13 @@ from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.membership.member_messages import Welcome
-from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.context import FETCH_SHARE, Context
+from p2pfl_torrent.core.pipeline.overlapped_rounds import choose_rounds
+from p2pfl_torrent.core.pipeline.plan import make_plan
+from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RoundExchange
+from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.user_events import (
     Joined,
     PeerDropped,
@@ -23,8 +28,7 @@ from p2pfl_torrent.core.user_events import (
     RoundReport,
     WarningIssued,
 )
-from p2pfl_torrent.peer.average_worker import AverageWorker
-from p2pfl_torrent.peer.base_models import Residuals
+from p2pfl_torrent.peer.base_models import BaseModels
 from p2pfl_torrent.peer.components import (
     make_exchange_machine,
     make_lifecycle,
@@ -33,14 +37,12 @@ from p2pfl_torrent.peer.components import (
     open_store,
     restore_updates,
 )
-from p2pfl_torrent.peer.control_variate_store import ControlVariateStore
-from p2pfl_torrent.peer.differential_privacy import DifferentialPrivacy
 from p2pfl_torrent.peer.importance_scorer import GradientSource
 from p2pfl_torrent.peer.joint_decisions import JointDecisions
 from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.peer.overlapped_rounds import OverlappedRounds
-from p2pfl_torrent.peer.peer_runtime import PeerRuntime, kept_checkpoints
-from p2pfl_torrent.peer.round_exchange import ExchangeResult, FinalWeights, RoundExchange
+from p2pfl_torrent.peer.peer_runtime import PeerRuntime
+from p2pfl_torrent.peer.peer_storage import PeerStorage
+from p2pfl_torrent.peer.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.round_warnings import round_warnings
 from p2pfl_torrent.peer.secure_sums import SecureSums
 from p2pfl_torrent.peer.snapshot import take_statistics
@@ -50,6 +52,21 @@ from p2pfl_torrent.peer.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.swarm_search import SwarmSearch
 from p2pfl_torrent.store import Checkpoints, StoreError, delete_swarm
+
+
+@dataclass(frozen=True, slots=True)
+class FinalWeights:
+    """The swarm's weights when this peer leaves.
+
+    Attributes:
+        is_average: whether this peer's last round has averaged anything. If not, the user's model
+            may have learned more than these weights.
+        has_noise: whether the privacy account covers only these weights.
+    """
+
+    weights: dict[str, Array]
+    is_average: bool
+    has_noise: bool
 
 
 class SwarmMember:
@@ -77,7 +94,8 @@ class SwarmMember:
     ) -> None:
         config, setup = local.config, search.setup
         self.genesis = genesis = swarm.genesis
-        self.layout = layout = setup.layout
+        self.plan = plan = make_plan(genesis, setup.layout)
+        self.layout = layout = plan.layout
         self.final_weights: FinalWeights | None = None
         self._local = local
         self._swarm = swarm
@@ -113,7 +131,7 @@ class SwarmMember:
             start=setup.start,
             total=config.federate.total_round_num,
             is_networked=config.bittorrent.enable,
-            num_checkpoints=kept_checkpoints(layout.compression, genesis.terms.rounds),
+            num_checkpoints=plan.kept_checkpoints,
             store=self.store,
             checkpoints=self.checkpoints,
             connection=self.connection,
@@ -121,65 +139,58 @@ class SwarmMember:
             emit=local.feed.emit,
             bytes_sent=self._bytes_sent,
         )
-        self._secure_sums: SecureSums | None = None
+        self._accountant = PrivacyAccountant(local, plan, exchange.disk_writer)
+        self._reviews = [self._accountant.review]  # each adds what it knows to a round's report
+        sums = None
         if genesis.terms.secure_sums is not None:
-            self._secure_sums = SecureSums(local, genesis, layout, self.connection)
-            nursery.start_soon(self._secure_sums.run)
-        sums = None if self._secure_sums is None else self._secure_sums.rounds
+            secure_sums = SecureSums(local, genesis, layout, self.connection)
+            nursery.start_soon(secure_sums.run)
+            self._reviews.append(secure_sums.review)
+            sums = secure_sums.rounds
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
-        keeps_unsent = layout.compression.keeps_unsent
-        has_controls = make_aggregator(genesis.terms.aggregator).has_controls
-        self._privacy: DifferentialPrivacy | None = None
-        if (privacy := genesis.terms.privacy) is not None:
-            self._privacy = DifferentialPrivacy(
-                privacy, local, genesis.swarm_id, layout.spec, exchange.disk_writer
-            )
-        self.rounds = RoundExchange(
-            life=self.life,
-            runtime=self.runtime,
-            sign=local.identity.sign,
-            genesis=genesis,
-            layout=layout,
-            store=self.store,
-            checkpoints=self.checkpoints,
-            exchange=exchange,
-            state_fetcher=state_fetcher,
-            scorer=make_scorer(local, genesis, layout, method, gradients),
-            feed=local.feed,
-            residuals=Residuals(local.state_dir, layout) if keeps_unsent else None,
-            controls=ControlVariateStore(local.state_dir, layout.spec) if has_controls else None,
-            privacy=self._privacy,
+        initial, timeout = bytes.fromhex(genesis.initial_hash), self.life.terms.exchange_timeout
+        bases = BaseModels(
+            self.store, self.checkpoints, state_fetcher, initial, FETCH_SHARE * timeout
         )
-        self._overlapped: OverlappedRounds | None = None
-        if genesis.terms.overlap:
-            self._overlapped = OverlappedRounds(
-                self.rounds,
-                spec=setup.model,
-                total=config.federate.total_round_num,
-                nursery=nursery,
-                on_report=lambda report: self.report_round(self._review(report)),
-            )
+        storage = PeerStorage(plan, local.state_dir, self.store, self.checkpoints, exchange, bases)
+        context = Context(
+            plan=plan,
+            local=local.id,
+            sign=local.identity.sign,
+            registry=exchange.machine.registry,
+            storage=storage,
+            ranker=make_scorer(local, genesis, layout, method, gradients),
+            emit=local.feed.emit,
+            sums=sums,
+            count_update=self._accountant.count_update,
+        )
+        self.rounds = RoundExchange(context, self.life, storage.record_round)
+        self._user_rounds = choose_rounds(
+            self.rounds,
+            partial(_start_task, nursery),
+            lambda report: self.report_round(self._review(report)),
+        )
+        nursery.start_soon(self._do_jobs, nursery)
         self._decisions: JointDecisions | None = None
         if (metrics := genesis.terms.metrics) is not None:
             self._decisions = JointDecisions(metrics, self.checkpoints, self.life, local.feed.emit)
-        self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints)
+            self._reviews.append(self._decisions.review)
+        self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints, bases)
+        self._resumed: dict[str, Array] | None = None  # the weights to begin with, until taken
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
         self._has_joined = False
         self._last_report: RoundReport | None = None
         self._has_adopted = False  # whether most members had other final weights
-        if exchange.machine.route.has_committees:
-            worker = AverageWorker(
-                genesis=genesis,
-                sign=local.identity.sign,
-                store=self.store,
-                checkpoints=self.checkpoints,
-                exchange=exchange,
-                life=self.life,
-                emit=local.feed.emit,
-            )
-            nursery.start_soon(worker.run)
+
+    async def _do_jobs(self, nursery: trio.Nursery) -> None:
+        """Carry out the machine's jobs. Sums, which others wait for, never wait for averages."""
+        async for job in self.connection.exchange.jobs:
+            if isinstance(job, ev.SumChunks):
+                await self.rounds.do_job(job)
+            else:
+                nursery.start_soon(self.rounds.do_job, job)
 
     # --- joining -----------------------------------------------------------------------------
 
@@ -217,8 +228,9 @@ class SwarmMember:
         if self._decisions is not None:
             self._decisions.follow(self.life.round - 1)
         self.was_finished = self.life.round > self.life.total
-        if self._privacy is not None and self.life.is_networked:
-            await self._privacy.resume(self.life.round, 0 if own is None else own.round - 1)
+        if self.life.is_networked:
+            await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
+        self._resumed = await self.rounds.resume()
         self._has_joined = True
         return None
 
@@ -273,15 +285,13 @@ class SwarmMember:
     @property
     def round(self) -> int:
         """The round that the user trains or exchanges."""
-        if self._overlapped is not None:
-            return self._overlapped.round
-        return self.life.round
+        return self._user_rounds.round
 
     def has_next_round(self) -> bool:
         """Whether there is a round to train. If the privacy budget is used up, warn of that."""
         if self.round > self.life.total:
             return False
-        if self._privacy is None or self._privacy.allows_update(self.round):
+        if self._accountant.allows_update(self.round):
             return True
         message = (
             f"This peer stops before round {self.round}, because another update would exceed "
@@ -291,8 +301,9 @@ class SwarmMember:
         return False
 
     def start_weights(self) -> dict[str, Array]:
-        """Load the weights that this round starts from, with the swarm's control variates."""
-        return self.rounds.weights(self.checkpoints.load(self.life.round - 1))
+        """Return the weights to train this round from, with the swarm's control variates."""
+        resumed, self._resumed = self._resumed, None
+        return resumed or self.rounds.start_weights()
 
     async def exchange(
         self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float]
@@ -300,20 +311,16 @@ class SwarmMember:
         """Share an update and merge those of all members; see ``RoundExchange.exchange``."""
         started_at = trio.current_time()
         await self.life.prepare_exchange(has_data=num_samples != 0)
-        rounds = self.rounds if self._overlapped is None else self._overlapped
+        self._resumed = None
         if self._decisions is not None:
             arrays = {**arrays, **self._decisions.tensors(metrics)}
-        result = await rounds.exchange(arrays, num_samples, metrics, started_at)
+        result = await self._user_rounds.exchange(arrays, num_samples, metrics, started_at)
         return replace(result, report=self._review(result.report))
 
     def _review(self, report: RoundReport) -> RoundReport:
         """Add privacy, secure sums and shared metrics to a round's report, and warn of problems."""
-        if self._privacy is not None:
-            report = self._privacy.review(report)
-        if self._secure_sums is not None:
-            report = self._secure_sums.add_warnings(report)
-        if self._decisions is not None:
-            report = self._decisions.review(report)
+        for review in self._reviews:
+            report = review(report)
         if self.life.is_networked:
             terms, local, live = self.genesis.terms, self._local, self.life.machine.live
             for warning in round_warnings(report, terms, local.id, live, len(self.layout.chunks)):
@@ -349,8 +356,7 @@ class SwarmMember:
 
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
-        if self._overlapped is not None:
-            await self._overlapped.drain()
+        await self._user_rounds.drain()
         self.life.phase = "seeding"
         if self.life.is_networked and (self.was_finished or self._last_report is not None):
             await self._hand_over()
@@ -369,19 +375,33 @@ class SwarmMember:
         if self.life.round and self.life.is_networked:
             with suppress(StoreError):  # after a disk has failed, which the user knows already
                 self.final_weights = self._final_weights()
-                if self._privacy is not None:
-                    self._privacy.record_round(self.life.round - 1)
+                self._accountant.record_round(self.life.round - 1)
         await self.connection.membership.leave()
 
     def _final_weights(self) -> FinalWeights:
-        last, privacy = self._last_report, self.genesis.terms.privacy
+        last = self._last_report
         is_empty = last is not None and (last.solo or last.untouched == len(self.layout.chunks))
         return FinalWeights(
-            self.start_weights(),
-            self.life.round - 1,
+            self.rounds.start_weights(),
             is_average=self._has_adopted or not is_empty,
-            has_noise=privacy is not None and privacy.noise_multiplier > 0,
+            has_noise=self.plan.has_noise,
         )
+
+
+def _start_task(
+    nursery: trio.Nursery, function: Callable[[], Awaitable[None]]
+) -> Callable[[], Awaitable[None]]:
+    """Start a task, and return a function that waits for its end."""
+    ended = trio.Event()
+
+    async def run() -> None:
+        try:
+            await function()
+        finally:
+            ended.set()
+
+    nursery.start_soon(run)
+    return ended.wait
 
 
 class CheckpointSource:
@@ -391,8 +411,9 @@ class CheckpointSource:
         bytes_sent: total of all checkpoints.
     """
 
-    def __init__(self, rounds: RoundExchange, checkpoints: Checkpoints) -> None:
+    def __init__(self, rounds: RoundExchange, checkpoints: Checkpoints, bases: BaseModels) -> None:
         self._rounds = rounds
+        self._bases = bases
         self._checkpoints = checkpoints
         self.bytes_sent = 0
 
@@ -411,9 +432,9 @@ class CheckpointSource:
 
     def kept_state(self, base_hash: bytes, is_begun: bool = False) -> tuple[int, int] | None:
         """Return (round, bytes) of earlier start weights, to decode changes or end a download."""
-        if not (self._rounds.keeps_bases or is_begun):
+        if not (self._rounds.context.plan.serves_bases or is_begun):
             return None
-        saved_round = self._rounds.bases.round_of(base_hash)
+        saved_round = self._bases.round_of(base_hash)
         size = None if saved_round is None else self._checkpoint_size(saved_round)
         return None if saved_round is None or size is None else (saved_round + 1, size)
 

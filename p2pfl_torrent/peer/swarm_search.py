@@ -23,6 +23,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     check_terms,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.plan import frozen_bits
 from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.peer.lan_search import LanSearch
@@ -181,7 +182,8 @@ class SwarmSearch:
     def _propose(self, local: LocalPeer) -> Genesis:
         """Return the genesis of a new swarm."""
         initial_hash = self.setup.start.hash.hex()
-        return Genesis(self.setup.terms, self._config.new_run_id(), local.id, initial_hash)
+        frozen = frozen_bits(self.setup.terms, self.setup.layout, self.setup.model.frozen)
+        return Genesis(self.setup.terms, self._config.new_run_id(), local.id, initial_hash, frozen)
 
     def _adapt_to(self, theirs: Terms) -> bool:
         """Adopt the terms of an existing swarm; return False if they are incompatible."""

@@ -16,8 +16,9 @@ A peer of the second program consists of two objects:
   run, trains, exchanges and averages, as its ``Lifecycle`` decides.
 """
 
+from p2pfl_torrent.core.pipeline.context import LastDelivered
 from p2pfl_torrent.simulation.learning_run import LearningRun, Outcome
-from p2pfl_torrent.simulation.simulated_learner import CorrectedLearner, LastDelivered, Learner
+from p2pfl_torrent.simulation.simulated_learner import CorrectedLearner, Learner
 from p2pfl_torrent.simulation.simulated_links import EqualLinks, Link, Links, SharedLinks
 from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode

@@ -18,13 +18,11 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.simulation.simulated_network import (
-    JOB_SECONDS,
     SimulatedNetwork,
     SimulatedStream,
 )
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-from p2pfl_torrent.simulation.virtual_peer import run_task
 
 if TYPE_CHECKING:
     from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
@@ -159,12 +157,11 @@ class FaultyNetwork(SimulatedNetwork):
     def _in_process(self, node: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
         self.later(self.process(node.name), seconds, action)
 
-    def _start_job(self, node: SimulatedNode, job: ev.Job) -> None:
-        sums = self.process(node.name).peer.sums
-        if sums is not None and isinstance(job, ev.AverageChunks):
-            self._in_process(node, JOB_SECONDS, lambda: run_task(sums.do_job(job)))
-        else:
-            super()._start_job(node, job)
+    def _job_done(self, node: SimulatedNode, event: ev.ExchangeEvent) -> None:
+        process = self.process(node.name)
+        if isinstance(event, ev.ChunksAveraged) and event.manifest is not None:
+            self.checker.averages_signed(process, event.manifest)
+        process.peer.feed(event)
 
     def freeze(self, process: SimulatedProcess) -> None:
         """Stop a process as SIGSTOP does: its connections stay open."""

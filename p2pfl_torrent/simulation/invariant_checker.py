@@ -5,20 +5,22 @@ The module ``invariants`` says what must hold.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
+from p2pfl_torrent.core.pipeline.round_merger import MergedRound
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_clock import EXTENSION_SHARE
-from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
-from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet
+from p2pfl_torrent.simulation.arithmetic import Arithmetic, WrongValues
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariants import Invariants, InvariantViolation, Unmasked
+from p2pfl_torrent.simulation.invariants import Invariants, InvariantViolation
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 TOLERANCE = 0.5  # seconds by which a peer may pass a deadline, since timers are not exact
@@ -65,6 +67,7 @@ class InvariantChecker:
 
     def round_begins(self, process: SimulatedProcess, round: int) -> None:
         """A peer is about to begin a round."""
+        self._invariants.arithmetic.round_begins(*process.peer.disk.weights.checkpoints[round - 1])
         if not process.round:
             self._invariants.begins_with_the_others(process)
             self._invariants.joins_the_current_round(process, round)
@@ -85,24 +88,44 @@ class InvariantChecker:
         window_end = max(process.now, self._window_ends[process.name])
         self._limit_exchange(process, window_end + self._extension)
 
-    def update_masked(
-        self,
-        manifest: Manifest,
-        fixed_point: FixedPoint,
-        arrays: Arrays,
-        start: Arrays,
-        weight: int,
-    ) -> None:
-        """A peer has masked the change from ``start`` to ``arrays``."""
-        self._invariants.unmasked[manifest.update] = Unmasked(fixed_point, arrays, start, weight)
+    def model_given(self, process: SimulatedProcess, model: Arrays) -> None:
+        """A program has the weights to train on from."""
+        self._invariants.arithmetic.model_given(process.name, model)
 
-    def sums_opened(
-        self, process: SimulatedProcess, round: int, averages: Mapping[int, AveragedChunk]
+    def model_trained(self, process: SimulatedProcess, model: Arrays) -> None:
+        """A program has trained, and is about to call ``exchange``."""
+        self._invariants.arithmetic.model_trained(process.name, model)
+
+    def update_begun(self, process: SimulatedProcess, arrays: Arrays) -> None:
+        """A peer is about to protect and encode these weights."""
+        with self._values_of(process) as values:
+            values.shares_what_it_trained(process.name, arrays)
+
+    def update_made(
+        self, process: SimulatedProcess, manifest: Manifest, arrays: Arrays, weight: int
     ) -> None:
-        """A peer has opened or copied averages of masked chunks."""
-        for chunk, average in averages.items():
-            if average.sources:
-                self._invariants.opens_one_exact_sum(process, round, chunk, average)
+        """A peer has signed and stored an update of these weights."""
+        with self._values_of(process) as values:
+            values.sends_its_update(process, process.peer.disk.weights, manifest, arrays, weight)
+
+    def averages_signed(self, process: SimulatedProcess, manifest: Manifest) -> None:
+        """A peer has computed, checked or copied averages."""
+        self._invariants.arithmetic.averages_signed(process, manifest)
+        self._invariants.has_liars |= process.has_lied
+        self._invariants.opens_one_exact_sum(process, manifest)
+
+    def settled(self, process: SimulatedProcess, result: ExchangeResult) -> None:
+        """A round has given a peer the weights to train on from."""
+        with self._values_of(process) as values:
+            values.keeps_what_has_not_counted(process.name, result)
+
+    @contextmanager
+    def _values_of(self, process: SimulatedProcess) -> Iterator[Arithmetic]:
+        """Yield the invariants about values, and name the peer that breaks one."""
+        try:
+            yield self._invariants.arithmetic
+        except WrongValues as error:
+            raise self._invariants._violation(process, str(error)) from None
 
     def _limit_exchange(self, process: SimulatedProcess, until: float) -> None:
         """Require that a peer's exchange ends by then, even if no event reaches the peer."""
@@ -117,21 +140,20 @@ class InvariantChecker:
             is_last = event.why == "extension"
             self._limit_exchange(process, window_end if is_last else window_end + self._extension)
 
-    def merged(
-        self, process: SimulatedProcess, close: ev.CloseRound, start: bytes, new_hash: bytes
-    ) -> None:
-        """A peer has averaged a round.
-
-        Args:
-            start: hash of the weights at the start of the round; empty if the result does not
-                depend on them.
-        """
+    def merged(self, process: SimulatedProcess, close: ev.CloseRound, merged: MergedRound) -> None:
+        """A peer has averaged a round."""
+        plan, new_hash = self._network.plan, merged.model_hash
+        uses_start = merged.result.unmerged_chunks or plan.aggregator.optimizer is not None
+        start = (merged.start_hash if uses_start else b"") + b"".join(sorted(merged.baseless))
         self._invariants.counts_what_was_signed(process, close)
         self._invariants.takes_true_averages(process, close)
         self._invariants.counts_once(process, close)
         self._invariants.counts_what_is_young(process, close)
         self._invariants.has_the_same_bits(process, close, start, new_hash)
         self._invariants.merges_nothing_twice(process, close, new_hash)
+        _, state = process.peer.disk.weights.checkpoints[close.round]
+        with self._values_of(process) as values:
+            values.merges_the_average(process, close, merged.start_hash, state, new_hash)
         self._invariants.models.setdefault(close.round, set()).add(new_hash)
         self._invariants.converges(process, close.round)
 

@@ -6,24 +6,18 @@ is also in ``docs/contributing/testing.md``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
-
-import numpy as np
+from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
-from p2pfl_torrent.core.model.chunking import encode_plain_slices
-from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.jobs import average_chunks
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.round_clock import quorum
 from p2pfl_torrent.core.routes.committees import CommitteeRoute
-from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
-from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet, WarningIssued
+from p2pfl_torrent.simulation.arithmetic import Arithmetic
 
 if TYPE_CHECKING:
     from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
@@ -36,15 +30,6 @@ MAX_ROUNDS = 6  # whose updates a machine may know: the current round, the next,
 
 class InvariantViolation(P2PFLError):
     """An invariant does not hold. The message says which one, at which peer and when."""
-
-
-class Unmasked(NamedTuple):
-    """What an owner has masked for secure sums."""
-
-    fixed_point: FixedPoint
-    arrays: Arrays
-    start: Arrays
-    weight: int
 
 
 class Invariants:
@@ -63,7 +48,8 @@ class Invariants:
         missed: for each peer, the last round that it missed.
         signed: for each peer and round, the update that was signed first.
         merged_updates: hash of a model -> the updates that were merged into it.
-        unmasked: with secure sums, what is in each update.
+        has_liars: whether a peer that cheats has signed averages.
+        arithmetic: the invariants about values.
         final_models: the final model of each peer that finished the run without a warning.
         opened_sums: (round, chunk) -> the updates in its sum.
     """
@@ -72,6 +58,7 @@ class Invariants:
         self.network = network
         self.terms = network.genesis.terms.rounds
         self.is_ample = is_ample
+        self.has_liars = False
         self.exchange_limits: dict[PeerId, float] = {}
         self.published: dict[int, set[PeerId]] = {}
         self.killed_at: dict[PeerId, float] = {}
@@ -81,10 +68,11 @@ class Invariants:
         self.missed: dict[PeerId, int] = {}
         self.signed: dict[tuple[PeerId, int], UpdateId] = {}
         self.merged_updates: dict[bytes, frozenset[UpdateId]] = {}
-        self.unmasked: dict[UpdateId, Unmasked] = {}
+        sums = network.genesis.terms.secure_sums
+        step = 0.0 if sums is None else sums.range / ((2**31 - 1) // self.terms.client_num)
+        self.arithmetic = Arithmetic(network.plan, step)
         self.opened_sums: dict[tuple[int, int], set[UpdateId]] = {}
         self.final_models: dict[PeerId, bytes] = {}
-        self._true_averages: dict[tuple[int, tuple[UpdateId, ...]], bytes] = {}
 
     def _violation(self, process: SimulatedProcess, text: str) -> InvariantViolation:
         where = f"{process.name} in round {process.round} at {self.network.now:.3f} s"
@@ -219,60 +207,26 @@ class Invariants:
         route = process.machine.route
         if not isinstance(route, CommitteeRoute) or close.averages is None:
             return
-        if self.network.layout.is_masked:
-            return  # ``opens_one_exact_sum`` has checked them
         for chunk, (_, copy, _) in close.averages.items():
             averages = route.levels[-1].tally.averages(chunk)
             average = next(each for each in averages if copy in each.signatures.values())
             signers = map(self.network.process, average.signatures)
             if copy and average.is_confirmed and not all(signer.has_lied for signer in signers):
-                truth = self._true_average(chunk, average.sources, process)
-                if truth is not None and process.read(copy, chunk) != truth:
+                if not self.arithmetic.is_true_average(
+                    process, copy, chunk, has_liars=self.has_liars
+                ):
                     raise self._violation(process, f"the average of chunk {chunk} is wrong")
 
-    def _true_average(
-        self, chunk: int, updates: tuple[UpdateId, ...], process: SimulatedProcess
-    ) -> bytes | None:
-        """Return the file of the average of some updates; None if no peer has one any more."""
-        network, key = self.network, (chunk, updates)
-        if key not in self._true_averages:
-            holders = {
-                update: node
-                for node in network.nodes.values()
-                for update in updates
-                if chunk in node.complete.get(update, ())
-            }
-            if len(holders) < len(updates) or process.start is None:
-                return None
-            sources = sorted(
-                (each.owner, each.update, each.weights.get(chunk, float(each.header.num_samples)))
-                for each in (holders[update].manifests[update] for update in updates)
-            )
-            result = average_chunks(
-                ev.AverageChunks(process.round, (ev.ChunkTask(chunk, tuple(sources)),)),
-                network.layout,
-                network.genesis.terms,
-                lambda update, chunk: holders[update].read(update, chunk),
-                process.start,
-            )
-            self._true_averages[key] = bytes(result.averages[chunk].file)
-        return self._true_averages[key]
-
-    def opens_one_exact_sum(
-        self, process: SimulatedProcess, round: int, chunk: int, average: AveragedChunk
-    ) -> None:
+    def opens_one_exact_sum(self, process: SimulatedProcess, manifest: Manifest) -> None:
         """With secure sums, a chunk has one sum in a round at most: exact, and of enough owners."""
-        terms, updates = self.network.genesis.terms.secure_sums, set(average.sources)
-        if self.opened_sums.setdefault((round, chunk), updates) != updates:
-            raise self._violation(process, f"two sums of chunk {chunk} were opened")
-        if terms is None or len(updates) < terms.needed:
-            raise self._violation(process, f"a sum of {len(updates)} updates was opened")
-        owners = [self.unmasked[update] for update in average.sources]
-        fixed_point, _, start, _ = owners[0]
-        words = [fixed_point.encode(chunk, o.arrays, o.start, o.weight)[0] for o in owners]
-        slices = fixed_point.decode(chunk, np.sum(words, 0, np.uint32), start, len(words))
-        if slices is None or encode_plain_slices(fixed_point.layout, chunk, slices) != average.file:
-            raise self._violation(process, f"the average of chunk {chunk} is wrong")
+        terms = self.network.genesis.terms.secure_sums
+        for chunk, sources in manifest.sources.items():
+            if terms is None or not sources:
+                continue
+            if self.opened_sums.setdefault((manifest.round, chunk), set(sources)) != set(sources):
+                raise self._violation(process, f"two sums of chunk {chunk} were opened")
+            if len(sources) < terms.needed:
+                raise self._violation(process, f"a sum of {len(sources)} updates was opened")
 
     def counts_once(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
         """No peer merges an update twice, or two updates of one owner for one round."""

@@ -1,6 +1,6 @@
 """Runs a whole federation on virtual time: peers train, exchange their updates, and average them.
 
-The exchange machines, chunk files, manifests and averages are those of real peers. Links, gossip
+The exchange machines and the stages of the round are those of real peers. Links, gossip
 and the duration of training are modelled. All peers learn of a member's death or return at the same
 time, and can look up the weights that any update was trained from.
 
@@ -11,26 +11,29 @@ would also change the results of every experiment.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import random
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
-import numpy as np
-
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
-from p2pfl_torrent.core.model.aggregators import make_aggregator
-from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
-from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
 from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
-from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
+from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.carry_over import averaged_chunks, carry_over, counted_chunks
+from p2pfl_torrent.core.pipeline.context import Context
+from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
+from p2pfl_torrent.core.pipeline.settle import carry_over
+from p2pfl_torrent.core.pipeline.update_publisher import UpdatePublisher
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.simulation.simulated_learner import Learner, Training
+from p2pfl_torrent.simulation.coroutines import run_now
+from p2pfl_torrent.simulation.simulated_learner import Learner, check_learners, train
 from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
-from p2pfl_torrent.simulation.simulated_updates import average_round, sign_update
+from p2pfl_torrent.simulation.simulated_storage import (
+    FunctionRanker,
+    SimulatedStorage,
+    StoredWeights,
+)
 
 DETECTION_DELAY = 5.0  # seconds until all peers know that one has died
 
@@ -111,35 +114,45 @@ class LearningRun:
         self.outcomes: list[Outcome] = []
         self._on_outcome = told
         self._on_published = published
-        terms = self.world.genesis.terms
-        self._aggregator = make_aggregator(terms.aggregator, terms.aggregation)
-        spec = self.world.layout.spec
-        self._training = Training(self.learners, self._aggregator, spec, terms)
-        self._state_spec = self._aggregator.state_spec(spec)
-        first = self._aggregator.first_state(spec, start)
-        self._states: dict[PeerId, Arrays] = dict.fromkeys(self.learners, first)
-        self._terms = terms.rounds
-        self._delivered: dict[PeerId, dict[int, list[Array]]] = {}
-        self._unsent: dict[PeerId, Arrays] = {}
-        self._trained: dict[PeerId, Arrays] = {}  # in mode reduce, until the round is over
+        self._plan = plan = self.world.plan
+        check_learners(self.learners, plan)
+        first = plan.aggregator.first_state(plan.layout.spec, start)
+        initial = model_hash(plan.state, first), first
+        self._disks = {peer: StoredWeights({0: initial}) for peer in self.learners}
+        self._states: dict[PeerId, tuple[bytes, Arrays]] = dict.fromkeys(self.learners, initial)
+        self._contexts: dict[PeerId, Context] = {}
+        self._terms = plan.terms.rounds
         self._carried: dict[PeerId, Arrays] = {}  # what to train from instead of the common weights
-        self._starts: dict[bytes, Arrays] = {}
-        self._overlaps = terms.overlap
         self._background: dict[PeerId, _BackgroundTraining] = {}
         self._missed_rounds: dict[PeerId, int] = {}  # of peers that still need newer weights
         self._edges: set[frozenset[PeerId]] = set()
         self._overlay_round = 1
         for peer in self.learners:
-            self.world.add(peer)
+            self._add(peer)
         self._draw_overlay()
+
+    def _add(self, peer: PeerId) -> SimulatedNode:
+        """Start a process of a peer."""
+        node, layout, learner = self.world.add(peer), self._plan.layout, self.learners[peer]
+        rng = random.Random(f"noise {self._plan.terms.seed} {peer} {self.world.now}")
+        storage = SimulatedStorage(self._plan, node, self._disks[peer], self._look_up, rng)
+        ranker = FunctionRanker(lambda trained, last: learner.ranks(layout, trained, last))
+        self._contexts[peer] = self.world.context(node, storage, ranker)
+        node.merger = RoundMerger(self._contexts[peer])
+        return node
+
+    async def _look_up(
+        self, state_hash: bytes, owners: Collection[PeerId], is_patient: bool
+    ) -> Arrays | None:
+        return next(filter(None, (disk.find(state_hash) for disk in self._disks.values())), None)
 
     @property
     def models(self) -> dict[PeerId, Arrays]:
         """The merged weights of each peer, without control variates and moments."""
-        return {peer: self._model(state) for peer, state in self._states.items()}
+        return {peer: self._model(state) for peer, (_, state) in self._states.items()}
 
     def _model(self, state: Arrays) -> Arrays:
-        return {tensor.name: state[tensor.name] for tensor in self._training.model_spec.tensors}
+        return {tensor.name: state[tensor.name] for tensor in self._plan.model.tensors}
 
     def _exchanged(self, state: Arrays) -> Arrays:
         return {tensor.name: state[tensor.name] for tensor in self.world.layout.spec.tensors}
@@ -166,7 +179,7 @@ class LearningRun:
 
     def _begin(self, peer: PeerId, round: int, *, caught_up: bool) -> None:
         node = self.world.nodes[peer]
-        self.rounds[peer], node.start = round, self._states[peer]
+        self.rounds[peer], (node.start_hash, node.start) = round, self._states[peer]
         if round > self._overlay_round:
             self._overlay_round = round
             self._draw_overlay()
@@ -182,7 +195,7 @@ class LearningRun:
     def _train_in_background(self, node: SimulatedNode, round: int, published: Arrays) -> None:
         """Train the next round while this one is exchanged, except after the last round."""
         self._background.pop(node.name, None)
-        if not self._overlaps or round >= self._terms.total:
+        if not self._plan.terms.overlap or round >= self._terms.total:
             return
         background = self._background[node.name] = _BackgroundTraining(round, published)
         seconds = self.learners[node.name].training_seconds(round + 1)
@@ -204,80 +217,30 @@ class LearningRun:
         return self.world.nodes[node.name] is node
 
     def _publish(self, node: SimulatedNode, round: int) -> None:
-        peer, layout = node.name, self.world.layout
+        peer = node.name
         if node.killed or not self._is_current(node) or self.rounds[peer] != round:
             return
-        start = self._exchanged(self._states[peer])
+        publisher, learner = UpdatePublisher(self._contexts[peer]), self.learners[peer]
+        base_hash, state = self._states[peer]
+        start = self._carried.pop(peer, None) or self._exchanged(state)
+        controls = publisher.controls.load_before(round)
         earlier = node.machine.registry.find(peer, round)
         if earlier is not None:  # from before a restart: a second update would be equivocation
-            if self._overlaps:
-                trained, _ = self._training.train(peer, round, start)
+            if self._plan.terms.overlap:
+                trained, _ = train(learner, self._plan, round, start, controls)
                 self._train_in_background(node, round, trained)
             self.world.feed(peer, ev.UpdateReady(earlier.manifest))
             return
         background = self._background.get(peer)
-        trained_from = self._carried.pop(peer, start) if background is None else background.start
-        trained, num_samples = self._training.train(peer, round, trained_from)
+        trained_from = start if background is None else background.start
+        trained, num_samples = train(learner, self._plan, round, trained_from, controls)
         if background is not None:
-            trained = apply_delayed_average(layout.spec, start, background.start, trained)
-        delivered = self._delivered.get(peer)
-
-        def last_delivered(chunk: int) -> Sequence[Array]:
-            if delivered is not None:
-                return delivered[chunk]
-            tensors = layout.spec.tensors
-            return [
-                slice_of(start[tensors[part.tensor].name], part)
-                for part in layout.chunks[chunk].slices
-            ]
-
-        ranks = self.learners[peer].ranks(layout, trained, last_delivered)
-        base_hash = self._remember_start(self._states[peer])
-        files = self._encoded(peer, trained, start)
-        manifest = sign_update(
-            self.world,
-            node,
-            round,
-            files,
-            base_hash=base_hash,
-            num_samples=num_samples,
-            ranks=ranks,
-        )
-        self._training.publishes(peer, trained)
-        if node.machine.route.has_committees:
-            self._trained[peer] = trained
-        self._delivered[peer] = {
-            chunk: decode_chunk_file(layout, chunk, data, start) for chunk, data in enumerate(files)
-        }
+            trained = apply_delayed_average(self._plan.model, start, background.start, trained)
+        manifest = run_now(publisher.publish(round, base_hash, trained, num_samples))
+        assert manifest is not None  # nothing is masked
         self._on_published(peer, round)
         self._train_in_background(node, round, trained)
         self.world.feed(peer, ev.UpdateReady(manifest))
-
-    def _encoded(self, peer: PeerId, trained: Arrays, start: Arrays) -> list[bytes]:
-        """Encode all chunks. What a lossy codec leaves out is added to the peer's next update."""
-        layout = self.world.layout
-        left = {name: np.zeros_like(array) for name, array in trained.items()}
-
-        def keep_unsent(part: TensorSlice, rows: Array) -> None:
-            slice_of(left[layout.spec.tensors[part.tensor].name], part)[...] = rows
-
-        unsent = self._unsent.get(peer) if layout.compression.keeps_unsent else None
-        files = [
-            b"".join(encode_chunk_file(layout, k, trained, start, unsent, keep_unsent))
-            for k in range(len(layout.chunks))
-        ]
-        self._unsent[peer] = left
-        return files
-
-    def _remember_start(self, start: Arrays) -> bytes:
-        """Keep the weights that an update was trained from while the update can be merged."""
-        digest = model_hash(self._state_spec, start)
-        self._starts.pop(digest, None)
-        self._starts[digest] = start
-        rounds = max(self._terms.fill_max_age, self._terms.max_staleness) + 2
-        while len(self._starts) > rounds * len(self.learners):
-            del self._starts[next(iter(self._starts))]
-        return digest
 
     # --- churn -------------------------------------------------------------------------------
 
@@ -292,7 +255,7 @@ class LearningRun:
     def restart(self, peer: PeerId) -> None:
         """Restart a killed peer with its disk, at the start of the round in which it died."""
         old = self.world.nodes[peer]
-        node = self.world.add(peer)
+        node = self._add(peer)
         node.closed, node.closed_at = old.closed, old.closed_at
         node.manifests, node.blocks, node.complete = old.manifests, old.blocks, old.complete
         size = len(self.world.layout.chunks)
@@ -327,12 +290,11 @@ class LearningRun:
     # --- the end of a round ------------------------------------------------------------------
 
     def _closed(self, node: SimulatedNode, close: ev.CloseRound) -> None:
-        def base_of(update: UpdateId) -> Arrays | None:
-            return self._starts.get(node.manifests[update].header.base_hash)
-
-        start = self._states[node.name]
-        merged, _ = average_round(self.world, node, close, start, self._aggregator, base_of)
-        self._finish_round(node, close.round, merged, close.completeness, taken_over=False)
+        assert node.merger is not None
+        run_now(node.merger.merge(close, node.start_hash))
+        self._finish_round(
+            node, close.round, self._disks[node.name].checkpoints[close.round], close
+        )
 
     def _missed(self, node: SimulatedNode, round: int) -> None:
         self._missed_rounds[node.name] = round
@@ -351,45 +313,38 @@ class LearningRun:
                 source = min(ahead, key=lambda other: (-self.rounds[other], other))
                 node = self.world.nodes[peer]
                 finished = self.rounds[source] - 1
-                self._finish_round(node, finished, self._states[source], 0.0, taken_over=True)
+                self._disks[peer].save(finished, *self._states[source], self._plan.kept_checkpoints)
+                self._finish_round(node, finished, self._states[source], None)
 
     def _finish_round(
         self,
         node: SimulatedNode,
         round: int,
-        state: Arrays,
-        completeness: float,
-        *,
-        taken_over: bool,
+        checkpoint: tuple[bytes, Arrays],
+        close: ev.CloseRound | None,
     ) -> None:
-        peer = node.name
-        self._carry_over(node, state)
-        self._states[peer] = state
+        """Finish a round; without ``close``, with the checkpoint of another peer."""
+        peer, (state_hash, state), taken_over = node.name, checkpoint, close is None
+        (_, start), context = self._states[peer], self._contexts[peer]
+        carried = run_now(
+            carry_over(context, self.rounds[peer], start, self._exchanged(state), close)
+        )
+        if carried is not None:
+            self._carried[peer] = carried
+        self._states[peer] = checkpoint
         outcome = Outcome(
             peer=peer,
             round=round,
             at=self.world.now,
-            completeness=completeness,
+            completeness=0.0 if close is None else close.completeness,
             payload_bytes=node.payload_bytes,
-            model_hash=model_hash(self._state_spec, state),
+            model_hash=state_hash,
             taken_over=taken_over,
         )
         self.outcomes.append(outcome)
         self._on_outcome(outcome, self._model(state))
         # Not at once: the effects of the machine are still being applied.
         self.world.at(self.world.now, lambda: self._begin_next(node, round + 1, taken_over))
-
-    def _carry_over(self, node: SimulatedNode, state: Arrays) -> None:
-        """Keep what a peer has learned if the averages lack it, as a real peer does."""
-        peer, round = node.name, self.rounds[node.name]
-        trained, own = self._trained.pop(peer, None), node.machine.registry.find(peer, round)
-        if trained is None or own is None:
-            return
-        counted: Collection[int] = averaged_chunks(node.machine.registry, own)
-        if round in node.closed:
-            counted = counted_chunks(node.closed[round], peer)
-        start = self._states[peer]
-        self._carried[peer] = carry_over(self.world.layout, state, start, trained, counted)
 
     def _begin_next(self, node: SimulatedNode, round: int, caught_up: bool) -> None:
         if not node.killed and self._is_current(node):

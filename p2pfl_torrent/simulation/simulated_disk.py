@@ -6,15 +6,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
-from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId, block_hashes
+from p2pfl_torrent.simulation.simulated_storage import StoredWeights
 
 if TYPE_CHECKING:
     from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-
-KEPT_CHECKPOINTS = 4  # the latest, and some that other members may still fetch
 
 
 @dataclass
@@ -25,26 +23,19 @@ class SimulatedDisk:
         finished: for each finished round, how it was closed and the hash of its result.
         members: for each round that was averaged here, the number of live members.
         merged_in: for each merged update, the round in which it was merged.
-        states: hash -> weights that a recent round started from, the latest last.
+        weights: its checkpoints, and what the stages of a round keep.
         dealt_round: the last round for which secrets of secure sums were drawn.
     """
 
     finished: dict[int, tuple[str, bytes]] = field(default_factory=dict)
     members: dict[int, int] = field(default_factory=dict)
     merged_in: dict[UpdateId, int] = field(default_factory=dict)
-    states: dict[bytes, Arrays] = field(default_factory=dict)
+    weights: StoredWeights = field(default_factory=StoredWeights)
     dealt_round: int = 0
 
     def recent_members(self) -> list[int]:
         """Return the number of live members in each of the last rounds averaged here."""
         return [self.members[round] for round in sorted(self.members)[-RECENT_ROUNDS:]]
-
-    def keep(self, state_hash: bytes, state: Arrays) -> None:
-        """Store a checkpoint, and delete the oldest if there are too many."""
-        self.states.pop(state_hash, None)
-        self.states[state_hash] = state
-        while len(self.states) > KEPT_CHECKPOINTS:
-            del self.states[next(iter(self.states))]
 
 
 def restore_updates(process: SimulatedProcess, old: SimulatedProcess) -> list[ev.Restored]:

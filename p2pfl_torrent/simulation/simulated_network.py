@@ -14,16 +14,21 @@ import itertools
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Sign
+from p2pfl_torrent.core.pipeline.context import Context
+from p2pfl_torrent.core.pipeline.plan import Plan, make_plan
+from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.routes import route_of
+from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes
 from p2pfl_torrent.core.transfer.messages import (
     FRAME_HEADER,
@@ -36,9 +41,15 @@ from p2pfl_torrent.core.transfer.messages import (
     parse_frame_header,
 )
 from p2pfl_torrent.core.transfer.uploader import Upload
+from p2pfl_torrent.simulation.coroutines import run_task
 from p2pfl_torrent.simulation.simulated_jobs import do_job
 from p2pfl_torrent.simulation.simulated_links import Links
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
+from p2pfl_torrent.simulation.simulated_storage import (
+    FunctionRanker,
+    SimulatedStorage,
+    StoredWeights,
+)
 
 MIN_TICK = 0.005  # seconds between two timer calls, as in ``ExchangeDriver``
 MAX_CONTROL = 1 << 20
@@ -71,6 +82,10 @@ class SimulatedStream:
     is_open: bool = True
     last_question: float = 0.0
     last_answer: float = 0.0
+
+
+async def _fetch_nothing(*_: object) -> None:
+    return None
 
 
 class SimulatedNetwork:
@@ -279,12 +294,45 @@ class SimulatedNetwork:
         file[effect.offset : stop] = effect.data
 
     def _start_job(self, node: SimulatedNode, job: ev.Job) -> None:
-        def finish() -> None:
+        async def work() -> None:
             if not node.killed and self.nodes[node.name] is node:
-                for event in do_job(job, node, self.genesis, sign_as(node.name)):
-                    self.feed(node.name, event)
+                for event in await do_job(job, node, node.merger or self._plain_merger(node)):
+                    self._job_done(node, event)
 
-        self._in_process(node, JOB_SECONDS, finish)
+        self._in_process(node, JOB_SECONDS, lambda: run_task(work()))
+
+    def _job_done(self, node: SimulatedNode, event: ev.ExchangeEvent) -> None:
+        self.feed(node.name, event)
+
+    def _plain_merger(self, node: SimulatedNode) -> RoundMerger:
+        """Return a merger for a node that runs no rounds of its own, and has only its start."""
+        weights = StoredWeights({node.machine.round - 1: (node.start_hash, node.start or {})})
+        storage = SimulatedStorage(self.plan, node, weights, _fetch_nothing, random.Random(0))
+        return RoundMerger(self.context(node, storage, FunctionRanker(lambda *_: [])))
+
+    @cached_property
+    def plan(self) -> Plan:
+        """The plan of the swarm's rounds."""
+        return make_plan(self.genesis, self.layout)
+
+    def context(
+        self,
+        node: SimulatedNode,
+        storage: SimulatedStorage,
+        ranker: FunctionRanker,
+        sums: SecureRounds | None = None,
+    ) -> Context:
+        """Return what the stages of a round need of a node."""
+        return Context(
+            plan=self.plan,
+            local=node.name,
+            sign=sign_as(node.name),
+            registry=node.machine.registry,
+            storage=storage,
+            ranker=ranker,
+            emit=node.events.append,
+            sums=sums,
+        )
 
     def _in_process(self, node: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
         """Call a function of a peer after some time; for subclasses, whose peers can freeze."""

@@ -11,10 +11,11 @@ from dataclasses import dataclass, field
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.rounds.update_retention import expired
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent
 
 KEEP_ROUNDS = 2  # rounds whose updates are kept for others, the default of storage.keep_rounds
@@ -34,7 +35,8 @@ class SimulatedNode:
         corrupts: whether it changes a byte of every piece that it sends.
         cheat: how it falsifies the averages that it computes, one of ``simulated_jobs.CHEATS``;
             empty if it does not.
-        start: the weights that its round starts from; None if it has not begun one.
+        start, start_hash: the weights that its round starts from; None if it has not begun one.
+        merger: does its jobs; None until it has one.
         payload_bytes: received in pieces, with duplicates.
         ahead: seconds by which its clock is ahead of the network's.
         tick_at: when the machine is called next; negative if no call is planned.
@@ -53,6 +55,8 @@ class SimulatedNode:
     corrupts: bool = False
     cheat: str = ""
     start: Arrays | None = None
+    start_hash: bytes = bytes(HASH_BYTES)
+    merger: RoundMerger | None = None
     payload_bytes: int = 0
     ahead: float = 0.0
     tick_at: float = -1.0

@@ -4,34 +4,32 @@ from __future__ import annotations
 
 import random
 import traceback
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
 
+from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
-from p2pfl_torrent.core.membership.groups import count_groups
+from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.aggregators import make_aggregator
-from p2pfl_torrent.core.model.chunking import Layout, cut_model
+from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.sum_group import (
     MAX_SUM_MEMBERS,
     MIN_SUM_MEMBERS,
-    SecureSumTerms,
-    default_needed,
 )
 from p2pfl_torrent.simulation.fault_injector import Fault, FaultInjector, draw_faults
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
 from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.membership_rpc import BootstrapNode, MembershipRpc
-from p2pfl_torrent.simulation.scenarios import SCENARIOS, Scenario
+from p2pfl_torrent.simulation.run_settings import Settings, configure, draw_settings
+from p2pfl_torrent.simulation.scenarios import SCENARIOS
 from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk
 from p2pfl_torrent.simulation.simulated_links import Link, SharedLinks
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
@@ -44,8 +42,6 @@ CHUNKS = 8
 MODEL = ModelSpec(tuple(TensorSpec(f"t{k}", "F64", (8, 8)) for k in range(CHUNKS)))
 BLOCK_SIZE = 512
 FRAGMENT_SHARE = 0.5  # in mode fragment, as federate.fragment_share
-COLLECT_SHARE = 0.65  # in mode reduce, as federate.collect_share
-SECURE_RANGE = 100_000.0  # as federate.secure_range
 # The allowlist is fixed, and no member can notice that another one cheats with a masked sum.
 NOT_WITH_SECURE_SUMS = ("join", "twofaced", "cheat")
 JOIN_TIMEOUT = 15.0  # seconds that the first members wait for each other
@@ -66,6 +62,8 @@ class Case:
         mode: as ``federate.mode``. In ``reduce`` without groups, all peers are neighbours.
         secure_sums: as ``federate.secure_sums``; the first peers are the allowlist.
         group_size: as ``topology.group_size`` in the mode ``reduce``; 0 for no groups.
+        draws_settings: whether the seed also chooses mode, codec, aggregator and the rest.
+        changes: further settings.
     """
 
     scenario: str
@@ -76,26 +74,60 @@ class Case:
     mode: str = DEFAULT_MODE
     secure_sums: bool = False
     group_size: int = 0
+    draws_settings: bool = False
+    changes: Settings = field(default_factory=dict, hash=False)
 
     def __post_init__(self) -> None:
-        aggregator, mode = SCENARIOS[self.scenario].aggregator, MODES[self.mode]
-        if make_aggregator(aggregator).optimizer is not None and not mode.has_common_model:
+        has_options = self.mode != DEFAULT_MODE or self.secure_sums or self.group_size
+        if self.draws_settings and has_options:
             raise ConfigError(
-                f"Scenario {self.scenario} uses the aggregator {aggregator}, which does not work "
-                f"in mode {self.mode}: leave out --mode, or choose another scenario."
+                "--draw-settings chooses the mode itself: leave out --mode, --group-size and "
+                "--secure-sums."
             )
-        if self.group_size and (self.secure_sums or not mode.has_committees):
-            raise ConfigError(
-                "--group-size needs --mode reduce without --secure-sums: set that, or leave it out."
-            )
-        if self.secure_sums:
+        if self.config().federate.secure_sums:
             self._check_secure_sums()
 
+    def settings(self) -> Settings:
+        """Return the settings that the options or the seed have chosen."""
+        if self.draws_settings:
+            return draw_settings(self.seed, self.peers)
+        groups = {"topology.type": "groups", "topology.group_size": self.group_size}
+        return {
+            "federate.mode": self.mode,
+            "federate.aggregator": SCENARIOS[self.scenario].aggregator,
+            "federate.secure_sums": self.secure_sums,
+            **(groups if self.group_size else {}),
+            **self.changes,
+        }
+
+    def config(self) -> PeerConfig:
+        """Return the configuration of all peers; ConfigError if its settings conflict."""
+        scenario = SCENARIOS[self.scenario]
+        usual = {
+            "swarm.name": "simulated",
+            "swarm.seed": self.seed,
+            "federate.total_round_num": self.rounds,
+            "federate.client_num": self.peers,
+            "federate.join_timeout": JOIN_TIMEOUT,
+            "federate.train_timeout": 4 * scenario.training[1],
+            "federate.max_staleness": 1,
+            "federate.max_num_samples": 10_000,
+            "federate.fragment_share": FRAGMENT_SHARE,
+            "bittorrent.timeout": scenario.window,
+            "bittorrent.fill_max_age": 1,
+            "bittorrent.fill_decay": 1.0,
+            "topology.type": random.Random(f"topology {self.seed}").choice(scenario.topologies),
+        }
+        settings = self.settings()
+        if settings.get("federate.secure_sums"):
+            usual["security.allow"] = list(map(_peer_name, range(self.peers)))
+        return configure({**usual, **settings})
+
     def _check_secure_sums(self) -> None:
-        if self.mode != "reduce" or not MIN_SUM_MEMBERS <= self.peers <= MAX_SUM_MEMBERS:
+        if not MIN_SUM_MEMBERS <= self.peers <= MAX_SUM_MEMBERS:
             raise ConfigError(
-                f"--secure-sums needs --mode reduce and {MIN_SUM_MEMBERS} to {MAX_SUM_MEMBERS} "
-                "peers: set these, or leave it out."
+                f"--secure-sums needs {MIN_SUM_MEMBERS} to {MAX_SUM_MEMBERS} peers: change that, "
+                "or leave it out."
             )
         for fault in self.faults or ():
             if fault.kind in NOT_WITH_SECURE_SUMS:
@@ -111,7 +143,7 @@ class Case:
         rng = random.Random(f"faults {self.scenario} {self.seed}")
         duration = self.rounds * scenario.round_seconds
         drawn = draw_faults(scenario.faults, self.peers, self.rounds, duration, rng)
-        excluded = NOT_WITH_SECURE_SUMS if self.secure_sums else ()
+        excluded = NOT_WITH_SECURE_SUMS if self.settings().get("federate.secure_sums") else ()
         return tuple(fault for fault in drawn if fault.kind not in excluded)
 
 
@@ -142,10 +174,13 @@ class SimulatedRun:
         self.case = case
         self._scenario = SCENARIOS[case.scenario]
         self._rng = random.Random(f"{case.scenario} {case.seed}")
-        layout = cut_model(MODEL, num_chunks=CHUNKS, block_size=BLOCK_SIZE)
-        layout = replace(layout, is_masked=case.secure_sums)
-        self._start = _noise(0)
-        genesis = _genesis(case, self._scenario, layout, self._start)
+        self._config = config = case.config()
+        spec = make_aggregator(config.federate.aggregator).update_spec(MODEL)
+        cut = cut_model(spec, num_chunks=len(spec.tensors), block_size=BLOCK_SIZE)
+        self._layout = layout = config.with_stages(cut)
+        self._start = _noise(0, MODEL)
+        start_hash = model_hash(MODEL, self._start).hex()
+        genesis = Genesis(config.terms(MODEL, layout), "run", "bootstrap", start_hash)
         self.links = SharedLinks({})
         self.network = FaultyNetwork(
             gossip_faults=self._scenario.gossip,
@@ -214,17 +249,19 @@ class SimulatedRun:
             process,
             SimulatedDisk(),
             self._start,
-            _noise(number + 1),
+            _noise(number + 1, self._layout.spec),
             lambda round: rng.uniform(shortest, longest),
             leaves=self._scenario.leaves,
-            allowlist=tuple(map(_peer_name, range(self.case.peers * self.case.secure_sums))),
+            allowlist=tuple(map(PeerId, self._config.security.allow)),
         )
         return process
 
     def _is_ample(self) -> bool:
         """Whether the slowest link could carry a round's updates several times in its window."""
         rate = min(min(link.up, link.down) for link in self.links.links.values())
-        return MODEL.nbytes * self.case.peers * SPARE_RATE <= rate * self._scenario.window
+        return (
+            self._layout.spec.nbytes * self.case.peers * SPARE_RATE <= rate * self._scenario.window
+        )
 
     # --- the run -----------------------------------------------------------------------------
 
@@ -279,50 +316,7 @@ def _peer_name(number: int) -> PeerId:
     return PeerId(f"p{number:03}")
 
 
-def _genesis(case: Case, scenario: Scenario, layout: Layout, start: Arrays) -> Genesis:
-    _, longest = scenario.training
-    mode = MODES[case.mode]
-    is_reduced = mode.has_committees
-    sums = SecureSumTerms(default_needed(case.peers), SECURE_RANGE) if case.secure_sums else None
-    rounds = RoundTerms(
-        total=case.rounds,
-        client_num=case.peers,
-        min_members=2 if sums is None else sums.needed,
-        join_timeout=JOIN_TIMEOUT,
-        train_timeout=4 * longest,
-        exchange_timeout=scenario.window,
-        quorum=0.5,
-        min_completion_ratio=0.8,
-        max_staleness=0 if is_reduced else 1,
-        fill_max_age=1,
-        max_num_samples=10_000,
-        fill="renormalise" if is_reduced else "last",
-    )
-    terms = Terms(
-        name="simulated",
-        mode=case.mode,
-        aggregator=scenario.aggregator,
-        seed=case.seed,
-        model=layout.spec.fingerprint(),
-        layout=layout.digest,
-        topology=_topology(case, scenario),
-        rounds=rounds,
-        fragment_share=FRAGMENT_SHARE if case.mode == "fragment" else 1.0,
-        collect_share=COLLECT_SHARE if is_reduced else 0.0,
-        secure_sums=sums,
-    )
-    return Genesis(terms, "run", "bootstrap", model_hash(layout.spec, start).hex())
-
-
-def _topology(case: Case, scenario: Scenario) -> TopologyTerms:
-    if case.group_size:
-        groups, sections = count_groups(case.peers, case.group_size)
-        return TopologyTerms("groups", 3, 2, (), (), groups=groups, sections=sections)
-    drawn = random.Random(f"topology {case.seed}").choice(scenario.topologies)
-    return TopologyTerms("full" if MODES[case.mode].has_committees else drawn, 3, 2, (), ())
-
-
-def _noise(seed: int) -> Arrays:
+def _noise(seed: int, spec: ModelSpec) -> Arrays:
     """Return a model with random weights."""
     rng = np.random.default_rng(seed)
-    return {tensor.name: rng.standard_normal(tensor.shape) for tensor in MODEL.tensors}
+    return {tensor.name: rng.standard_normal(tensor.shape) for tensor in spec.tensors}

@@ -5,20 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
-from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.masked_jobs import average_masked_chunks
-from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.secure_sums.sum_group import SumGroup
 from p2pfl_torrent.core.secure_sums.sum_machine import FIRST_PAUSE, MAX_PAUSE, SumMachine
 from p2pfl_torrent.core.secure_sums.sum_member import draw_secrets
 from p2pfl_torrent.core.secure_sums.sum_messages import SumRequest, SumResponse
-from p2pfl_torrent.core.transfer.manifest import Manifest
-from p2pfl_torrent.simulation.simulated_jobs import sign_averages
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
-from p2pfl_torrent.simulation.simulated_updates import sign_update
 
 if TYPE_CHECKING:
     from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
@@ -49,7 +43,7 @@ class SimulatedSums:
         self._network = network
         self._sleep = sleep
         self._busy: set[int] = set()  # members with a request under way, or in a pause
-        self._fixed_point = FixedPoint(layout, len(members), terms.secure_sums.range)
+        fixed_point = FixedPoint(network.plan.layout, len(members), terms.secure_sums.range)
         self.machine = SumMachine(
             SumGroup(
                 network.genesis.swarm_id, members, terms.secure_sums.needed, len(layout.chunks)
@@ -60,36 +54,7 @@ class SimulatedSums:
             live=lambda: process.members,
             last_dealt=0,  # set when the program starts, and has its disk
         )
-        self.rounds = SecureRounds(self, self._fixed_point, terms.rounds.exchange_timeout)
-
-    # --- steps of a round --------------------------------------------------------------------
-
-    async def make_update(self, arrays: Arrays, start: Arrays, weight: int) -> Manifest | None:
-        """Mask and sign this peer's update; None if it must sit the round out."""
-        process, network = self._process, self._network
-        masked = await self.rounds.mask(arrays, start, weight)
-        if masked is None:
-            return None
-        files, chunks = [b"".join(parts) for parts in masked], range(len(masked))
-        base_hash = process.peer.life.base_hash
-        manifest = sign_update(
-            network, process, process.round, files, base_hash=base_hash, num_samples=1, ranks=chunks
-        )
-        network.checker.update_masked(manifest, self._fixed_point, arrays, start, weight)
-        return manifest
-
-    async def do_job(self, job: ev.AverageChunks) -> None:
-        """Open or copy the averages of a job, and pass them to the exchange machine."""
-        process, network = self._process, self._network
-        if job.round != process.machine.round or process.start is None:
-            return
-        result = await average_masked_chunks(
-            job, network.layout, self.rounds, process.read, process.start
-        )
-        network.checker.sums_opened(process, job.round, result.averages)
-        if job.round == process.machine.round:
-            sign = sign_as(process.name)
-            process.peer.feed(sign_averages(job, result.averages, process, network.genesis, sign))
+        self.rounds = SecureRounds(self, fixed_point, terms.rounds.exchange_timeout)
 
     # --- the runtime -------------------------------------------------------------------------
 

@@ -1,8 +1,8 @@
 """The program of a simulated user, and the part of the library that carries out its rounds.
 
-A ``VirtualPeer`` joins the run, trains, exchanges and averages as its ``Lifecycle`` decides, which
-is the one of real peers. Its methods are those that a ``Lifecycle`` needs, on virtual time. The
-``SimulatedProcess`` that it runs in has the network connections and the other machines.
+A ``VirtualPeer`` joins, trains and exchanges with the ``Lifecycle`` and the rounds of real peers.
+Its methods are those that a ``Lifecycle`` needs, on virtual time. The ``SimulatedProcess`` that it
+runs in has the network connections and the other machines.
 
 Training moves half of each weight towards values of this peer's own, so that a model shows which
 updates it contains.
@@ -10,9 +10,8 @@ updates it contains.
 
 from __future__ import annotations
 
-import types
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 from msgspec.structs import replace
@@ -22,64 +21,29 @@ from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
-from p2pfl_torrent.core.model.aggregators import make_aggregator
-from p2pfl_torrent.core.model.chunking import encode_plain_chunk
-from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
+from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.masked_jobs import start_of_most
+from p2pfl_torrent.core.pipeline.context import FETCH_SHARE, Context
+from p2pfl_torrent.core.pipeline.overlapped_rounds import choose_rounds
+from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RecordRound, RoundExchange
+from p2pfl_torrent.core.pipeline.round_merger import MergedRound
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.round_closing import other_start
 from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Claim
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.core.user_events import TAKEN, PeerEvent, RoundReport
+from p2pfl_torrent.simulation.coroutines import Wake, run_task, start_task, suspend
 from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk
+from p2pfl_torrent.simulation.simulated_storage import FunctionRanker, SimulatedStorage
 from p2pfl_torrent.simulation.simulated_sums import SimulatedSums
-from p2pfl_torrent.simulation.simulated_updates import average_round, sign_update
 
 if TYPE_CHECKING:
     from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
     from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
-TAKEN = "late"  # ``closed_by`` of a round whose result came from other members
 POLL_INTERVAL = 0.2  # seconds between two checks of a condition that causes no event
 AVERAGING_SECONDS = 0.05
 PATIENCE = Patience(edges=30.0, members=120.0, linger=10.0)  # the configuration's defaults
-
-# --- coroutines on virtual time ----------------------------------------------------------------
-
-Wake = Callable[[Any], None]
-"""Continues a suspended coroutine. Its argument is what ``suspend`` returns there."""
-
-
-@types.coroutine
-def _suspend(register: Callable[[Wake], object]) -> Generator[Callable[[Wake], object], Any, Any]:
-    return (yield register)
-
-
-async def suspend(register: Callable[[Wake], object]) -> Any:
-    """Suspend the calling coroutine until it is woken, and return the value given to ``Wake``.
-
-    Args:
-        register: gets the ``Wake``, which must be called once.
-    """
-    return await _suspend(register)
-
-
-def run_task(coroutine: Coroutine[Any, Any, object]) -> None:
-    """Run a coroutine until it is suspended. The code that wakes it then runs it further."""
-
-    def wake(value: Any) -> None:
-        try:
-            register = coroutine.send(value)
-        except StopIteration:
-            return
-        cast(Callable[[Wake], object], register)(wake)
-
-    wake(None)
-
-
-# --- the peer ----------------------------------------------------------------------------------
 
 
 class VirtualPeer:
@@ -114,12 +78,11 @@ class VirtualPeer:
         self._training_seconds = training_seconds
         self._leaves = leaves
         self._state_bytes_sent = 0
+        self._called_at = 0.0  # when the program last called ``exchange``
         self._contained: dict[PeerId, tuple[bytes, ...]] = {}
         self._outcome: ev.CloseRound | ev.MissedRound | None = None
         self._wake_on_outcome: Wake | None = None
-        terms = self._network.genesis.terms
-        self._aggregator = make_aggregator(terms.aggregator, terms.aggregation)
-        self._state_spec = self._aggregator.state_spec(self._network.layout.spec)
+        self._plan = self._network.plan
         self.sums = SimulatedSums(process, allowlist, self.sleep) if allowlist else None
         self.life = Lifecycle(
             self,
@@ -139,7 +102,7 @@ class VirtualPeer:
         run_task(self._program())
 
     async def _program(self) -> None:
-        life, own = self.life, self._stored_state()
+        life, own, rounds = self.life, self._stored_state(), self._make_rounds()
         if self.sums is not None:
             self.sums.machine.last_dealt = self.disk.dealt_round
         if own is not None:
@@ -152,9 +115,20 @@ class VirtualPeer:
                 await JoinProcedure(life, own, has_bootstrap=True).run()
             except JoinError:
                 pass  # the user starts the program again
-        while life.round <= life.total:
-            await self.sleep(self._training_seconds(life.round))
-            await self._exchange()
+        checker, process = self._network.checker, self._process
+        user_rounds = choose_rounds(rounds, start_task, lambda report: None)
+        model: Arrays = await rounds.resume()
+        checker.model_given(process, model)
+        while user_rounds.round <= life.total:
+            await self.sleep(self._training_seconds(user_rounds.round))
+            trained = self._trained(model, user_rounds.round)
+            checker.model_trained(process, trained)
+            self._called_at = self.now()
+            await life.prepare_exchange(has_data=True)
+            weight = 10 + process.number
+            result = await user_rounds.exchange(trained, weight, {}, self._called_at)
+            model = result.weights or trained
+            checker.model_given(process, model)
         if self._leaves:
             await FinalHandover(life).run(is_restart=was_finished)
             self._network.checker.finished(self._process)
@@ -184,17 +158,35 @@ class VirtualPeer:
             process.membership.receive_statements(statements, bootstrap_node.name, process.now)
         )
 
-    async def _exchange(self) -> None:
-        life, called_at = self.life, self.now()
-        await life.prepare_exchange(has_data=True)
-        if await life.publish(self._make_update):
-            await life.close(self._merge)
-        elif life.is_over_alone:
-            self._network.checker.finishes_alone(self._process, self.now() - called_at)
-            start = self.disk.states[life.base_hash]
-            state = self._trained(life.round) if self.sums is None else start
-            self._finish_round(life.round, "solo", state)
-            life.begin(life.round + 1, model_hash(self._state_spec, state))
+    def _trained(self, model: Arrays, round: int) -> dict[str, Array]:
+        """Return the weights after this peer's training."""
+        return {
+            name: np.divide(np.add(model[name], np.multiply(target, round)), 2)
+            for name, target in self._target.items()
+        }
+
+    def _make_rounds(self) -> RoundExchange:
+        """Create the stages of the round. The peer has its disk by now."""
+        process, layout = self._process, self._plan.layout
+        self._storage = SimulatedStorage(
+            self._plan,
+            process,
+            self.disk.weights,
+            self._fetch_start,
+            process.rng,
+            lambda: self.sleep(AVERAGING_SECONDS),
+        )
+
+        def shuffled(*_: object) -> list[int]:
+            ranks = list(range(len(layout.chunks)))
+            process.rng.shuffle(ranks)
+            return ranks
+
+        ranker = FunctionRanker(shuffled)
+        context = self._network.context(process, self._storage, ranker, self.life.sums)
+        rounds = _CheckedRounds(context, self.life, self._record_round, process)
+        process.merger = rounds.merger
+        return rounds
 
     # --- time and members --------------------------------------------------------------------
 
@@ -279,6 +271,13 @@ class VirtualPeer:
                     return dict(state)
         return None
 
+    async def _fetch_start(
+        self, base_hash: bytes, owners: Collection[PeerId], is_patient: bool
+    ) -> Arrays | None:
+        seconds = self.life.terms.exchange_timeout * (1 if is_patient else FETCH_SHARE)
+        others = [owner for owner in owners if owner != self._process.name]
+        return await self.fetch_state(lambda: others, base_hash, self.now() + seconds)
+
     async def _fetch_from(self, peer: PeerId, base_hash: bytes, until: float) -> Arrays | None:
         """Fetch weights from one member; None if it lacks them, or fails during the download."""
         network, local = self._network, self._process.name
@@ -286,13 +285,13 @@ class VirtualPeer:
         if not network.is_answering(local, peer):
             await self.sleep(4 * network.links.latency(local, peer))
             return None
-        state = other.peer.disk.states.get(base_hash)
-        _, arrives = network.links.carry(peer, local, self._state_spec.nbytes, network.now)
+        state = other.peer.disk.weights.find(base_hash)
+        _, arrives = network.links.carry(peer, local, self._plan.state.nbytes, network.now)
         seconds, left = arrives - network.now, until - self.now()
         await self.sleep(min(seconds, left))
         if state is None or seconds > left or not network.is_answering(local, peer):
             return None
-        other.peer._state_bytes_sent += self._state_spec.nbytes
+        other.peer._state_bytes_sent += self._plan.state.nbytes
         return state
 
     def bytes_sent(self) -> int:
@@ -308,21 +307,31 @@ class VirtualPeer:
         closed_by, base_hash = self.disk.finished[last]
         return OwnState(last + 1, base_hash, closed_by == TAKEN)
 
-    def _finish_round(self, round: int, closed_by: str, state: Arrays) -> None:
-        state_hash = model_hash(self._state_spec, state)
-        self.disk.keep(state_hash, state)
-        self.disk.finished[round] = closed_by, state_hash
+    async def _record_round(
+        self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
+    ) -> None:
+        """See ``round_exchange.RecordRound``."""
+        checker, disk = self._network.checker, self.disk
+        if close is None or merged is None:
+            checker.finishes_alone(self._process, self.now() - self._called_at)
+        else:
+            checker.merged(self._process, close, merged)
+            disk.members[close.round] = close.members
+            disk.merged_in.update(
+                {each.manifest.update: close.round for each in close.contributions}
+            )
+        disk.finished[report.round] = report.closed_by, bytes.fromhex(report.model_hash)
+        await self.record_merged()
 
     async def fetch_initial_state(self, until: float) -> OwnState | None:
         """See ``Runtime.fetch_initial_state``. Every simulated user has the same weights."""
-        start = self._aggregator.first_state(self._network.layout.spec, self._start)
-        start_hash = model_hash(self._state_spec, start)
-        self.disk.keep(start_hash, start)
-        return OwnState(1, start_hash)
+        start = self._plan.aggregator.first_state(self._plan.layout.spec, self._start)
+        return OwnState(1, self._storage.save(0, start))
 
     async def store_taken(self, taken: TakenState) -> None:
         """See ``Runtime.store_taken``."""
-        self._finish_round(taken.round - 1, TAKEN, taken.arrays)
+        last = taken.round - 1
+        self.disk.finished[last] = TAKEN, self._storage.save(last, taken.arrays)
         self.disk.merged_in.update(dict.fromkeys(map(UpdateId, taken.contained), taken.round - 1))
 
     async def record_merged(self) -> None:
@@ -337,7 +346,8 @@ class VirtualPeer:
         process, round = self._process, opened.round
         deleted = process.prune(round, self._network.genesis.terms.rounds)
         self._network.checker.round_begins(process, round)
-        process.round, process.start = round, self.disk.states[base_hash]
+        process.round, process.start_hash = round, base_hash
+        process.start = self._storage.checkpoint(round - 1)
         process.membership.round_changed(round)
         self._outcome = None
         self.feed(replace(opened, removed=deleted))
@@ -366,74 +376,34 @@ class VirtualPeer:
         if wake is not None:  # not at once: the effects of the machine are still being applied
             self._wake_later(0.0, wake)
 
-    async def _make_update(self) -> Manifest | None:
+
+class _CheckedRounds(RoundExchange):
+    """The rounds of real peers, which show the checker what goes in and what comes out."""
+
+    def __init__(
+        self, context: Context, life: Lifecycle, record: RecordRound, process: SimulatedProcess
+    ) -> None:
+        super().__init__(context, life, record)
+        self._process = process
+        self._checker = process.network.checker
+
+    async def make_update(self, arrays: Arrays, num_samples: int) -> Manifest | None:
         """Sign this peer's update. A peer that equivocates also gossips a second one."""
-        round = self.life.round
-        if self.sums is not None:
-            start, weight = self.disk.states[self.life.base_hash], 10 + self._process.number
-            return await self.sums.make_update(self._trained(round), start, weight)
-        if self._process.equivocates:
-            other = self._sign_update(round, direction=-1)
-            everything = Bitfield.full(len(other.entries))
-            self.feed(ev.Restored(other, everything, {}, None))
-            self._network.publish_manifest(self._process, other.encode())
-        return self._sign_update(round)
+        process = self._process
+        if process.equivocates:
+            opposite = {name: np.negative(array) for name, array in arrays.items()}
+            other = await super().make_update(opposite, num_samples)
+            assert other is not None  # no peer equivocates with secure sums
+            self._checker.update_made(process, other, opposite, num_samples)
+            process.peer.feed(ev.Restored(other, Bitfield.full(len(other.entries)), {}, None))
+            process.network.publish_manifest(process, other.encode())
+        self._checker.update_begun(process, arrays)
+        manifest = await super().make_update(arrays, num_samples)
+        if manifest is not None:
+            self._checker.update_made(process, manifest, arrays, num_samples)
+        return manifest
 
-    def _trained(self, round: int, direction: int = 1) -> dict[str, Array]:
-        """Return the weights after this peer's training."""
-        start = self.disk.states[self.life.base_hash]
-        trained = {
-            name: np.divide(np.add(start[name], np.multiply(target, direction * round)), 2)
-            for name, target in self._target.items()
-        }
-        return {**start, **trained}
-
-    def _sign_update(self, round: int, direction: int = 1) -> Manifest:
-        process, layout = self._process, self._network.layout
-        arrays = self._trained(round, direction)
-        files = [encode_plain_chunk(layout, chunk.index, arrays) for chunk in layout.chunks]
-        ranks = list(range(len(files)))
-        process.rng.shuffle(ranks)
-        return sign_update(
-            self._network,
-            process,
-            round,
-            files,
-            base_hash=self.life.base_hash,
-            num_samples=10 + process.number,
-            ranks=ranks,
-        )
-
-    async def _merge(self, close: ev.CloseRound) -> bytes:
-        """Average a closed round, store the result, and return its hash."""
-        await self.sleep(AVERAGING_SECONDS)
-        start_hash = await self._common_start(close)
-        process, network = self._process, self._network
-        start = self.disk.states[start_hash]
-        merged, result = average_round(network, process, close, start, self._aggregator)
-        new_hash = model_hash(self._state_spec, merged)
-        depends_on_start = result.unmerged_chunks > 0 or self._aggregator.optimizer is not None
-        network.checker.merged(process, close, start_hash if depends_on_start else b"", new_hash)
-        self._finish_round(close.round, close.closed_by, merged)
-        self.disk.members[close.round] = close.members
-        for contribution in close.contributions:
-            self.disk.merged_in[contribution.manifest.update] = close.round
-        await self.record_merged()
-        return new_hash
-
-    async def _common_start(self, close: ev.CloseRound) -> bytes:
-        """Return the hash of the start weights to average with.
-
-        A server optimizer and secure sums need those that most members began the round with.
-        """
-        registry, base_hash = self._process.machine.registry, self.life.base_hash
-        other = start_of_most(close, registry, self._network.layout, base_hash)
-        if other is None and self._aggregator.optimizer is not None:
-            other = other_start(close, base_hash)
-        if other is not None:
-            start_hash, owners = other
-            state = await self.fetch_state(lambda: owners, start_hash, self.now() + POLL_INTERVAL)
-            if state is not None:
-                self.disk.keep(start_hash, state)
-                return start_hash
-        return self.life.base_hash
+    async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
+        result = await super().close(metrics)
+        self._checker.settled(self._process, result)
+        return result

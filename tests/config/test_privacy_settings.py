@@ -10,7 +10,7 @@ from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.config import explain_differences, privacy_warnings
 from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.core.reduce.jobs import is_linear
+from p2pfl_torrent.core.reduce.duties import is_linear
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (100,)),))
 PEERS = [f"12D3KooW{'a' * (n % 40)}{'bc'[n // 40] * (44 - n % 40)}" for n in range(49)]
@@ -35,12 +35,12 @@ def terms_of(config: PeerConfig) -> Terms:
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"federate__mode": "swarm"}, "needs federate.mode: reduce"),
-        ({"security__admission": "open", "security__allow": []}, "admission: allowlist"),
+        ({"federate__mode": "swarm"}, "federate.mode: reduce"),
+        ({"security__admission": "open", "security__allow": []}, "list them in security.allow"),
         ({"security__authorities": PEERS[:1]}, "without security.authorities"),
-        ({"federate__aggregator": "fedmedian"}, "with federate.aggregator: fedmedian"),
-        ({"federate__clip_norm": 3}, "with federate.clip_norm"),
-        ({"federate__importance_weighting": True}, "with federate.importance_weighting"),
+        ({"federate__aggregator": "fedmedian"}, "fedmedian needs each member's own values"),
+        ({"federate__clip_norm": 3}, "federate.clip_norm needs"),
+        ({"federate__importance_weighting": True}, "importance_weighting needs"),
         ({"chunk__zstd_level": 3}, "chunk.zstd_level"),
         ({"chunk__compression": "int8"}, "chunk.compression"),
         ({"chunk__num_chunks": 2000}, "at most 1024"),
@@ -67,8 +67,9 @@ def test_rounds_wait_for_as_many_members_as_a_sum_needs(absent: int, needed: int
 
 
 def test_owners_give_no_sums_of_their_own_update() -> None:
-    assert is_linear(terms_of(secure(federate__secure_sums=False)))
-    assert not is_linear(terms_of(secure()))
+    for config in (secure(federate__secure_sums=False), secure()):
+        has_sums = is_linear(terms_of(config), config.plan_layout(SPEC))
+        assert has_sums != config.federate.secure_sums
 
 
 def test_noise_is_shared_among_the_fewest_honest_owners_and_is_never_cut() -> None:

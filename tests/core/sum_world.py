@@ -210,7 +210,7 @@ class SumWorld:
     def words(self, owner: int) -> np.ndarray[Any, np.dtype[np.uint32]]:
         """An owner's unmasked words of chunk 0."""
         arrays = {"w": self.trained[owner]}
-        return self.fixed_point.encode(0, arrays, self.start, self.weights[owner])[0]
+        return self.fixed_point.encode(0, arrays, self.start, self.weights[owner])
 
     def assert_exact(self, average: OpenedAverage | None, owners: Iterable[int]) -> None:
         assert average is not None

@@ -12,7 +12,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.groups import Groups
 from p2pfl_torrent.core.model.chunking import decode_plain_chunk
-from p2pfl_torrent.core.reduce.check_sums import RandomSums
+from p2pfl_torrent.core.pipeline.check_sums import RandomSums
 from p2pfl_torrent.core.reduce.committees import Committees, rate_candidates
 from p2pfl_torrent.core.transfer.average_manifest import (
     AveragedChunk,
@@ -91,7 +91,7 @@ def test_the_committees_have_these_members():
 def test_a_chunk_has_these_sums():
     case = VECTORS["sums"]
     slices = decode_plain_chunk(LAYOUT, case["chunk"], FILES[case["chunk"]])
-    sums = RandomSums(LAYOUT, bytes.fromhex(case["seed"])).of_chunk(case["chunk"], slices)
+    sums = RandomSums(LAYOUT, bytes.fromhex(case["seed"])).of_chunk(slices)
     expected = np.frombuffer(bytes.fromhex(case["values"]), "<f8")
     np.testing.assert_allclose(np.frombuffer(sums, "<f8"), expected, rtol=1e-12)
 

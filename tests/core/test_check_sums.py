@@ -9,7 +9,7 @@ from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.tiles import write_rounded
-from p2pfl_torrent.core.reduce.check_sums import RandomSums
+from p2pfl_torrent.core.pipeline.check_sums import RandomSums
 
 SIZE, WEIGHTS = 3000, (10.0, 25.0, 1000.0, 3.0)
 SEEDS = [number.to_bytes(16, "big") for number in range(100)]
@@ -33,8 +33,8 @@ def mean_of(dtype, updates):
 
 def passes(dtype, average, updates, seed=SEEDS[0]):
     sums = RandomSums(layout_of(dtype, len(average)), seed)
-    owners = [(w, sums.of_chunk(0, [update])) for w, update in zip(WEIGHTS, updates, strict=True)]
-    return sums.is_mean(0, [average], owners)
+    owners = [(w, sums.of_chunk([update])) for w, update in zip(WEIGHTS, updates, strict=True)]
+    return sums.is_mean([average], owners)
 
 
 def trained(dtype, scale=1.0, size=SIZE):
@@ -81,4 +81,4 @@ def test_a_counter_and_a_mask_must_be_those_of_an_owner():
 @pytest.mark.parametrize("answer", [b"", b"\xff" * 32, b"\0" * 33])
 def test_a_malformed_answer_fails_the_check(answer):
     sums = RandomSums(layout_of("F32"), SEEDS[0])
-    assert not sums.is_mean(0, [np.ones(SIZE, np.float32)], [(1.0, answer)])
+    assert not sums.is_mean([np.ones(SIZE, np.float32)], [(1.0, answer)])

@@ -23,7 +23,8 @@ from p2pfl_torrent.core.model.aggregators import (
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, has_diverged
 from p2pfl_torrent.core.model.chunking import Layout, cut_model, encode_plain_chunk
-from p2pfl_torrent.core.model.compression import Compression, widen
+from p2pfl_torrent.core.model.codecs.codec import widen
+from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.chunk_sources import chunk_sources, fills_by_change

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tracemalloc
 from dataclasses import replace
-from typing import get_args
 
 import numpy as np
 import pytest
@@ -17,8 +16,8 @@ from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice, cut_model, slice_of
+from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.compression import (
-    Codec,
     Compression,
     decode_slice,
     encode_slice,
@@ -33,10 +32,10 @@ from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import finite_arrays, same_bits, specs
 
 COMPRESSIONS = [
-    *(Compression(codec) for codec in get_args(Codec)),
-    *(Compression(codec, delta=True) for codec in get_args(Codec)),
+    *(Compression(codec) for codec in CODECS),
+    *(Compression(codec, delta=True) for codec in CODECS),
     *(Compression(codec, topk_share=0.1) for codec in ("topk",)),
-    *(Compression(codec, zstd_level=3) for codec in get_args(Codec)),
+    *(Compression(codec, zstd_level=3) for codec in CODECS),
     Compression("int8", delta=True, zstd_level=19),
     Compression("int8", one_scale=True),
 ]
@@ -101,9 +100,7 @@ def test_file_has_the_size_of_the_layout(
 @pytest.mark.parametrize(
     ("codec", "bits", "smallest"), [("fp16", 11, 2.0**-24), ("bf16", 8, 2.0**-133)]
 )
-def test_float_codec_rounds_to_nearest(
-    codec: Codec, bits: int, smallest: float, dtype: str
-) -> None:
+def test_float_codec_rounds_to_nearest(codec: str, bits: int, smallest: float, dtype: str) -> None:
     spec = one(dtype, 64, 8)
     arrays = finite_arrays(spec, 3)
     back = there_and_back(cut(spec, Compression(codec)), arrays)["w"]
@@ -145,9 +142,7 @@ def test_each_row_of_a_matrix_has_its_own_scale() -> None:
 
 
 @pytest.mark.parametrize(("codec", "value"), [("fp16", 65520.0), ("bf16", 3.4e38)])
-def test_values_too_large_for_a_codec_are_refused_before_sending(
-    codec: Codec, value: float
-) -> None:
+def test_values_too_large_for_a_codec_are_refused_before_sending(codec: str, value: float) -> None:
     layout = cut(one("F32", 8), Compression(codec))
     arrays: dict[str, Array] = {"w": np.full(8, value, np.float32)}
     with pytest.raises(CompressionError, match=rf"'w' holds values too large for {codec}: set"):

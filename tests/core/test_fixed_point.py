@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from p2pfl_torrent.core.model.chunking import cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.tiles import widened, write_rounded
-from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
+from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint, Rounding
 from p2pfl_torrent.core.secure_sums.masked_files import HEADER
 from p2pfl_torrent.core.secure_sums.masks import TILE_WORDS, WORD, apply_mask
 from p2pfl_torrent.core.secure_sums.secret_sharing import (
@@ -31,7 +31,7 @@ def encoding(dtype: str, shape: tuple[int, ...], members: int, largest: float) -
 
 
 def average(fixed: FixedPoint, start: Array, *updates: tuple[Array, int]) -> Array | None:
-    words = [fixed.encode(0, {"w": array}, {"w": start}, weight)[0] for array, weight in updates]
+    words = [fixed.encode(0, {"w": array}, {"w": start}, weight) for array, weight in updates]
     slices = fixed.decode(0, np.sum(words, axis=0, dtype=WORD), {"w": start}, len(updates))
     return None if slices is None else slices[0]
 
@@ -63,7 +63,9 @@ def test_the_average_of_floats_is_within_half_a_step(
 def test_changes_beyond_the_range_are_cut_and_their_sum_does_not_overflow(members: int) -> None:
     fixed, start = encoding("F64", (3,), members, 8.0), np.zeros(3)
     array = np.array([1e308, -5.0, 4.0])
-    assert fixed.encode(0, {"w": array}, {"w": start}, 2)[1] == 2
+    rounding = Rounding()
+    fixed.encode(0, {"w": array}, {"w": start}, 2, rounding)
+    assert rounding.cut == {"w": 2}
     result = average(fixed, start, *[(array, 2)] * members)
     assert result is not None
     np.testing.assert_allclose(widened(result), [4.0, -4.0, 4.0])

@@ -81,7 +81,7 @@ def test_huge_start_weights_cannot_round_the_noise_away() -> None:
     change = privatize(SPEC, start, start, terms, Random(0).randbytes, as_change=True)
     assert widened(change["weight"]).std() == pytest.approx(terms.deviation, rel=0.01)
     fixed = FixedPoint(cut_model(SPEC, num_chunks=1, block_size=1024), 48, terms.largest_change)
-    steps = fixed.encode(0, change, None, 1).words.view("<i4")[:-TRAILING_WORDS]
+    steps = fixed.encode(0, change, None, 1).view("<i4")[:-TRAILING_WORDS]
     assert steps.std() * fixed.step == pytest.approx(terms.deviation, rel=0.01)
     assert not any(change[buffer].any() for buffer in SPEC.buffers)
 

@@ -129,7 +129,7 @@ def test_an_owner_reports_if_most_changes_round_to_zero(num_tiny: int, is_report
     world.trained[0] = world.start["w"] + [*[1e-9] * num_tiny, *[1.0] * (3 - num_tiny), 0.0]
     world.trained[1] = world.start["w"]
     world.mask()
-    reported = [world.round in member.rounded_to_zero for member in world.members]
+    reported = [bool(member.rounding[world.round].mostly_lost) for member in world.members]
     assert reported == [is_reported, False, False]
 
 

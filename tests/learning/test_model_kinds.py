@@ -22,8 +22,9 @@ from p2pfl_torrent.core.model.aggregators import AggregationTerms, make_aggregat
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice, cut_model, slice_of
+from p2pfl_torrent.core.model.codecs.codec import narrow, widen
 from p2pfl_torrent.core.model.compression import PLAIN as PLAIN_FILES
-from p2pfl_torrent.core.model.compression import Compression, narrow, widen
+from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId

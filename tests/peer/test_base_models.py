@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,13 +13,13 @@ from msgspec.structs import replace as replace_struct
 from safetensors.numpy import load_file
 
 from p2pfl_torrent.core.model.chunking import TensorSlice, cut_model
-from p2pfl_torrent.core.model.compression import Codec, Compression
+from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.plan import KEPT_CHECKPOINTS, make_plan
+from p2pfl_torrent.core.pipeline.settle import Unsent
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.peer.base_models import Residuals
-from p2pfl_torrent.peer.peer_runtime import KEPT_CHECKPOINTS, kept_checkpoints
-from p2pfl_torrent.peer.swarm_member import CheckpointSource
+from p2pfl_torrent.store.kept_arrays import StoredArrays
 from tests.core.small_registries import WORLD
 from tests.peer.processes import Member as Process
 from tests.peer.processes import bootstrap_node, swarm, until
@@ -29,15 +31,20 @@ SPEC = ModelSpec((TensorSpec("n", "I64", (2,)), TensorSpec("w", "BF16", (4, 2)))
 LAYOUT = replace(cut_model(SPEC, num_chunks=1, block_size=64), compression=Compression("topk"))
 
 
-def keep(residuals: Residuals, round: int, value: float) -> None:
+def unsent_in(state_dir: Path) -> Unsent:
+    storage = SimpleNamespace(kept=partial(StoredArrays, state_dir))
+    return Unsent(SimpleNamespace(plan=make_plan(WORLD.genesis, LAYOUT), storage=storage))
+
+
+def keep(residuals: Unsent, round: int, value: float) -> None:
     with residuals.draft(round) as take:
         take(TensorSlice(1, 0, 3), np.full((3, 2), value, np.float32))
         take(TensorSlice(1, 3, 4), np.full((1, 2), value, np.float32))
 
 
 def test_residuals_survive_a_restart(tmp_path: Path) -> None:
-    keep(Residuals(tmp_path, LAYOUT), 1, 0.25)
-    again = Residuals(tmp_path, LAYOUT)
+    keep(unsent_in(tmp_path), 1, 0.25)
+    again = unsent_in(tmp_path)
     assert again.load_before(1) is None  # a killed peer may repeat round 1
     found = again.load_before(5)  # rounds may have been missed
     assert found is not None
@@ -47,7 +54,7 @@ def test_residuals_survive_a_restart(tmp_path: Path) -> None:
 
 
 def test_an_interrupted_update_keeps_the_old_residuals(tmp_path: Path) -> None:
-    residuals = Residuals(tmp_path, LAYOUT)
+    residuals = unsent_in(tmp_path)
     keep(residuals, 1, 0.25)
     with pytest.raises(ZeroDivisionError):
         with residuals.draft(2) as take:
@@ -64,7 +71,7 @@ def test_an_interrupted_update_keeps_the_old_residuals(tmp_path: Path) -> None:
 
 
 def test_residuals_that_are_not_finite_become_zero(tmp_path: Path) -> None:
-    residuals = Residuals(tmp_path, LAYOUT)
+    residuals = unsent_in(tmp_path)
     with residuals.draft(1) as take:
         take(TensorSlice(1, 0, 3), np.full((3, 2), 0.5, np.float32))
         take(TensorSlice(1, 3, 4), np.array([[-np.inf, np.nan]], np.float32))
@@ -85,16 +92,18 @@ def test_residuals_that_are_not_finite_become_zero(tmp_path: Path) -> None:
     ],
 )
 def test_the_number_of_checkpoints_kept(
-    compression: Codec, fill: str, age: int, late: int, kept: int
+    compression: str, fill: str, age: int, late: int, kept: int
 ) -> None:
     terms = replace_struct(
         WORLD.genesis.terms.rounds, fill=fill, fill_max_age=age, max_staleness=late
     )
-    assert kept_checkpoints(Compression(compression), terms) == kept
+    genesis = replace_struct(WORLD.genesis, terms=replace_struct(WORLD.genesis.terms, rounds=terms))
+    layout = replace(LAYOUT, compression=Compression(compression))
+    assert make_plan(genesis, layout).kept_checkpoints == kept
 
 
 def test_damaged_residuals_are_ignored(tmp_path: Path) -> None:
-    residuals = Residuals(tmp_path, LAYOUT)
+    residuals = unsent_in(tmp_path)
     keep(residuals, 1, 0.25)
     [path] = (tmp_path / "unsent" / "checkpoints").iterdir()
     path.write_bytes(path.read_bytes()[:-1])
@@ -106,13 +115,13 @@ def change_round_1(member: Member, claimed: bytes | None = None) -> None:
     rounds = member.swarm_member.rounds
     arrays = {
         name: np.asarray(np.asarray(rows, np.float32) + 1)
-        for name, rows in rounds._checkpoints.load(1).items()
+        for name, rows in member.swarm_member.checkpoints.load(1).items()
     }
-    rounds._checkpoints.save(1, arrays)
+    member.swarm_member.checkpoints.save(1, arrays)
     member.swarm_member.life.base_hash = claimed or model_hash(
         member.swarm_member.layout.spec, arrays
     )
-    rounds._store.finish_round(1, "complete", rounds.base_hash, b"{}", ())
+    member.swarm_member.store.finish_round(1, "complete", rounds.base_hash, b"{}", ())
 
 
 def statuses(member: Member) -> dict[str, str]:
@@ -127,16 +136,16 @@ async def test_start_weights_are_served_and_damaged_bases_ignored() -> None:
         if round != 2:
             return
         node, rounds = member.node, member.swarm_member.rounds
-        path = rounds._checkpoints.path(0)
+        path = member.swarm_member.checkpoints.path(0)
         sound = path.read_bytes()
         own = node.member.connection.exchange.machine.registry.find(member.id, 1)
         assert own is not None
-        source = CheckpointSource(rounds, rounds._checkpoints)
+        source = member.swarm_member._checkpoint_source
         assert source.kept_state(own.manifest.header.base_hash) == (1, len(sound))
         for content in (sound, sound[:-1] + bytes([sound[-1] ^ 1]), sound[:-1]):
             path.unlink()  # the old file may be memory-mapped
             path.write_bytes(content)
-            found = await rounds.bases.load([own.manifest])
+            found = await rounds.context.storage.bases([own.manifest], fetch=False)
             assert (found[own.manifest.update] is not None) == (content == sound)
             seen.append(member.number)
 
@@ -214,7 +223,7 @@ async def test_the_base_of_a_recycled_change_is_fetched_from_its_owner(
         if round != 2:
             return
         if member.number == 1 or (member.number == 3 and not owner_has_it):
-            member.swarm_member.rounds._checkpoints.path(0).unlink()
+            member.swarm_member.checkpoints.path(0).unlink()
         if member.number < 3:
             fill_first_chunk(member, members[2].id)
 

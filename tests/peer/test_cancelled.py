@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import trio
 
+from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.user_events import ManifestSeen
 from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.update_publisher import UpdateError
 from tests.peer.swarms import Member, all_done, swarm, until
 
 

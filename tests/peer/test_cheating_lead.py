@@ -7,25 +7,24 @@ import pytest
 from msgspec.structs import replace
 
 from p2pfl_torrent import AverageRejected
+from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.peer.average_worker import AverageWorker
 from p2pfl_torrent.simulation.simulated_jobs import shifted
 from tests.peer.swarms import all_done, swarm
 from tests.peer.test_modes import flat
 
 
-async def shift(worker, job, files, start):
-    result = await COMPUTE(worker, job, files, start)
-    result.averages = shifted(result.averages, worker._layout, start)
-    return result
+async def shift(merger, job, base_hash):
+    averages, start_hash = await COMPUTE(merger, job, base_hash)
+    return shifted(averages, merger._layout, merger._storage.checkpoint(job.round - 1)), start_hash
 
 
-async def omit(worker, job, files, start):
+async def omit(merger, job, base_hash):
     tasks = (t if t.check else ev.ChunkTask(t.chunk, t.sources[1:]) for t in job.tasks)
-    return await COMPUTE(worker, replace(job, tasks=tuple(tasks)), files, start)
+    return await COMPUTE(merger, replace(job, tasks=tuple(tasks)), base_hash)
 
 
-COMPUTE = AverageWorker._compute
+COMPUTE = RoundMerger.average
 
 
 @pytest.mark.parametrize(("cheat", "reason"), [(shift, "another result"), (omit, "left out")])
@@ -35,12 +34,12 @@ async def test_wrong_averages_are_outvoted(cheat, reason, monkeypatch):
     async def record_weights(member, round):
         trained[member.number] = flat(member)
 
-    async def compute(worker, job, *arguments):
-        cheaters.append(worker._exchange.machine.local)  # the first lead with a job cheats
-        is_cheater = worker._exchange.machine.local == cheaters[0]
-        return await (cheat if is_cheater else COMPUTE)(worker, job, *arguments)
+    async def compute(merger, job, *arguments):
+        cheaters.append(merger._context.local)  # the first lead with a job cheats
+        is_cheater = merger._context.local == cheaters[0]
+        return await (cheat if is_cheater else COMPUTE)(merger, job, *arguments)
 
-    monkeypatch.setattr(AverageWorker, "_compute", compute)
+    monkeypatch.setattr(RoundMerger, "average", compute)
     federate = {"mode": "reduce", "total_round_num": 1}
     async with swarm(4, before_exchange=record_weights, federate=federate) as members:
         await all_done(members)

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import torch
 
+from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
+from p2pfl_torrent.core.pipeline import update_publisher
 from p2pfl_torrent.learning.state import to_arrays
-from p2pfl_torrent.peer import update_publisher
-from p2pfl_torrent.peer.update_publisher import UpdateError
 from tests.peer.swarms import Member, all_done, swarm
 
 CHUNKS: list[tuple[dict[str, Any], float]] = [
@@ -112,7 +112,7 @@ async def test_the_base_of_an_old_chunk_is_kept_while_it_may_replace_a_missing_o
 
     async def record_checkpoints(member: Member, round: int) -> None:
         if round == 7:
-            kept.append(set(member.swarm_member.rounds._checkpoints.rounds()))
+            kept.append(set(member.swarm_member.checkpoints.rounds()))
 
     async with swarm(
         2,

@@ -78,14 +78,14 @@ async def test_an_update_is_counted_before_it_is_signed(
     counted: list[int] = []
 
     async def watch(member: Member, round: int) -> None:
-        publisher = member.swarm_member.rounds._publisher
-        publish = publisher.publish
+        publisher = member.swarm_member.rounds.publisher
+        publish = publisher._sign
 
         async def checked(*arguments: Any, **keywords: Any) -> Any:
             counted.append(load_account(tmp_path / str(member.number)).updates)
             return await publish(*arguments, **keywords)
 
-        monkeypatch.setattr(publisher, "publish", checked)
+        monkeypatch.setattr(publisher, "_sign", checked)
 
     async with swarm(
         2,
@@ -146,7 +146,7 @@ def test_a_damaged_account_is_not_taken_for_an_empty_one(tmp_path: Path, content
     [
         ({"privacy__noise_multiplier": 1}, "privacy.clip_norm is 0"),
         ({"privacy__noise_multiplier": 1e-200, "privacy__clip_norm": 1}, "protects nothing"),
-        ({"privacy__clip_norm": 1, "federate__aggregator": "scaffold"}, "control variates"),
+        ({"privacy__clip_norm": 1, "federate__aggregator": "scaffold"}, "aggregator: scaffold"),
     ],
 )
 def test_settings_that_would_not_protect_are_refused(values: dict[str, Any], message: str) -> None:

@@ -34,7 +34,7 @@ def end_differently(member: Member) -> None:
     async def exchange_less(num_samples: int) -> RoundReport:
         rounds = member.swarm_member.rounds
         if rounds.round == LAST:
-            merger: Any = rounds._merger
+            merger: Any = rounds.merger
             average = merger._average
 
             def average_less(round: int, plan: AggregationPlan, *others: Any) -> Any:

@@ -14,6 +14,7 @@ import zstandard
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.pipeline import update_publisher
 from p2pfl_torrent.core.transfer.manifest import (
     SIGNING_CONTEXT,
     VERSION,
@@ -24,7 +25,6 @@ from p2pfl_torrent.core.transfer.manifest import (
     make_manifest,
 )
 from p2pfl_torrent.core.user_events import PeerDropped, UpdateRefused
-from p2pfl_torrent.peer import update_publisher
 from tests.peer.swarms import NUM_CHUNKS, Member, all_done, swarm, until
 
 HOSTILE = 2

@@ -182,12 +182,12 @@ async def test_a_failure_in_the_background_is_raised_by_the_next_call() -> None:
 
 
 def fail_once(member: Member, failures: list[OSError]) -> None:
-    merger: Any = member.swarm_member.rounds._merger
-    original = merger._average
+    merger: Any = member.swarm_member.rounds.merger
+    original = merger.merge
 
     def average(*args: Any) -> Any:
         if failures:
             raise failures.pop()
         return original(*args)
 
-    merger._average = average
+    merger.merge = average

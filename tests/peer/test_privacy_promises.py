@@ -100,3 +100,22 @@ async def test_the_run_ends_before_epsilon_exceeds_the_budget(tmp_path, settings
 def test_a_budget_needs_noise():
     with pytest.raises(ConfigError, match="noise_multiplier is 0"):
         PeerConfig.from_mapping({"privacy": {"max_epsilon": 3}})
+
+
+async def test_a_site_with_most_of_the_weight_is_warned(tmp_path):
+    sites = Sites(tmp_path, 4, SECURE)
+
+    await sites.run(seeded(0), samples=lambda number, round: 700 if number == 3 else 100)
+
+    assert len(sites.warned("this site has 70% of the weight")) == 1
+
+
+async def test_the_low_bits_of_noisy_float64_weights_do_not_show_a_change(tmp_path):
+    model = nn.Linear(100, 100, bias=False, dtype=torch.float64)
+    nn.init.zeros_(model.weight)
+    sites = Sites(tmp_path, 2, NOISE, {"federate": {"total_round_num": 1}})
+
+    _, reader = await sites.run(model, samples=lambda number, round: 1 - number)
+
+    steps = reader.final["weight"] * 2**23  # the update itself, as it is the only one
+    assert torch.equal(steps, steps.round())

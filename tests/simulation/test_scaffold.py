@@ -10,14 +10,14 @@ import numpy.typing as npt
 import pytest
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.model.aggregators import make_aggregator
-from p2pfl_torrent.core.model.chunking import Layout, slice_of
+from p2pfl_torrent.core.model.chunking import Layout, cut_model, slice_of
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.control_variates import with_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.plan import make_plan
 from p2pfl_torrent.simulation import CorrectedLearner, LastDelivered, LearningRun
-from p2pfl_torrent.simulation.simulated_learner import Training
+from p2pfl_torrent.simulation.simulated_learner import check_learners
 from tests.simulation.test_learning_run import MODEL, Adder, federation, hashes
 
 LR = 0.1
@@ -232,4 +232,5 @@ def test_settings_that_do_not_fit_control_variates_are_refused(
 def test_a_layout_without_control_variates_is_refused() -> None:
     run = federation("ab", aggregator="scaffold", make_learner=Puller)
     with pytest.raises(ConfigError, match=r"create the layout from Aggregator\.update_spec"):
-        Training(run.learners, make_aggregator("scaffold"), MODEL, run.world.genesis.terms)
+        layout = cut_model(MODEL, num_chunks=1, block_size=1024)
+        check_learners(run.learners, make_plan(run.world.genesis, layout))

@@ -109,7 +109,7 @@ def test_churn_breaks_no_invariant_where_each_peer_has_its_own_model(mode: str) 
 
 @pytest.mark.parametrize("mode", ["neighbour", "fragment"])
 def test_a_scenario_with_a_server_optimizer_is_refused_in_other_modes(mode: str) -> None:
-    with pytest.raises(ConfigError, match=f"fedadam.* does not work in mode {mode}"):
+    with pytest.raises(ConfigError, match=f"fedadam.* does not work with federate.mode: {mode}"):
         Case("halves", peers=5, rounds=2, seed=0, mode=mode)
 
 
@@ -142,6 +142,7 @@ def test_a_failed_run_is_printed_with_its_mode(
         mode="fragment",
         secure_sums=False,
         group_size=0,
+        draw_settings=False,
         mishap=["1.0 slow 0.0 1.0"],
         jobs=1,
         json=None,

@@ -86,7 +86,7 @@ def test_the_command_that_repeats_a_run_has_the_option() -> None:
 
 
 def test_cases_that_secure_sums_do_not_have_are_refused() -> None:
-    with pytest.raises(ConfigError, match="needs --mode reduce"):
+    with pytest.raises(ConfigError, match="mode: reduce"):
         Case("calm", 5, 1, 0, secure_sums=True)
     with pytest.raises(ConfigError, match="no fault join"):
         secure(5, 1, Fault(1.0, "join", 0.0, 0.0))

@@ -13,14 +13,15 @@ merged slices are written one by one.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.model.aggregators import FEDAVG, Aggregator
 from p2pfl_torrent.core.model.averaging import Averager
+from p2pfl_torrent.core.model.chunk_files import restore_frozen
 from p2pfl_torrent.core.model.chunk_values import (
     BaseLookup,
     ChunkReader,
@@ -29,19 +30,16 @@ from p2pfl_torrent.core.model.chunk_values import (
     RefusedChunk,
     SourceReader,
 )
-from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, TensorSlice, slice_of
+from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.clipping import clip_changes
 from p2pfl_torrent.core.model.robust_rules import UpdateDistances
-from p2pfl_torrent.core.model.server_optimizers import MOMENT_SUFFIXES, step_slice
+from p2pfl_torrent.core.model.server_optimizers import SliceWriter, Step
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array, Arrays
-from p2pfl_torrent.core.model.tiles import as_floats, write_rounded
+from p2pfl_torrent.core.model.tiles import as_floats, is_mean_of, write_rounded
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 MATRIX = 1 << 21  # elements given to ``Aggregator.combine`` at a time: 16 MiB of float64
 MAX_WEIGHT = float(1 << 53)  # largest num_samples; its product with any float32 fits into float64
-
-SliceWriter = Callable[[TensorSlice, Array], object]
-"""Takes the merged values of one slice. The array is reused after the call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +82,7 @@ class AggregationPlan:
             which all peers have.
         clip_norm: how many times the median change an owner may change a chunk, see ``clipping``;
             0 for no limit.
+        has_averages: whether the sources are files of averages, not updates.
     """
 
     layout: Layout
@@ -92,6 +91,7 @@ class AggregationPlan:
     recycled: Collection[UpdateId] = ()
     own: ChunkSource | None = None
     clip_norm: float = 0.0
+    has_averages: bool = False
 
     def merge(
         self,
@@ -119,34 +119,17 @@ class AggregationPlan:
             LocalProtocolError: sources are out of order, a weight is out of range, or a registered
                 aggregator returned values that are not finite.
         """
-        for chunk_sources in self.sources.values():
-            _check_sources(chunk_sources)
-        reader = SourceReader(self.layout, read, start, bases, self.recycled)
-        merger = _ChunkMerger(self, reader)
-        selected, below_guarantee = merger.select_sources()
+        combiner = Combiner(self, read, start, bases)
+        step = Step(self.layout, self.aggregator.optimizer, start, combiner.is_unchanged)
         unmerged = 0
         for chunk in self.layout.chunks:
-            merged = merger.merge(chunk, selected.get(chunk.index, ()))
-            unmerged += merged is None
-            merger.write(chunk, merged, write_slice)
-        return AggregateResult(tuple(reader.refused.values()), unmerged, below_guarantee)
-
-    def merge_each(
-        self, read: ChunkReader, start: Arrays
-    ) -> Iterator[tuple[int, list[Array] | None, list[RefusedChunk]]]:
-        """Merge only the chunks in ``sources``, without a server optimizer's step.
-
-        Yields:
-            A chunk's index; its merged slices, which are reused for the next chunk, or None if too
-            few owners delivered it; and the values that were left out.
-        """
-        reader = SourceReader(self.layout, read, start, lambda _: None)
-        merger = _ChunkMerger(self, reader)
-        selected, _ = merger.select_sources()
-        for index, sources in selected.items():
-            _check_sources(sources)
-            merged = merger.merge(self.layout.chunks[index], sources)
-            yield index, merged, [each for each in reader.refused.values() if each.chunk == index]
+            merged = combiner.merge(chunk.index)
+            if merged is None:
+                unmerged += 1
+                step.keep(chunk, combiner.own_values(chunk), write_slice)
+            else:
+                step.take(chunk, merged, write_slice)
+        return AggregateResult(tuple(combiner.refused()), unmerged, combiner.below_guarantee)
 
 
 def aggregate(
@@ -166,18 +149,36 @@ def aggregate(
     return plan.merge(read, start, write_slice, bases)
 
 
-class _ChunkMerger:
-    """Merges the chunks of a plan one by one."""
+class Combiner:
+    """Combines the sources of a plan, one chunk at a time, without a server optimizer's step.
 
-    def __init__(self, plan: AggregationPlan, reader: SourceReader) -> None:
+    Args and raises: as ``AggregationPlan.merge``.
+
+    Attributes:
+        below_guarantee: as in ``AggregateResult``.
+    """
+
+    def __init__(
+        self, plan: AggregationPlan, read: ChunkReader, start: Arrays, bases: BaseLookup
+    ) -> None:
+        for chunk_sources in plan.sources.values():
+            _check_sources(chunk_sources)
+        layout = plan.layout
+        if plan.aggregator.optimizer is not None and not layout.has_wide_means:
+            layout = replace(layout, has_wide_means=True)
         self._plan = plan
-        self._layout = plan.layout
+        self._layout = layout.averages if plan.has_averages else layout
         self._aggregator = plan.aggregator
-        self._reader = reader
+        self._reader = SourceReader(self._layout, read, start, bases, plan.recycled)
         self._is_mean = plan.aggregator.combine is None and not plan.clip_norm
-        self._averager = Averager(plan.layout, is_wide=plan.aggregator.optimizer is not None)
+        self._averager = Averager(self._layout)
+        self._selected, self.below_guarantee = self._select_sources()
 
-    def select_sources(self) -> tuple[Mapping[int, Sequence[ChunkSource]], bool]:
+    def refused(self) -> list[RefusedChunk]:
+        """Return the chunks so far whose values were invalid."""
+        return list(self._reader.refused.values())
+
+    def _select_sources(self) -> tuple[Mapping[int, Sequence[ChunkSource]], bool]:
         """Return the sources to merge per chunk, and ``AggregateResult.below_guarantee``."""
         aggregator = self._aggregator
         if aggregator.is_weighted:
@@ -218,9 +219,13 @@ class _ChunkMerger:
             comparable[chunk.index] = [source for source in delivered if source[0] in arrays]
         return comparable, distances, buffer_distances
 
-    def merge(self, chunk: ChunkLayout, sources: Sequence[ChunkSource]) -> list[Array] | None:
-        """Return the merged values of a chunk; None if too few owners delivered it."""
-        merged = self._averager.slices(chunk)
+    def merge(self, index: int) -> list[Array] | None:
+        """Return a chunk's values, until the next call; None if too few owners delivered it."""
+        chunk = self._layout.chunks[index]
+        return self._merge_into(chunk, self._averager.slices(chunk))
+
+    def _merge_into(self, chunk: ChunkLayout, merged: list[Array]) -> list[Array] | None:
+        sources = self._selected.get(chunk.index, ())
         delivered = None
         if self._is_mean:
             # A sum shows whether all its values are finite, so these are not checked one by one.
@@ -232,38 +237,23 @@ class _ChunkMerger:
             )
         if delivered is None:
             delivered = self._merge_finite(chunk, sources, merged)
-        return merged if delivered else None
+        if not delivered:
+            return None
+        restore_frozen(self._layout, chunk.index, merged, self._reader.start)
+        return merged
 
-    def write(
-        self, chunk: ChunkLayout, merged: Sequence[Array] | None, write_slice: SliceWriter
-    ) -> None:
-        """Write a chunk's values, after a step of the server optimizer if there is one.
-
-        Args:
-            merged: what ``merge`` returned.
-        """
-        arrays = self._replacement(chunk) if merged is None else merged
-        if self._aggregator.optimizer is None:
-            for part, array in zip(chunk.slices, arrays, strict=True):
-                write_slice(part, array)
-            return
-        spec, start = self._layout.spec, self._reader.start
-        tensors = self._aggregator.state_spec(spec).tensors
-        indices = {tensor.name: index for index, tensor in enumerate(tensors)}
-        for part, array in zip(chunk.slices, arrays, strict=True):
-            tensor = tensors[part.tensor]
-            if spec.is_trained(tensor):
-                names = [tensor.name + suffix for suffix in MOMENT_SUFFIXES]
-                m, v = (slice_of(np.asarray(start[name]), part) for name in names)
-                if merged is not None:
-                    before = slice_of(np.asarray(start[tensor.name]), part)
-                    mean, array = array, np.empty_like(before)
-                    m, v = step_slice(
-                        self._aggregator.optimizer, tensor.dtype, before, mean, (m, v), array
-                    )
-                for name, moment in zip(names, (m, v), strict=True):
-                    write_slice(TensorSlice(indices[name], part.start, part.stop), moment)
-            write_slice(part, array)
+    def is_unchanged(self, tensor: int) -> bool:
+        """Whether a tensor's merged values are those of the round's start, in all its chunks."""
+        for chunk in self._layout.chunks:
+            if any(part.tensor == tensor for part in chunk.slices):
+                merged = self._merge_into(
+                    chunk, list(map(np.empty_like, self._averager.slices(chunk)))
+                )
+                for part, values in zip(chunk.slices, merged or (), strict=False):
+                    start = self._layout.rows(self._reader.start, part)
+                    if part.tensor == tensor and not is_mean_of(start, values):
+                        return False
+        return True
 
     def _has_buffers(self, chunk: ChunkLayout) -> bool:
         spec = self._layout.spec
@@ -315,13 +305,14 @@ class _ChunkMerger:
                 _check_combined(self._aggregator.name, result, end - begin)
                 write_rounded(out[begin:end], result)
 
-    def _replacement(self, chunk: ChunkLayout) -> list[Array]:
-        """Return what replaces a chunk that is not merged: this peer's values, or the start's."""
+    def own_values(self, chunk: ChunkLayout) -> list[Array] | None:
+        """Return a chunk of ``AggregationPlan.own``, if there is one and it is valid."""
         if self._plan.own is not None:
             for version in self._reader.values(chunk, [self._plan.own]):
                 if any(self._reader.drop_non_finite(chunk, [version])):
+                    restore_frozen(self._layout, chunk.index, version.arrays, self._reader.start)
                     return version.arrays
-        return self._reader.start_values(chunk)
+        return None
 
 
 def _check_combined(name: str, result: Array, columns: int) -> None:

@@ -207,6 +207,19 @@ _factories: dict[str, Factory] = {
 }
 
 
+_SERVER_TERMS = ("server_lr", "server_beta1", "server_beta2", "server_tau")
+_terms_read: dict[str, tuple[str, ...]] = {
+    "trimmed_mean": ("trim_share",),
+    **dict.fromkeys(("krum", "multi_krum"), ("byzantine",)),
+    **dict.fromkeys(("fedadam", "fedyogi", "fedadagrad"), _SERVER_TERMS),
+}
+
+
+def terms_read_by(name: str) -> tuple[str, ...]:
+    """Return the fields of `AggregationTerms` that an aggregator reads; all if it is registered."""
+    return _terms_read.get(name, ())
+
+
 def register_aggregator(name: str, factory: Factory) -> None:
     """Add an aggregator to the values that ``federate.aggregator`` can have in this process.
 
@@ -226,6 +239,7 @@ def register_aggregator(name: str, factory: Factory) -> None:
             "the Aggregator."
         )
     _factories[name] = factory
+    _terms_read[name] = AggregationTerms.__struct_fields__
 
 
 def aggregator_names() -> tuple[str, ...]:

@@ -33,20 +33,12 @@ Vector = npt.NDArray[np.float64]
 
 
 class Averager:
-    """Computes the weighted means of chunks, with buffers that are reused for every chunk.
+    """Computes the weighted means of chunks, with buffers that are reused for every chunk."""
 
-    Args:
-        is_wide: whether merged half-precision parameters are kept as float32, because a server
-            optimizer takes a step from them.
-    """
-
-    def __init__(self, layout: Layout, *, is_wide: bool) -> None:
+    def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._is_wide = is_wide
-        factor = 2 if is_wide else 1
-        sizes = (
-            factor * chunk.payload_bytes + ALIGNMENT * len(chunk.slices) for chunk in layout.chunks
-        )
+        self._means = layout.averages if layout.has_wide_means else layout
+        sizes = (each.payload_bytes + ALIGNMENT * len(each.slices) for each in self._means.chunks)
         self._merged = np.empty(max(sizes, default=0), np.uint8)
         size = min(TILE, max((tensor.size for tensor in layout.spec.tensors), default=0))
         self._accumulator = np.empty(size, np.float64)
@@ -59,11 +51,7 @@ class Averager:
         offset = 0
         for part in chunk.slices:
             shape = self._layout.slice_shape(part)
-            spec = self._layout.spec
-            tensor = spec.tensors[part.tensor]
-            is_half = tensor.dtype in ("BF16", "F16")
-            is_wider = self._is_wide and is_half and spec.is_trained(tensor)
-            dtype = NUMPY_DTYPES["F32" if is_wider else tensor.dtype]
+            dtype = NUMPY_DTYPES[self._means.spec.tensors[part.tensor].dtype]
             array: Array = np.ndarray(shape, dtype, buffer=self._merged.data, offset=offset)
             arrays.append(array)
             offset += -(-array.nbytes // ALIGNMENT) * ALIGNMENT

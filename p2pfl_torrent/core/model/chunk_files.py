@@ -1,30 +1,18 @@
-"""Encodes and decodes chunk files with the compression that the layout specifies.
-
-The functions in ``chunking`` do the same for uncompressed files only.
-"""
+"""Encodes and decodes chunk files with the compression that the layout specifies."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
+from blake3 import blake3
 
 from p2pfl_torrent.core.errors import CompressionError, LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model import zstd_frames
-from p2pfl_torrent.core.model.chunking import (
-    Layout,
-    TensorSlice,
-    decode_plain_chunk,
-    encode_plain_chunk_parts,
-    slice_of,
-)
-from p2pfl_torrent.core.model.compression import (
-    SliceFormat,
-    decode_slice,
-    encode_slice,
-    unsent_change,
-)
-from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, array_bytes
+from p2pfl_torrent.core.model.chunking import BASE_HASH_BYTES, Layout, TensorSlice, slice_of
+from p2pfl_torrent.core.model.compression import decode_slice, encode_slice, unsent_change
+from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, Role, array_bytes
+from p2pfl_torrent.core.model.tiles import is_mean_of, widened
 
 UnsentWriter = Callable[[TensorSlice, Array], object]
 """Takes the part of a trained slice's change that readers do not get, in float64 or float32."""
@@ -38,7 +26,7 @@ def encode_chunk_file(
     unsent: Arrays | None = None,
     write_unsent: UnsentWriter | None = None,
 ) -> Iterator[bytes | memoryview]:
-    """Yield the parts of a chunk's file. Uncompressed values are not copied.
+    """Return the parts of a chunk's file. Uncompressed values are not copied.
 
     Args:
         base: the model that ``arrays`` were trained from, if the compression needs it.
@@ -49,60 +37,86 @@ def encode_chunk_file(
         CompressionError: the codec cannot represent a value.
         LocalProtocolError: an array does not have the dtype and shape of the layout.
     """
-    if layout.compression.is_plain:
-        yield from encode_plain_chunk_parts(layout, index, arrays)
-        return
-    file_format = layout.chunk_format(index)
-    fields_by_name: list[dict[str, Array]] = []
-    for part, slice_format in zip(layout.chunks[index].slices, file_format.slices, strict=True):
-        fields = _encode_fields(layout, part, slice_format, arrays, base, unsent, write_unsent)
-        fields_by_name.append(
-            {field.suffix: a for field, a in zip(slice_format.fields, fields, strict=True)}
-        )
-    parts: list[bytes | memoryview] = [file_format.header]
-    parts += [
-        array_bytes(fields_by_name[position][field.suffix])
-        for position, field, _ in file_format.fields
-    ]
-    if layout.compression.zstd_level:
-        yield zstd_frames.pack(b"".join(parts), layout.compression.zstd_level)
-    else:
-        yield from parts
+    slices = []
+    for part in layout.chunks[index].slices:
+        tensor = layout.spec.tensors[part.tensor]
+        array = arrays[tensor.name]
+        if array.shape != tensor.shape or array.dtype != NUMPY_DTYPES[tensor.dtype]:
+            raise LocalProtocolError(
+                f"{tensor.name!r} is {array.dtype}{array.shape}, not {tensor.dtype}{tensor.shape}"
+            )
+        slices.append(slice_of(array, part))
+    bases = _base_slices(layout, index, base)
+    return iter(_encode(layout, index, slices, bases, unsent, write_unsent))
 
 
-def _encode_fields(
+def encode_average(
+    layout: Layout, index: int, slices: Sequence[Array] | None, start: Arrays
+) -> bytes:
+    """Return the file of a chunk's average.
+
+    Args:
+        layout: of averages.
+        slices: None for the average of no updates, which has the same bytes at all members.
+
+    Raises:
+        CompressionError: the codec cannot represent a value.
+    """
+    if slices is not None:
+        return b"".join(_encode(layout, index, slices, _base_slices(layout, index, start)))
+    forms = layout.chunk_format(index).slices
+    zeros = [np.zeros(form.shape, NUMPY_DTYPES[form.dtype]) for form in forms]
+    return b"".join(_encode(layout, index, zeros, zeros))
+
+
+def _encode(
     layout: Layout,
-    part: TensorSlice,
-    slice_format: SliceFormat,
-    arrays: Arrays,
-    base: Arrays | None,
-    unsent: Arrays | None,
-    write_unsent: UnsentWriter | None,
-) -> list[Array]:
-    tensor = layout.spec.tensors[part.tensor]
-    array = arrays[tensor.name]
-    if array.shape != tensor.shape or array.dtype != NUMPY_DTYPES[tensor.dtype]:
-        raise LocalProtocolError(
-            f"{tensor.name!r} is {array.dtype}{array.shape}, not {tensor.dtype}{tensor.shape}"
-        )
-    rows = slice_of(array, part)
-    base_rows = _rows_of(base, tensor.name, part) if slice_format.delta else None
-    unsent_rows = _rows_of(unsent, tensor.name, part) if layout.spec.is_trained(tensor) else None
-    fields = encode_slice(slice_format, rows, base_rows, unsent_rows)
-    if fields is None:
-        no_delta = " and chunk.delta to false" if slice_format.delta else ""
-        raise CompressionError(
-            f"Tensor {tensor.name!r} holds values too large for {layout.compression.name}: set "
-            f"chunk.compression to bf16 or none{no_delta} at every peer, or exclude the tensor by "
-            "chunk.exclude."
-        )
-    if write_unsent is not None and base_rows is not None:
-        write_unsent(part, unsent_change(slice_format, rows, base_rows, unsent_rows, fields))
-    return fields
+    index: int,
+    slices: Sequence[Array],
+    bases: Sequence[Array | None],
+    unsent: Arrays | None = None,
+    write_unsent: UnsentWriter | None = None,
+) -> list[bytes | memoryview]:
+    file_format, compression = layout.chunk_format(index), layout.compression
+    arrays: dict[tuple[int, str], Array] = {}
+    for position, part in enumerate(layout.chunks[index].slices):
+        form, rows, base = file_format.slices[position], slices[position], bases[position]
+        name = layout.spec.tensors[part.tensor].name
+        left_out = slice_of(unsent[name], part) if unsent is not None and form.delta else None
+        fields = encode_slice(form, rows, base, left_out)
+        if fields is None:
+            no_delta = " and chunk.delta to false" if form.delta else ""
+            raise CompressionError(
+                f"Tensor {name!r} holds values too large for {compression.name}: set "
+                f"chunk.compression to bf16 or none{no_delta} at every peer, or exclude the tensor "
+                "by chunk.exclude."
+            )
+        if write_unsent is not None and base is not None:
+            write_unsent(part, unsent_change(form, rows, base, left_out, fields))
+        for field, array in zip(form.fields, fields, strict=True):
+            arrays[position, field.suffix] = array
+    parts: list[bytes | memoryview] = [file_format.header]
+    parts += [array_bytes(arrays[place, field.suffix]) for place, field, _ in file_format.fields]
+    if compression.names_base:
+        parts.append(_base_hash(bases))
+    if compression.zstd_level:
+        return [zstd_frames.pack(b"".join(parts), compression.zstd_level)]
+    return parts
 
 
-def _rows_of(arrays: Arrays | None, name: str, part: TensorSlice) -> Array | None:
-    return None if arrays is None else slice_of(arrays[name], part)
+def _base_slices(layout: Layout, index: int, base: Arrays | None) -> list[Array | None]:
+    """Return the base of each slice that is stored as a change, and None for the others."""
+    pairs = zip(layout.chunks[index].slices, layout.chunk_format(index).slices, strict=True)
+    return [
+        layout.rows(base, part) if form.delta and base is not None else None for part, form in pairs
+    ]
+
+
+def _base_hash(bases: Sequence[Array | None]) -> bytes:
+    hasher = blake3()
+    for base in bases:
+        hasher.update(b"" if base is None else array_bytes(base))
+    return hasher.digest()
 
 
 def decode_chunk_file(
@@ -119,35 +133,67 @@ def decode_chunk_file(
     Raises:
         RemoteProtocolError: the file does not have the format of the layout.
     """
-    if layout.compression.is_plain:
-        return decode_plain_chunk(layout, index, data)
     try:
-        return _decode_compressed(layout, index, memoryview(data).cast("B"), base)
+        view = _content(layout, index, data)
+        bases = _base_slices(layout, index, base)
+        if layout.compression.names_base and view[-BASE_HASH_BYTES:] != _base_hash(bases):
+            raise RemoteProtocolError("changes of other weights than this peer's")
+        return _decode(layout, index, view, bases)
     except RemoteProtocolError as error:
         raise RemoteProtocolError(f"chunk {index} has {error.reason}") from error
 
 
-def _decode_compressed(
-    layout: Layout, index: int, view: memoryview, base: Arrays | None
-) -> list[Array]:
-    file_format = layout.chunk_format(index)
+def has_other_base(layout: Layout, index: int, data: bytes | memoryview, base: Arrays) -> bool:
+    """Whether a valid file names other values than these as its base."""
+    try:
+        named = _content(layout, index, data)[-BASE_HASH_BYTES:]
+    except RemoteProtocolError:
+        return False
+    return named != _base_hash(_base_slices(layout, index, base))
+
+
+def _content(layout: Layout, index: int, data: bytes | memoryview) -> memoryview:
+    """Unpack a file, and check its size and header."""
+    file_format, view = layout.chunk_format(index), memoryview(data).cast("B").toreadonly()
     if layout.compression.zstd_level:
         view = memoryview(zstd_frames.unpack(view, file_format.size))
     if len(view) != file_format.size:
         raise RemoteProtocolError(f"{len(view)} bytes in place of {file_format.size}")
     if view[: len(file_format.header)] != file_format.header:
         raise RemoteProtocolError("another header than agreed")
-    fields_by_name: dict[tuple[int, str], Array] = {}
-    for position, field, offset in file_format.fields:
-        dtype = NUMPY_DTYPES[field.dtype]
-        array: Array = np.ndarray(field.shape, dtype, buffer=view.toreadonly(), offset=offset)
-        fields_by_name[position, field.suffix] = array
-    values: list[Array] = []
-    for position, (part, slice_format) in enumerate(
-        zip(layout.chunks[index].slices, file_format.slices, strict=True)
-    ):
-        name = layout.spec.tensors[part.tensor].name
-        base_rows = _rows_of(base, name, part) if slice_format.delta else None
-        fields = [fields_by_name[position, field.suffix] for field in slice_format.fields]
-        values.append(decode_slice(slice_format, fields, base_rows))
-    return values
+    return view
+
+
+def _decode(
+    layout: Layout, index: int, view: memoryview, bases: Sequence[Array | None]
+) -> list[Array]:
+    file_format = layout.chunk_format(index)
+    arrays: dict[tuple[int, str], Array] = {
+        (position, field.suffix): np.ndarray(field.shape, NUMPY_DTYPES[field.dtype], view, offset)
+        for position, field, offset in file_format.fields
+    }
+    return [
+        decode_slice(form, [arrays[position, field.suffix] for field in form.fields], base)
+        for position, (form, base) in enumerate(zip(file_format.slices, bases, strict=True))
+    ]
+
+
+def restore_frozen(layout: Layout, index: int, slices: Sequence[Array], start: Arrays) -> None:
+    """Put back the exact start values of frozen slices that only the codec has changed.
+
+    Args:
+        slices: decoded values, or their mean; changed in place.
+    """
+    if not layout.spec.frozen or not layout.compression.rounds_unchanged:
+        return
+    forms = layout.chunk_format(index).slices
+    for part, form, values in zip(layout.chunks[index].slices, forms, slices, strict=True):
+        if (
+            form.codec == "none"
+            or layout.spec.role(layout.spec.tensors[part.tensor]) != Role.FROZEN
+        ):
+            continue
+        before = layout.rows(start, part)
+        fields = encode_slice(form, before)
+        if fields is not None and is_mean_of(decode_slice(form, fields), values):
+            values[...] = before if values.dtype == before.dtype else widened(before)

@@ -9,9 +9,9 @@ import numpy as np
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
-from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, slice_of
+from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.tensors import Array, Arrays
-from p2pfl_torrent.core.model.tiles import TILE, as_floats, map_tiles
+from p2pfl_torrent.core.model.tiles import TILE, as_floats, map_tiles, widened
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 
@@ -77,6 +77,7 @@ class SourceReader:
         self._read = read
         self._bases = bases
         self._recycled = recycled
+        self._non_finite: dict[tuple[int, int], Array] = {}  # by chunk and position of the slice
 
     @property
     def is_mapped(self) -> bool:
@@ -85,7 +86,7 @@ class SourceReader:
 
     def start_values(self, chunk: ChunkLayout) -> list[Array]:
         """Return the values of a chunk's slices at the start of the round."""
-        return _select_slices(self._layout, chunk, self.start)
+        return self._layout.slices(self.start, chunk.index)
 
     def values(self, chunk: ChunkLayout, sources: Iterable[ChunkSource]) -> Iterator[ChunkValues]:
         """Yield the values of a chunk, read one after another. Invalid files are refused."""
@@ -131,20 +132,25 @@ class SourceReader:
                     break
                 arrays.append(cleaned)
             else:
+                self._note_non_finite(chunk, version.arrays, arrays)
                 yield replace(version, arrays=arrays)
 
+    def _note_non_finite(
+        self, chunk: ChunkLayout, arrays: Sequence[Array], cleaned: Sequence[Array]
+    ) -> None:
+        for position, (array, finite) in enumerate(zip(arrays, cleaned, strict=True)):
+            if finite is not array:
+                key = chunk.index, position
+                self._non_finite[key] = (array != finite) | self._non_finite.get(key, False)
+
     def restore_non_finite(self, chunk: ChunkLayout, merged: Sequence[Array]) -> None:
-        """Copy values that were NaN or infinite at the start of the round into merged slices."""
-        start = self.start_values(chunk)
-        for part, array, start_values in zip(chunk.slices, merged, start, strict=True):
-            tensor = self._layout.spec.tensors[part.tensor]
-            if tensor.is_float and not all_finite(tensor.dtype, start_values):
-                values = as_floats(tensor.dtype, start_values)
-                np.copyto(
-                    array,
-                    start_values if array.dtype == start_values.dtype else values,
-                    where=~np.isfinite(values),
-                )
+        """Copy NaN and infinity from the start of the round, where an update still has them."""
+        for position, (part, array) in enumerate(zip(chunk.slices, merged, strict=True)):
+            where = self._non_finite.pop((chunk.index, position), None)
+            if where is not None:
+                start = self._layout.rows(self.start, part)
+                values = start if array.dtype == start.dtype else widened(start)
+                np.copyto(array, values, where=where.astype(bool))
 
     def _refuse(self, owner: PeerId, chunk: ChunkLayout, reason: str) -> None:
         self.refused[owner, chunk.index] = RefusedChunk(owner, chunk.index, reason)
@@ -158,7 +164,7 @@ class SourceReader:
         """
         if base is None:
             raise LocalProtocolError("an old update can be reused only with its base")
-        starts, bases = self.start_values(chunk), _select_slices(self._layout, chunk, base)
+        starts, bases = self.start_values(chunk), self._layout.slices(base, chunk.index)
         result = []
         for part, start, old_values, base_values in zip(
             chunk.slices, starts, old, bases, strict=True
@@ -170,11 +176,6 @@ class SourceReader:
             else:
                 result.append(old_values)
         return result
-
-
-def _select_slices(layout: Layout, chunk: ChunkLayout, arrays: Arrays) -> list[Array]:
-    tensors = layout.spec.tensors
-    return [slice_of(np.asarray(arrays[tensors[p.tensor].name]), p) for p in chunk.slices]
 
 
 def all_finite(dtype: str, array: Array) -> bool:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Annotated
 
@@ -19,20 +19,23 @@ import numpy as np
 
 from p2pfl_torrent.core.errors import ConfigError, LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model import zstd_frames
-from p2pfl_torrent.core.model.compression import (
-    PLAIN,
-    Compression,
-    Field,
-    SliceFormat,
-    slice_format,
+from p2pfl_torrent.core.model.codecs.codec import Field, SliceFormat, widen
+from p2pfl_torrent.core.model.compression import PLAIN, Compression, slice_format
+from p2pfl_torrent.core.model.tensors import (
+    NUMPY_DTYPES,
+    Array,
+    Arrays,
+    ModelSpec,
+    TensorSpec,
+    array_bytes,
 )
-from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, array_bytes
 
 MAX_CHUNKS = 1 << 16  # a chunk's index is 16 bits on the wire
 MIN_CHUNK_BYTES = 8 << 10  # smaller chunks do not pay: requesting and sending one takes 2 ms of CPU
 MAX_CHUNK_BYTES = 16 << 20  # of a uniform cut, in new swarms; averaging holds chunks in memory
 MAX_HEADER_PER_SLICE = 2 << 10  # JSON of one entry, with a name of up to 256 escaped characters
 MAX_HEADER_FIXED = 1 << 10  # braces, metadata and padding
+BASE_HASH_BYTES = 32  # at the end of a file, with ``Compression.names_base``
 MASKED_VALUE_BYTES = 4  # of a value of any dtype, with secure sums
 
 
@@ -69,7 +72,7 @@ class ChunkLayout:
 
 @dataclass(frozen=True)
 class ChunkFormat:
-    """The format of a chunk's compressed file, which does not depend on the values.
+    """The format of a chunk's file, which does not depend on the values.
 
     Attributes:
         header: the file's bytes before its values.
@@ -92,6 +95,8 @@ class Layout:
         compression: how the chunks' files are written. ``plain_header`` and the functions of this
             module are for uncompressed files; those of ``chunk_files`` are for all.
         is_masked: whether the chunks of updates are masked for secure sums. Averages are not.
+        has_wide_means: whether means of half-precision parameters are float32, because a server
+            optimizer takes its step from them.
     """
 
     spec: ModelSpec
@@ -99,6 +104,35 @@ class Layout:
     block_size: int
     compression: Compression = PLAIN
     is_masked: bool = False
+    has_wide_means: bool = False
+
+    @cached_property
+    def averages(self) -> Layout:
+        """The layout of the files of averages in the mode ``reduce``."""
+        spec = self.spec
+        if self.has_wide_means:
+            spec = msgspec.structs.replace(spec, tensors=tuple(map(self._widened, spec.tensors)))
+        chunks = tuple(
+            replace(chunk, payload_bytes=sum(_slice_bytes(spec, part) for part in chunk.slices))
+            for chunk in self.chunks
+        )
+        return Layout(spec, chunks, self.block_size, self.compression.for_averages())
+
+    def _widened(self, tensor: TensorSpec) -> TensorSpec:
+        is_half = tensor.dtype in ("BF16", "F16") and self.spec.is_trained(tensor)
+        return msgspec.structs.replace(tensor, dtype="F32") if is_half else tensor
+
+    def rows(self, arrays: Arrays, part: TensorSlice) -> Array:
+        """Return a slice of a model in this layout's dtype, which may be wider than the model's."""
+        tensor = self.spec.tensors[part.tensor]
+        rows = slice_of(np.asarray(arrays[tensor.name]), part)
+        if rows.dtype == NUMPY_DTYPES[tensor.dtype]:
+            return rows
+        return widen("BF16" if rows.dtype == NUMPY_DTYPES["BF16"] else "F16", rows)
+
+    def slices(self, arrays: Arrays, index: int) -> list[Array]:
+        """Return the ``rows`` of all slices of a chunk."""
+        return [self.rows(arrays, part) for part in self.chunks[index].slices]
 
     @cached_property
     def digest(self) -> str:
@@ -144,7 +178,7 @@ class Layout:
         return header, tuple(slices_by_name[name] for name in order)
 
     def chunk_format(self, index: int) -> ChunkFormat:
-        """Return the format of a chunk's compressed file.
+        """Return the format of a chunk's file.
 
         Raises:
             ConfigError: a tensor has the same name as a field of another one.
@@ -184,7 +218,8 @@ class Layout:
             position, field = fields_by_name[name]
             fields.append((position, field, offset))
             offset += field.nbytes
-        return ChunkFormat(header, tuple(formats), tuple(fields), offset)
+        size = offset + BASE_HASH_BYTES * self.compression.names_base
+        return ChunkFormat(header, tuple(formats), tuple(fields), size)
 
     def file_bounds(self, index: int) -> tuple[int, int]:
         """Return the smallest and the largest possible size of a chunk's file, in bytes."""
@@ -320,6 +355,14 @@ def safetensors_header(
 def slice_of(array: Array, part: TensorSlice) -> Array:
     """Return the rows of a slice as a view; a 0-d tensor as it is."""
     return array[part.start : part.stop] if array.ndim else array
+
+
+def write_tensors(
+    spec: ModelSpec, arrays: Arrays, write: Callable[[TensorSlice, Array], object]
+) -> None:
+    """Pass each tensor of a spec to a writer of slices."""
+    for part in checkpoint_layout(spec).chunks[0].slices:
+        write(part, np.asarray(arrays[spec.tensors[part.tensor].name]))
 
 
 def encode_plain_chunk(layout: Layout, index: int, arrays: Arrays) -> bytes:

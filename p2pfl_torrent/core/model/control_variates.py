@@ -13,6 +13,8 @@ absent peer forever; here it counts as long as the peer's last chunk replaces a 
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 
 CONTROL_SUFFIX = ":c"  # follows the tensor's name in the name of its control variate
@@ -47,7 +49,7 @@ def without_controls(spec: ModelSpec) -> ModelSpec:
     """Return only the model of a spec from ``with_controls``."""
     names = {tensor.name for tensor in controls_spec(spec).tensors}
     tensors = tuple(t for t in spec.tensors if t.name not in names)
-    return ModelSpec(tensors, spec.aliases, spec.buffers)
+    return replace(spec, tensors=tensors)
 
 
 def control_arrays(arrays: Arrays, spec: ModelSpec) -> dict[str, Array]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.tiles import map_tiles
 
 
@@ -27,12 +27,16 @@ def apply_delayed_average(
         New arrays, computed in float64 and rounded once. Values too large for the dtype become
         infinite.
     """
-    result = {}
-    for tensor in spec.tensors:
-        name = tensor.name
-        if spec.is_trained(tensor):
-            arrays = aggregate[name], start[name], trained[name]
-            result[name] = map_tiles(tensor.dtype, lambda a, x, y: (y - x) + a, *arrays)
-        else:
-            result[name] = np.array(trained[name])
-    return result
+    return {
+        t.name: add_progress(spec, t, aggregate[t.name], start[t.name], trained[t.name])
+        for t in spec.tensors
+    }
+
+
+def add_progress(
+    spec: ModelSpec, tensor: TensorSpec, aggregate: Array, start: Array, trained: Array
+) -> Array:
+    """Do the same as ``apply_delayed_average`` for values of one tensor."""
+    if not spec.is_trained(tensor):
+        return np.array(trained)
+    return map_tiles(tensor.dtype, lambda a, x, y: (y - x) + a, aggregate, start, trained)

@@ -16,23 +16,30 @@ state's hash covers them, and a peer that downloads the state gets them too.
 
 from __future__ import annotations
 
+import functools
 import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, TensorSlice, slice_of
 from p2pfl_torrent.core.model.tensors import (
     Array,
+    Arrays,
     ModelSpec,
     TensorSpec,
 )
-from p2pfl_torrent.core.model.tiles import TILE, as_floats, write_rounded
+from p2pfl_torrent.core.model.tiles import TILE, as_floats, is_mean_of, write_rounded
 
 MOMENT_SUFFIXES = (":m", ":v")  # follow a tensor's name in the names of its moments
 LARGEST = 2.0**128 - 2.0**120  # of bfloat16; also used for float32, which reaches slightly further
 Vector = npt.NDArray[np.float64]
+
+SliceWriter = Callable[[TensorSlice, Array], object]
+"""Takes the new values of one slice. The array is reused after the call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +72,67 @@ class ServerOptimizer:
             v -= (1.0 - self.beta2) * square * np.sign(v - square)
         np.minimum(v, largest, out=v)
         return start + self.learning_rate * m / (np.sqrt(v) + self.tau)
+
+
+class Step:
+    """Turns the combined chunks of a round into the state that the next one starts from.
+
+    Args:
+        optimizer: None if the combined values are the new weights.
+        is_unchanged: whether no site has changed the tensor with this index. Its momentum then
+            rests, so that a layer stands still from the round in which it is frozen.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        optimizer: ServerOptimizer | None,
+        start: Arrays,
+        is_unchanged: Callable[[int], bool],
+    ) -> None:
+        self._layout = layout
+        self._optimizer = optimizer
+        self._start = start
+        self._is_unchanged = functools.cache(is_unchanged)
+        state = layout.spec if optimizer is None else with_moments(layout.spec)
+        self._indices = {tensor.name: index for index, tensor in enumerate(state.tensors)}
+
+    def keep(self, chunk: ChunkLayout, own: Sequence[Array] | None, write: SliceWriter) -> None:
+        """Write a chunk that has no average: these values, or else those of the start."""
+        slices = own or self._layout.slices(self._start, chunk.index)
+        for part, values in zip(chunk.slices, slices, strict=True):
+            self._write(part, values, self._moments(part), write)
+
+    def take(self, chunk: ChunkLayout, means: Sequence[Array], write: SliceWriter) -> None:
+        """Write a chunk after a step towards its combined values."""
+        for part, values in zip(chunk.slices, means, strict=True):
+            moments = self._moments(part)
+            if moments is not None and self._optimizer is not None:
+                before, mean = self._layout.rows(self._start, part), values
+                if is_mean_of(before, mean) and self._is_unchanged(part.tensor):
+                    values = before
+                else:
+                    dtype, values = (
+                        self._layout.spec.tensors[part.tensor].dtype,
+                        np.empty_like(before),
+                    )
+                    moments = step_slice(self._optimizer, dtype, before, mean, moments, values)
+            self._write(part, values, moments, write)
+
+    def _moments(self, part: TensorSlice) -> tuple[Array, Array] | None:
+        tensor = self._layout.spec.tensors[part.tensor]
+        if self._optimizer is None or not self._layout.spec.is_trained(tensor):
+            return None
+        m, v = (slice_of(np.asarray(self._start[tensor.name + s]), part) for s in MOMENT_SUFFIXES)
+        return m, v
+
+    def _write(
+        self, part: TensorSlice, values: Array, moments: Sequence[Array] | None, write: SliceWriter
+    ) -> None:
+        name = self._layout.spec.tensors[part.tensor].name
+        for suffix, moment in zip(MOMENT_SUFFIXES, moments or (), strict=False):
+            write(TensorSlice(self._indices[name + suffix], part.start, part.stop), moment)
+        write(part, values)
 
 
 def with_moments(spec: ModelSpec) -> ModelSpec:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Mapping
+from enum import Enum, auto
 from typing import Annotated
 
 import msgspec
@@ -32,6 +33,7 @@ NUMPY_DTYPES: Mapping[str, np.dtype[np.generic]] = {
 }
 """safetensors dtype -> the numpy dtype that stores it."""
 
+DTYPE_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items()}
 FLOAT_DTYPES = frozenset({"F64", "F32", "F16", "BF16"})
 
 MAX_TENSORS = 1 << 16  # a transformer with 100 layers has about 1,600
@@ -68,6 +70,23 @@ class TensorSpec(msgspec.Struct, frozen=True, array_like=True):
         return self.dtype in FLOAT_DTYPES
 
 
+class Role(Enum):
+    """What changes a tensor. Every stage of a round treats a tensor by its role.
+
+    TRAINED: a parameter. Its change is clipped, gets noise, is coded and is stepped along.
+    FROZEN: a parameter that is sent like a trained one, but keeps its exact values for as long as
+        no site changes it.
+    MEASURED: a buffer of floats, such as a running variance or a constant mask. It is sent
+        exactly, and its mean lies between the sites' values.
+    COUNTED: integers or booleans. They are sent exactly, and the largest value counts.
+    """
+
+    TRAINED = auto()
+    FROZEN = auto()
+    MEASURED = auto()
+    COUNTED = auto()
+
+
 class ModelSpec(msgspec.Struct, frozen=True, array_like=True):
     """The exchanged tensors of a model: part of the genesis, and the same on every peer.
 
@@ -78,20 +97,30 @@ class ModelSpec(msgspec.Struct, frozen=True, array_like=True):
             statistics and constant masks. The fingerprint does not cover this attribute.
         compared: (subject, value) of what is not exchanged but must be equal at all peers, such as
             the hash of frozen weights. The fingerprint does not cover it either.
+        frozen: names of the parameters that need no gradient; likewise.
     """
 
     tensors: Annotated[tuple[TensorSpec, ...], msgspec.Meta(max_length=MAX_TENSORS)]
     aliases: Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=MAX_TENSORS)] = ()
     buffers: frozenset[str] = frozenset()
     compared: tuple[tuple[str, str], ...] = ()
+    frozen: frozenset[str] = frozenset()
 
     @property
     def nbytes(self) -> int:
         """Size of all exchanged tensors in bytes."""
         return sum(tensor.nbytes for tensor in self.tensors)
 
+    def role(self, tensor: TensorSpec) -> Role:
+        """Return what changes a tensor."""
+        if not tensor.is_float:
+            return Role.COUNTED
+        if tensor.name in self.buffers:
+            return Role.MEASURED
+        return Role.FROZEN if tensor.name in self.frozen else Role.TRAINED
+
     def is_trained(self, tensor: TensorSpec) -> bool:
-        """Whether an optimizer changes a tensor: parameters of floats.
+        """Whether a tensor is a parameter, which a site may train even if it is frozen now.
 
         Only these have a change that can be sent, averaged or used as a gradient. For all others
         the values themselves are exchanged.
@@ -168,6 +197,12 @@ def array_bytes(array: Array) -> bytes | memoryview:
         return b""
     flat = np.ascontiguousarray(array).reshape(-1)
     return memoryview(flat.view(np.uint8))  # type: ignore[arg-type]  # numpy arrays are buffers
+
+
+def is_changed(array: Array, before: Array) -> bool:
+    """Whether two arrays of one dtype and shape differ in any bit."""
+    ours, theirs = (np.frombuffer(array_bytes(each), np.uint8) for each in (array, before))
+    return not np.array_equal(ours[:64], theirs[:64]) or not np.array_equal(ours, theirs)
 
 
 def model_hash(spec: ModelSpec, arrays: Arrays) -> bytes:

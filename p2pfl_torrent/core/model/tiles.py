@@ -83,6 +83,16 @@ def float64_change(values: Array, before: Array) -> npt.NDArray[np.float64]:
     return change
 
 
+def is_mean_of(values: Array, mean: Array) -> bool:
+    """Whether ``mean`` is what averaging copies of ``values`` gives, perhaps in a wider dtype."""
+    tolerance = 2.0**-45 if values.dtype == np.float64 else 0.0  # only float64 sums are rounded
+    flat, means = values.reshape(-1), mean.reshape(-1)
+    return all(
+        np.allclose(widened(means[tile]), widened(flat[tile]), tolerance, 0.0, equal_nan=True)
+        for tile in (slice(0, 64), *(slice(k, k + TILE) for k in range(0, flat.size, TILE)))
+    )
+
+
 def write_rounded(out: Array, values: npt.NDArray[np.float64]) -> None:
     """Write float64 values to an array of any float dtype, rounding each once."""
     out[...] = _bfloat16_bits(values) if out.dtype == NUMPY_DTYPES["BF16"] else values

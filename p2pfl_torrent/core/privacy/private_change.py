@@ -10,10 +10,12 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, array_bytes
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, is_changed
 from p2pfl_torrent.core.model.tiles import TILE, float64_change, widened, write_rounded
 
 MAX_DEVIATIONS = 9.0  # ``standard_normal`` stays below this, because its inputs have 53 bits
+
+GRID_BITS = 24  # the grid of changes and noise is this many bits below the deviation
 
 RandomBytes = Callable[[int], bytes]
 """Returns so many random bytes. A real peer must use ``os.urandom``."""
@@ -62,7 +64,7 @@ def changed_buffer(spec: ModelSpec, arrays: Arrays, start: Arrays) -> str | None
     """
     for tensor in spec.tensors:
         name = tensor.name
-        if not spec.is_trained(tensor) and array_bytes(arrays[name]) != array_bytes(start[name]):
+        if not spec.is_trained(tensor) and is_changed(arrays[name], start[name]):
             return name
     return None
 
@@ -78,13 +80,15 @@ def privatize(
 ) -> dict[str, Array]:
     """Return ``start`` plus the clipped change of all parameters, plus noise.
 
-    Other tensors have the values of ``start``.
+    Other tensors have the values of ``start``, and so have frozen parameters that did not change.
+    One that did gets all of the noise from this peer, since other members may add none to it.
 
     Args:
         as_change: return only the changes, as float64; those of other tensors are 0. Adding
             ``start``, which a dishonest lead can make huge, could round a share of the noise away.
     """
     names = [tensor.name for tensor in spec.tensors if spec.is_trained(tensor)]
+    names = [n for n in names if n not in spec.frozen or is_changed(arrays[n], start[n])]
     changes = (change for name in names for _, change in _changes(arrays[name], start[name]))
     with np.errstate(over="ignore"):  # an infinite norm gives the factor 0
         norm = math.sqrt(sum(float(np.square(change).sum()) for change in changes))
@@ -95,15 +99,29 @@ def privatize(
     }
     for name in names:
         before = start[name]
+        deviation = terms.deviation * (math.sqrt(terms.noise_shares) if name in spec.frozen else 1)
         result[name] = np.empty(before.shape, result[name].dtype)
         for tile, change in _changes(arrays[name], before):
             change *= factor
             if terms.noise_multiplier:
-                change += terms.deviation * standard_normal(len(change), random_bytes)
+                _add_noise(change, deviation, random_bytes)
             values = change if as_change else widened(before.reshape(-1)[tile]) + change
             with np.errstate(over="ignore"):
                 write_rounded(result[name].reshape(-1)[tile], values)
     return result
+
+
+def _add_noise(change: npt.NDArray[np.float64], deviation: float, random: RandomBytes) -> None:
+    """Add noise in place, with change and noise on a common grid, so that their sum is exact.
+
+    The low bits of a rounded sum would show whether the change was 0 (Mironov 2012). The change is
+    rounded towards zero, which keeps it within its norm.
+    """
+    grid = math.ldexp(1.0, math.frexp(deviation)[1] - GRID_BITS)
+    np.trunc(change / grid, out=change)
+    change += np.rint(standard_normal(len(change), random) * (deviation / grid))
+    change *= grid
+    change += 0.0  # the sign of a zero would show that of the change
 
 
 def _changes(array: Array, before: Array) -> Iterator[tuple[slice, npt.NDArray[np.float64]]]:

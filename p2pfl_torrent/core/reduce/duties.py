@@ -4,7 +4,7 @@ When it is this peer's turn to sign an average of a chunk, it does the first of 
 
 1. *Check* another member's average, and sign the same bytes. That needs the average, and a few sums
    from each owner (``check_sums``).
-2. *Recompute* it from the same updates, if the check failed or the rule is not a weighted mean.
+2. *Recompute* it from the same updates, if the check failed or sums cannot check it.
 3. *Lead*: collect the chunk of all updates and average them, if no usable average exists.
 
 The average of masked updates cannot be checked, so it is *copied* in place of the first two.
@@ -18,6 +18,8 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
@@ -36,6 +38,21 @@ BATCH_SECONDS_PER_MEMBER = 0.125  # up to half a grace period
 BATCH_SHARE = 1 / 16  # of the time since the round's first update
 MAX_JOB_BYTES = 64 << 20  # of averages in one job, which holds them in memory
 NO_SEED = bytes(SEED_BYTES)  # of a copy, for which no owner is asked
+
+
+def is_mean(terms: Terms) -> bool:
+    """Whether a swarm's averages are weighted means, not the result of a robust rule."""
+    aggregator = make_aggregator(terms.aggregator, terms.aggregation)
+    return aggregator.is_weighted and aggregator.combine is None and not terms.clip_norm
+
+
+def is_linear(terms: Terms, layout: Layout) -> bool:
+    """Whether sums can check a swarm's averages.
+
+    Sums of a single masked update would reveal it. And in a rounded average, a lead could hide any
+    error behind a coarse scale.
+    """
+    return is_mean(terms) and not layout.is_masked and layout.compression.is_exact
 
 
 @dataclass(slots=True)

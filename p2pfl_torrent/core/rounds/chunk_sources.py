@@ -24,7 +24,8 @@ def plan_merge(
     aggregator = make_aggregator(terms.aggregator, terms.aggregation)
     if close.averages is not None:  # only a server optimizer has something left to do
         sources = {chunk: [average] for chunk, average in close.averages.items()}
-        return AggregationPlan(layout, sources, replace(FEDAVG, optimizer=aggregator.optimizer))
+        rule = replace(FEDAVG, optimizer=aggregator.optimizer)
+        return AggregationPlan(layout, sources, rule, has_averages=True)
     versions, recycled = chunk_sources(layout, close, terms), fills_by_change(close, terms)
     return AggregationPlan(layout, versions, aggregator, recycled, own, terms.clip_norm)
 

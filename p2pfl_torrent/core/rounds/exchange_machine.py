@@ -153,7 +153,7 @@ class ExchangeMachine:
         last_round = state.round - 1 if self._was_left_behind else state.round
         state.round, self._was_left_behind = event.round, False
         state.phase, self._leaves_out_late = "training", False
-        state.clock = RoundClock(self.terms, state.round, now)
+        state.clock = RoundClock(self.terms, state.round, now, state.agreed.least_updates())
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
         self.registry.add_contained(dict.fromkeys(event.contained, state.round - 1))

@@ -16,6 +16,7 @@ from p2pfl_torrent.core.peers import PeerId
 
 EXTENSION_SHARE = 0.5  # of the exchange timeout: enough for updates that are nearly complete
 # without doubling the wait
+MAX_RETRIES = 2  # further exchange timeouts for which a round waits until it can have an average
 MIN_QUORUM = 2  # members; a single manifest, even this peer's own, never sets the deadline
 
 
@@ -64,13 +65,19 @@ class LatestRounds:
 class RoundClock:
     """The deadlines of one round at one peer, in seconds of the caller's monotonic clock.
 
+    Args:
+        least: with fewer updates, nothing can be averaged. The deadline is then put off, by
+            ``MAX_RETRIES`` timeouts at most.
+
     Attributes:
         deadline: when the exchange ends; None until it is set.
         extended: whether the deadline was extended.
     """
 
-    def __init__(self, terms: RoundTerms, round: int, now: float) -> None:
+    def __init__(self, terms: RoundTerms, round: int, now: float, least: int = 1) -> None:
         self.round = round
+        self._least = least
+        self._put_off_until = math.inf
         self._terms = terms
         self._train_deadline = now + terms.train_timeout
         self._published: set[PeerId] = set()
@@ -90,7 +97,14 @@ class RoundClock:
         if self.deadline is not None:
             return None
         needed = self.quorum(len(live))
-        if len(self._published) >= needed and len(self._published & live) >= needed:
+        has_quorum = len(self._published) >= needed and len(self._published & live) >= needed
+        if has_quorum and len(self._published) < self._least <= len(live):
+            retries = MAX_RETRIES * self._terms.exchange_timeout
+            self._put_off_until = min(self._put_off_until, now + retries)
+            has_quorum = now >= self._put_off_until
+        else:
+            self._put_off_until = math.inf
+        if has_quorum:
             why = "quorum"
         elif now >= self._train_deadline:
             why = "train_timeout"
@@ -117,4 +131,5 @@ class RoundClock:
 
     def next_wakeup(self) -> float:
         """When to call ``advance`` and ``is_over`` again, because a deadline passes."""
-        return self._train_deadline if self.deadline is None else self.deadline
+        opens_at = min(self._train_deadline, self._put_off_until)
+        return opens_at if self.deadline is None else self.deadline

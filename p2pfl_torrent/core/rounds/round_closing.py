@@ -11,7 +11,7 @@ from typing import Protocol
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_events import CloseRound, Contribution, Substitute
+from p2pfl_torrent.core.rounds.exchange_events import Contribution, Substitute
 from p2pfl_torrent.core.rounds.round_clock import quorum
 from p2pfl_torrent.core.transfer.manifest import ManifestHeader, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
@@ -262,22 +262,6 @@ def common_start(headers: Iterable[ManifestHeader]) -> bytes | None:
     """
     counts = Counter(header.base_hash for header in headers)
     return min(counts, key=lambda start: (-counts[start], start), default=None)
-
-
-def other_start(close: CloseRound, base_hash: bytes) -> tuple[bytes, list[PeerId]] | None:
-    """The ``common_start`` of a closed round, and the owners that have these weights.
-
-    None if it is ``base_hash``, or if no update of the round was merged.
-    """
-    owners: dict[bytes, list[PeerId]] = {}
-    headers = []
-    for contribution in close.contributions:
-        manifest = contribution.manifest
-        if manifest.round == close.round:
-            headers.append(manifest.header)
-            owners.setdefault(manifest.header.base_hash, []).append(manifest.owner)
-    start = common_start(headers)
-    return None if start is None or start == base_hash else (start, owners[start])
 
 
 def _is_merged_now(known: KnownUpdate, staleness: int, max_staleness: int) -> bool:

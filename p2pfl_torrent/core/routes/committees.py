@@ -18,8 +18,7 @@ from p2pfl_torrent.core.reduce.committees import (
     choose_committees,
     rate_candidates,
 )
-from p2pfl_torrent.core.reduce.duties import Duties
-from p2pfl_torrent.core.reduce.jobs import is_linear
+from p2pfl_torrent.core.reduce.duties import Duties, is_linear, is_mean
 from p2pfl_torrent.core.reduce.round_result import RoundResult, punctual_members
 from p2pfl_torrent.core.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -76,6 +75,7 @@ class CommitteeRoute(Route):
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
+        self._is_linear = is_linear(exchange.agreed, exchange.layout)
         self._uplinks = {self.local: exchange.policy.uplink} if exchange.policy.uplink else {}
         self._revoked: frozenset[PeerId] = frozenset()
         self._neighbours: Set[PeerId] = {self.local}
@@ -103,14 +103,14 @@ class CommitteeRoute(Route):
             committees=self._committees,
             spread_seconds=spread_seconds,
             grace_period=spread_seconds / self.grace_periods,
-            is_robust=not is_linear(exchange.agreed) and not exchange.layout.is_masked,
+            is_robust=not is_mean(exchange.agreed),
         )
         duties = Duties(
             self.state,
             exchange.layout,
             level=Level.GROUP,
             weight=self._weight,
-            is_linear=is_linear(exchange.agreed),
+            is_linear=self._is_linear,
             secret=exchange.rng.randbytes(32),
         )
         self.levels, self._duties = [self.state], {Level.GROUP: duties}  # groups add levels
@@ -406,7 +406,7 @@ class CommitteeRoute(Route):
             raise RemoteProtocolError("requested sums of a chunk the layout does not have", fetcher)
         known = self.registry.get(UpdateId(message.update))
         is_own = known is not None and known.manifest.owner == self.local
-        if known is not None and is_own and fetcher in exchange.live and is_linear(exchange.agreed):
+        if known is not None and is_own and fetcher in exchange.live and self._is_linear:
             self._num_summed[fetcher] += len(message.chunks)
             if self._num_summed[fetcher] <= MAX_SUMS * exchange.num_chunks:
                 held = tuple(chunk for chunk in message.chunks if chunk in known.held)

@@ -93,7 +93,7 @@ class GroupRoute(CommitteeRoute):
             exchange.layout,
             level=Level.TOTAL,
             weight=lambda copies, chunk: copies.weights[chunk],
-            is_linear=True,
+            is_linear=self._is_linear,
             secret=exchange.rng.randbytes(32),
         )
         self._result = GroupResult(self.totals, self.state, exchange.layout)

@@ -3,39 +3,51 @@
 A float becomes its change since the start of the round, times the owner's weight, in steps. An
 integer or boolean becomes its change, unweighted. Two more words follow: the weight, and a 1 whose
 sum shows whether all masks have cancelled.
+
+The change of a buffer is rounded towards zero. So its mean lies between the start and the owners'
+values, and a variance cannot become negative.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, field
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
-from p2pfl_torrent.core.model.tensors import Array, Arrays, TensorSpec
+from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec
 from p2pfl_torrent.core.model.tiles import float64_change, widened, write_rounded
 from p2pfl_torrent.core.secure_sums.masks import TILE_WORDS, WORD, Words
 
 TRAILING_WORDS = 2
+NOTABLE_CHANGE = 0.01  # of a buffer's value; a smaller change may be lost
+ALMOST_ONE = 1 - 2.0**-40  # keeps float64's own rounding from carrying a buffer past zero
 
 
-class EncodedChunk(NamedTuple):
-    """An owner's chunk as words.
+@dataclass(slots=True)
+class Rounding:
+    """What encoding has done to the changes of an update. Values are counted by tensor.
 
     Attributes:
-        num_cut: how many changes were cut to the range.
-        num_changed: how many changes were not 0.
-        num_kept: how many of those were not rounded to 0.
+        weight: the factor on the changes.
+        cut: changes that were cut to the range.
+        changed: changes that were not 0; for a buffer, notable ones.
+        lost: those of them that were rounded to 0.
     """
 
-    words: Words
-    num_cut: int
-    num_changed: int
-    num_kept: int
+    weight: int = 0
+    cut: Counter[str] = field(default_factory=Counter)
+    changed: Counter[str] = field(default_factory=Counter)
+    lost: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def mostly_lost(self) -> list[str]:
+        """The tensors of which most changes were rounded to 0."""
+        return [name for name, count in self.changed.items() if 2 * self.lost[name] > count]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,24 +77,54 @@ class FixedPoint:
         """Return the number of words of a chunk."""
         return self.layout.count_values(chunk) + TRAILING_WORDS
 
-    def encode(self, chunk: int, arrays: Arrays, start: Arrays | None, weight: int) -> EncodedChunk:
-        """Return the words of an owner's chunk. Without ``start``, ``arrays`` are the changes."""
+    def unfit_buffer(self, arrays: Arrays, start: Arrays) -> str | None:
+        """Return why a buffer's change cannot be encoded, with its name; None if all can."""
+        spec = self.layout.spec
+        for tensor in (each for each in spec.tensors if each.size and not spec.is_trained(each)):
+            values, before = arrays[tensor.name], start[tensor.name]
+            if not tensor.is_float:
+                if np.abs(_change(tensor, values, before)).max() > self.max_steps:
+                    return (
+                        f"The counter {tensor.name!r} has changed by more than {self.max_steps:,}"
+                    )
+            elif has_diverged(tensor.dtype, before, values):
+                return f"The buffer {tensor.name!r} has changed from infinity or NaN to a number"
+        return None
+
+    def encode(
+        self,
+        chunk: int,
+        arrays: Arrays,
+        start: Arrays | None,
+        weight: int,
+        rounding: Rounding | None = None,
+    ) -> Words:
+        """Return the words of an owner's chunk. Without ``start``, ``arrays`` are the changes.
+
+        Args:
+            rounding: gets what was cut or lost.
+        """
         words = np.empty(self.count_words(chunk), WORD)
         words[-TRAILING_WORDS:] = weight, 1
-        offset = num_cut = num_changed = 0
-        for tensor, steps in self._changes(chunk, arrays, start):
-            num_changed += int(np.count_nonzero(steps != 0))  # faster than counting floats
-            if tensor.is_float:
-                with np.errstate(over="ignore"):  # infinity is cut like any other large value
+        offset, rounding = 0, rounding or Rounding()
+        for tensor, values, before in self._tiles(chunk, arrays, start):
+            steps = _change(tensor, values, before)
+            role, is_changed = self.layout.spec.role(tensor), steps != 0
+            with np.errstate(over="ignore"):  # infinity is cut like any other large value
+                if role is Role.MEASURED:
+                    is_changed = np.abs(steps) > NOTABLE_CHANGE * np.abs(widened(values))
+                    np.trunc(steps * (ALMOST_ONE * weight / self.step), out=steps)
+                elif role is not Role.COUNTED:
                     steps *= weight / self.step
-                np.rint(steps, out=steps)
+                    np.rint(steps, out=steps)
+            rounding.changed[tensor.name] += int(np.count_nonzero(is_changed))
+            rounding.lost[tensor.name] += int(np.count_nonzero(is_changed & (steps == 0)))
             if max(steps.max(), -steps.min()) > self.max_steps:
-                num_cut += int(np.count_nonzero(np.abs(steps) > self.max_steps))
+                rounding.cut[tensor.name] += int(np.count_nonzero(np.abs(steps) > self.max_steps))
                 np.clip(steps, -self.max_steps, self.max_steps, out=steps)
             words.view("<i4")[offset : offset + len(steps)] = steps
             offset += len(steps)
-        num_kept = int(np.count_nonzero(words[:-TRAILING_WORDS]))
-        return EncodedChunk(words, num_cut, num_changed, num_kept)
+        return words
 
     def decode(self, chunk: int, total: Words, start: Arrays, owners: int) -> list[Array] | None:
         """Return the slices of a chunk's average; None if ``total`` is no sum of so many owners."""
@@ -90,7 +132,7 @@ class FixedPoint:
         if count != owners or weight < owners:
             return None
         averages, offset = [], 0
-        for tensor, before in self._slices(chunk, start):
+        for tensor, before in self._slices(self.layout.averages, chunk, start):
             sums = total.view("<i4")[offset : offset + before.size]
             offset += before.size
             if not tensor.is_float:
@@ -102,27 +144,29 @@ class FixedPoint:
                 return None
         return averages
 
-    def _slices(self, chunk: int, arrays: Arrays) -> Iterator[tuple[TensorSpec, Array]]:
+    @staticmethod
+    def _slices(layout: Layout, chunk: int, arrays: Arrays) -> Iterator[tuple[TensorSpec, Array]]:
+        for part in layout.chunks[chunk].slices:
+            yield layout.spec.tensors[part.tensor], layout.rows(arrays, part)
+
+    def _tiles(
+        self, chunk: int, arrays: Arrays, start: Arrays | None
+    ) -> Iterator[tuple[TensorSpec, Array, Array | None]]:
         for part in self.layout.chunks[chunk].slices:
             tensor = self.layout.spec.tensors[part.tensor]
-            yield tensor, slice_of(np.asarray(arrays[tensor.name]), part)
+            values = slice_of(np.asarray(arrays[tensor.name]), part).reshape(-1)
+            before = None if start is None else self.layout.rows(start, part).reshape(-1)
+            for begin in range(0, values.size, TILE_WORDS):
+                tile = slice(begin, begin + TILE_WORDS)
+                yield tensor, values[tile], None if before is None else before[tile]
 
-    def _changes(
-        self, chunk: int, arrays: Arrays, start: Arrays | None
-    ) -> Iterator[tuple[TensorSpec, npt.NDArray[np.float64]]]:
-        if start is None:
-            for tensor, changes in self._tiles(chunk, arrays):
-                yield tensor, widened(changes)
-            return
-        pairs = zip(self._tiles(chunk, arrays), self._tiles(chunk, start), strict=True)
-        for (tensor, values), (_, before) in pairs:
-            yield tensor, float64_change(values, before)
 
-    def _tiles(self, chunk: int, arrays: Arrays) -> Iterator[tuple[TensorSpec, Array]]:
-        for tensor, values in self._slices(chunk, arrays):
-            flat = values.reshape(-1)
-            for begin in range(0, flat.size, TILE_WORDS):
-                yield tensor, flat[begin : begin + TILE_WORDS]
+def _change(tensor: TensorSpec, values: Array, before: Array | None) -> npt.NDArray[np.float64]:
+    if before is None:
+        return widened(values)
+    if tensor.is_float:
+        return float64_change(values, before)
+    return np.subtract(values.astype(np.int64), before.astype(np.int64)).astype(np.float64)
 
 
 def _add_integers(before: Array, change: Array) -> Array:

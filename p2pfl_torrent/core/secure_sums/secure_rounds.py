@@ -5,7 +5,6 @@ Real and simulated peers run this code. They differ in their ``SumRuntime``.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -13,7 +12,7 @@ from typing import Protocol, TypeVar
 
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
+from p2pfl_torrent.core.secure_sums.fixed_point import TRAILING_WORDS, FixedPoint, Rounding
 from p2pfl_torrent.core.secure_sums.masked_files import File, Masker, OpenedList, read_statement
 from p2pfl_torrent.core.secure_sums.sum_machine import RoundSums, SumMachine
 
@@ -47,10 +46,12 @@ class OpenedAverage:
     Attributes:
         slices: its values, in the order of the layout.
         owners: whose updates it contains.
+        weight: of these updates together.
     """
 
     slices: list[Array]
     owners: frozenset[PeerId]
+    weight: int
 
 
 class SecureRounds:
@@ -60,16 +61,14 @@ class SecureRounds:
         timeout: seconds of an exchange.
 
     Attributes:
-        values_cut: by round, how many changes in this peer's update were beyond the range.
-        rounded_to_zero: the rounds in which most of its changes were below half a step.
+        rounding: by round, what encoding has done to this peer's update. The reader removes it.
     """
 
     def __init__(self, runtime: SumRuntime, fixed_point: FixedPoint, timeout: float) -> None:
         self.runtime = runtime
         self.machine = runtime.machine
-        self.values_cut: Counter[int] = Counter()
-        self.rounded_to_zero: set[int] = set()
-        self._fixed_point = fixed_point
+        self.rounding: dict[int, Rounding] = {}
+        self.fixed_point = fixed_point
         self._timeout = timeout
 
     async def mask(self, arrays: Arrays, start: Arrays | None, weight: int) -> MaskedFiles | None:
@@ -101,18 +100,11 @@ class SecureRounds:
     ) -> MaskedFiles | None:
         if len(masker.partners) + 1 < self.machine.group.needed:
             return None
-        files = []
-        num_changed = num_kept = 0
-        for chunk in range(self.machine.group.num_chunks):
-            encoded = self._fixed_point.encode(chunk, arrays, start, weight)
-            files.append(masker.mask(chunk, encoded.words))
-            num_changed += encoded.num_changed
-            num_kept += encoded.num_kept
-            if encoded.num_cut:
-                self.values_cut[masker.round] += encoded.num_cut
-        if 2 * num_kept < num_changed:
-            self.rounded_to_zero.add(masker.round)
-        return files
+        rounding = self.rounding[masker.round] = Rounding(weight)
+        return [
+            masker.mask(chunk, self.fixed_point.encode(chunk, arrays, start, weight, rounding))
+            for chunk in range(self.machine.group.num_chunks)
+        ]
 
     async def average(
         self, round: int, files: Mapping[int, Mapping[PeerId, File]], start: Arrays
@@ -140,18 +132,21 @@ class SecureRounds:
             opened = sums.opening.opened(chunk)
             if opened is not None and opened.partners.keys() <= found.keys():
                 unmask = partial(self._unmask, chunk, opened, found, start)
-                if (slices := await self.runtime.compute(unmask)) is not None:
-                    owners = frozenset(members[owner] for owner in opened.partners)
-                    averages[chunk] = OpenedAverage(slices, owners)
+                if (average := await self.runtime.compute(unmask)) is not None:
+                    averages[chunk] = average
         return averages
 
     def _propose(self, sums: RoundSums, chunk: int, files: Mapping[int, File]) -> None:
-        num_words = self._fixed_point.count_words(chunk)
+        num_words = self.fixed_point.count_words(chunk)
         statements = (read_statement(owner, file, num_words) for owner, file in files.items())
         sums.opening.propose(chunk, filter(None, statements))
 
     def _unmask(
         self, chunk: int, opened: OpenedList, files: Mapping[int, File], start: Arrays
-    ) -> list[Array] | None:
+    ) -> OpenedAverage | None:
         total = opened.unmasked_sum(files)
-        return self._fixed_point.decode(chunk, total, start, len(opened.partners))
+        slices = self.fixed_point.decode(chunk, total, start, len(opened.partners))
+        owners = frozenset(self.machine.group.members[owner] for owner in opened.partners)
+        return (
+            None if slices is None else OpenedAverage(slices, owners, int(total[-TRAILING_WORDS]))
+        )

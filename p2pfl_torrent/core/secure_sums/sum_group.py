@@ -18,16 +18,19 @@ Members = frozenset[int]
 """Members by their numbers: their positions in the sorted allowlist, from 0."""
 
 
-class SecureSumTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SecureSumTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The part of a genesis about secure sums.
 
     Attributes:
         needed: as ``SumGroup.needed``.
         range: the largest change of a value, times its owner's weight, that can be summed.
+        members: hex hash of their list if they are admitted by invitation; else empty, which is
+            not encoded.
     """
 
     needed: Annotated[int, msgspec.Meta(ge=MIN_SUM_MEMBERS, le=MAX_SUM_MEMBERS)]
     range: Annotated[float, msgspec.Meta(gt=0, le=1e30)]
+    members: Annotated[str, msgspec.Meta(max_length=64)] = ""
 
 
 @dataclass(frozen=True, slots=True)

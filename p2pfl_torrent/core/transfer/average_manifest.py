@@ -40,22 +40,37 @@ MIN_WEIGHT = 2.0**-32  # of a group; far below that of any chunk of an update
 
 
 class AverageHeader(ManifestHeader, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The header of a manifest of averages. Its ``num_samples`` is 1."""
+    """The header of a manifest of averages.
+
+    Its ``num_samples`` is 1; with secure sums, the largest weight of one of its sums.
+    """
 
     version: Annotated[int, msgspec.Meta(ge=Level.GROUP.value, le=Level.TOTAL.value)]
 
 
 class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The average of one chunk; ``counted`` has one bit for each of the table's updates."""
+    """The average of one chunk.
+
+    Attributes:
+        counted: one bit for each of the table's updates.
+        size: of the file if zstd has packed it; otherwise 0, which is not encoded.
+    """
 
     chunk: Annotated[int, msgspec.Meta(ge=0)]
     blocks: bytes
     counted: bytes
+    size: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     updates: Annotated[tuple[Hash, ...], msgspec.Meta(max_length=MAX_SOURCES)]
     rows: Annotated[tuple[_Row, ...], msgspec.Meta(min_length=1)]
+
+    def encode(self) -> bytes:
+        """Return the canonical encoding, in which a row has no size of 0."""
+        updates, rows, *weights = msgspec.structs.astuple(self)
+        short = [msgspec.structs.astuple(row)[: 4 if row.size else 3] for row in rows]
+        return msgspec.msgpack.encode([updates, short, *weights])
 
 
 class _CopyTable(_Table, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -65,10 +80,10 @@ class _CopyTable(_Table, frozen=True, array_like=True, forbid_unknown_fields=Tru
 
 
 class AveragedChunk(NamedTuple):
-    """The uncompressed file of a chunk's average, and the updates that it was computed from.
+    """The file of a chunk's average, and the updates that it was computed from.
 
     Attributes:
-        weight: of these updates together; only a delegate's copy needs it.
+        weight: of these updates together; only a delegate's copy and a secure sum have it.
     """
 
     file: bytes | memoryview
@@ -84,7 +99,7 @@ _copy_table_decoder = msgspec.msgpack.Decoder(prepared(_CopyTable))
 def max_average_bytes(layout: Layout) -> int:
     """Upper bound on the size of an encoded manifest of averages."""
     sources = MAX_SOURCES * (HASH_BYTES + 2) + len(layout.chunks) * MAX_SOURCES // 8
-    return max_wire_bytes(layout) + sources
+    return max(max_wire_bytes(layout), max_wire_bytes(layout.averages)) + sources
 
 
 def make_average_manifest(
@@ -101,21 +116,26 @@ def make_average_manifest(
     """Create and sign the manifest of one or more averages, given by chunk."""
     updates = sorted({update for average in averages.values() for update in average.sources})
     index = {update: place for place, update in enumerate(updates)}
+    compression = layout.averages.compression
     rows = tuple(
         _Row(
             chunk,
             block_hashes(file, layout.block_size),
             Bitfield.from_indices(len(updates), map(index.__getitem__, sources)).to_bytes(),
+            len(file) if compression.zstd_level else 0,
         )
         for chunk, (file, sources, _) in sorted(averages.items())
     )
     table = _Table(tuple(updates), rows)
     if level is Level.COPY:
         table = _CopyTable(table.updates, rows, tuple(averages[row.chunk].weight for row in rows))
-    encoded = msgspec.msgpack.encode(table)
+    encoded = table.encode()
     size = sum(len(average.file) for average in averages.values())
     table_hash = hashlib.sha256(encoded).digest()
-    header = AverageHeader(level.value, swarm, round, signer, base_hash, 1, size, table_hash)
+    weight = 1 if level is Level.COPY else max(1, *(int(a.weight) for a in averages.values()))
+    header = AverageHeader(
+        level.value, swarm, round, signer, base_hash, weight, size, table_hash, compression.name
+    )
     raw = header.encode()
     signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))
     wire = msgspec.msgpack.encode(EncodedManifest(raw, signed.signature, encoded))
@@ -136,6 +156,8 @@ def decode_update_or_average(
     header = decode_canonical(_header_decoder, wire.header, "header", AverageHeader.encode)
     if header.swarm != swarm:
         raise RemoteProtocolError("averages of another swarm")
+    if header.compression != layout.averages.compression.name:
+        raise RemoteProtocolError(f"averages compressed by {header.compression}")
     if not verify(PeerId(header.owner), SIGNING_CONTEXT + wire.header, wire.signature):
         raise RemoteProtocolError(f"averages not signed by {header.owner}")
     if hashlib.sha256(wire.table).digest() != header.table_hash:
@@ -143,12 +165,12 @@ def decode_update_or_average(
     if header.version == Level.COPY:
         table: _Table = _decode_copies(wire.table, max_num_samples)
     else:
-        table = decode_canonical(_table_decoder, wire.table, "table of averages")
+        table = decode_canonical(_table_decoder, wire.table, "table of averages", _Table.encode)
     return _to_manifest(SignedHeader(header, wire.header, wire.signature), table, layout, data)
 
 
 def _decode_copies(data: bytes, max_num_samples: int) -> _CopyTable:
-    table = decode_canonical(_copy_table_decoder, data, "table of copies")
+    table = decode_canonical(_copy_table_decoder, data, "table of copies", _Table.encode)
     most = 2.0 * max_num_samples * len(table.updates)  # importance can double a weight
     is_valid = all(MIN_WEIGHT <= weight <= most for weight in table.weights)
     if not is_valid or len(table.weights) != len(table.rows):
@@ -167,7 +189,7 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
     sources = {}
     for row in table.rows:
         chunk = layout.chunks[row.chunk]
-        size = len(layout.plain_header(row.chunk)[0]) + chunk.payload_bytes
+        size = _file_size(layout.averages, row)
         if len(row.blocks) != HASH_BYTES * layout.count_blocks(size):
             raise RemoteProtocolError(f"average {row.chunk} has a wrong number of block hashes")
         entries[row.chunk] = ChunkEntry(chunk.slices, size, 0, row.blocks)
@@ -177,3 +199,10 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
         raise RemoteProtocolError("payload_bytes is not the sum of the averages")
     weights = dict(zip(chunks, table.weights, strict=True)) if isinstance(table, _CopyTable) else {}
     return Manifest(signed, tuple(entries), wire, sources, weights)
+
+
+def _file_size(layout: Layout, row: _Row) -> int:
+    least, most = layout.file_bounds(row.chunk) if layout.compression.zstd_level else (0, 0)
+    if not least <= row.size <= most:
+        raise RemoteProtocolError(f"average {row.chunk} claims {row.size} bytes")
+    return row.size or layout.chunk_format(row.chunk).size

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array, array_bytes
+from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, FLOAT_DTYPES, Array, array_bytes
 from p2pfl_torrent.core.model.tiles import as_floats
 
 NUM_SUMS = 4  # of each slice, with independent factors
@@ -40,24 +40,21 @@ class RandomSums:
     """Computes sums of chunks with the factors that a seed gives."""
 
     def __init__(self, layout: Layout, seed: bytes) -> None:
-        self.layout = layout
         most_values = max(chunk.payload_bytes for chunk in layout.chunks) // 2
         count = COLUMNS + most_values // COLUMNS + 1
         random = np.frombuffer(blake3(seed).digest(length=2 * NUM_SUMS * count), "<i2")
         factors = (random.reshape(count, NUM_SUMS) + 0.5) / 2**15  # from -1 to 1, and never 0
         self._of_columns, self._of_rows = factors[:COLUMNS], factors[COLUMNS:]
 
-    def of_chunk(self, chunk: int, slices: Sequence[Array]) -> bytes:
+    def of_chunk(self, slices: Sequence[Array]) -> bytes:
         """Return the sums of each slice, or its hash if its values are not all finite floats."""
         parts = []
-        for dtype, values in zip(self._dtypes(chunk), slices, strict=True):
-            sums = self._sums(dtype, values)
+        for values in slices:
+            sums = self._sums(values)
             parts.append(_hash(values) if sums is None else sums.astype("<f8").tobytes())
         return b"".join(parts)
 
-    def is_mean(
-        self, chunk: int, average: Sequence[Array], owners: Sequence[tuple[float, bytes]]
-    ) -> bool:
+    def is_mean(self, average: Sequence[Array], owners: Sequence[tuple[float, bytes]]) -> bool:
         """Whether a chunk's slices are the weighted mean of the owners' values.
 
         A slice of integers, such as a counter, must be that of one of the owners. A slice with
@@ -70,9 +67,10 @@ class RandomSums:
             return False
         shares = np.array([weight for weight, _ in owners])
         shares /= shares.sum()
-        for index, (dtype, values) in enumerate(zip(self._dtypes(chunk), average, strict=True)):
+        for index, values in enumerate(average):
+            dtype = DTYPE_NAMES[values.dtype]
             theirs = [sums[SLICE_BYTES * index : SLICE_BYTES * (index + 1)] for _, sums in owners]
-            ours = self._sums(dtype, values)
+            ours = self._sums(values)
             if ours is None:
                 agree = all if dtype in FLOAT_DTYPES else any
                 if not agree(sums == _hash(values) for sums in theirs):
@@ -85,12 +83,9 @@ class RandomSums:
                     return False
         return True
 
-    def _dtypes(self, chunk: int) -> list[str]:
-        tensors = self.layout.spec.tensors
-        return [tensors[part.tensor].dtype for part in self.layout.chunks[chunk].slices]
-
-    def _sums(self, dtype: str, values: Array) -> Matrix | None:
+    def _sums(self, values: Array) -> Matrix | None:
         """The sums of one slice; None if they are not finite, or the values are no floats."""
+        dtype = DTYPE_NAMES[values.dtype]
         if dtype not in FLOAT_DTYPES:
             return None
         flat, sums = values.reshape(-1), np.zeros(NUM_SUMS)

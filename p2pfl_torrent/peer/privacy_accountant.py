@@ -1,52 +1,38 @@
-"""Clips this peer's updates, adds noise to them, and keeps the account of the privacy loss."""
+"""Keeps the account of this peer's privacy loss, and holds it within the budget."""
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
-from functools import partial
 
 import msgspec
-import trio
 
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
-from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
-from p2pfl_torrent.core.user_events import PrivacyLoss, RoundReport, WarningIssued
+from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.core.pipeline.plan import Plan
+from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
+from p2pfl_torrent.core.user_events import TAKEN, PrivacyLoss, RoundReport, WarningIssued
 from p2pfl_torrent.exchange.disk_writer import DiskWriter
 from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.peer.peer_runtime import TAKEN
-from p2pfl_torrent.peer.update_publisher import UpdateError
 from p2pfl_torrent.store import load_account, save_account
 from p2pfl_torrent.wording import in_rounds
 
 
-class DifferentialPrivacy:
-    """Turns trained weights into weights that may leave this peer.
-
-    Args:
-        swarm: the swarm's id.
+class PrivacyAccountant:
+    """Counts this peer's updates with noise. In a swarm without noise it does nothing.
 
     Raises:
         StoreError: the stored account cannot be read.
     """
 
-    def __init__(
-        self,
-        terms: PrivacyTerms,
-        local: LocalPeer,
-        swarm: bytes,
-        spec: ModelSpec,
-        disk_writer: DiskWriter,
-    ) -> None:
-        self._terms = terms
-        self._delta = local.config.privacy.delta
-        self._max_epsilon = local.config.privacy.max_epsilon
-        self._swarm = swarm.hex()
-        self._spec = spec
+    def __init__(self, local: LocalPeer, plan: Plan, disk_writer: DiskWriter) -> None:
+        privacy = local.config.privacy
+        self._noise = privacy.noise_multiplier
+        self._delta = privacy.delta
+        self._max_epsilon = privacy.max_epsilon
+        self._swarm = plan.swarm.hex()
         self._state_dir = local.state_dir
         self._emit = local.feed.emit
         self._disk_writer = disk_writer
-        self._account = load_account(local.state_dir)
+        self._account = load_account(local.state_dir) if self._noise else PrivacyAccount(0, 0.0)
         self._is_resumed = False
         self._first_round = 0  # since this start, until a round is finished
 
@@ -58,7 +44,7 @@ class DifferentialPrivacy:
         Args:
             finished: the last round that the state directory has.
         """
-        if self._terms.noise_multiplier:
+        if self._noise:
             first = self._account.last_round(self._swarm, finished) + 1
             await self._disk_writer.run_in_thread(self._count, max(0, round - first), round - 1)
             self._warn_of(range(first, round))
@@ -94,48 +80,29 @@ class DifferentialPrivacy:
     def _allows_another_update(self) -> bool:
         if not self._max_epsilon:
             return True
-        account = self._account.with_update(self._terms.noise_multiplier)
+        account = self._account.with_update(self._noise)
         return account.epsilon(self._delta) <= self._max_epsilon
 
-    async def privatize(
-        self, round: int, arrays: Arrays, start: Arrays, *, as_change: bool = False
-    ) -> dict[str, Array]:
-        """Return the weights or changes to share; see ``private_change.privatize``.
-
-        The update is on the stored account before it exists, so a crash cannot hide it.
-
-        Raises:
-            UpdateError: training has changed a buffer, or the update would exceed the budget.
-        """
-        name = await trio.to_thread.run_sync(changed_buffer, self._spec, arrays, start)
-        if name is not None:
-            raise UpdateError(
-                f"Training has changed the buffer {name!r}, which privacy.clip_norm cannot "
-                "protect, so this update was not shared: set chunk.norm_policy to local, or list "
-                "the buffer in chunk.exclude, at every peer."
-            )
+    async def count_update(self, round: int) -> None:
+        """Enter the update of a round into the stored account; UpdateError beyond the budget."""
         if not self._allows_another_update():
             raise UpdateError(
                 "Another update would exceed privacy.max_epsilon, so this one was not shared: end "
                 "the loop when peer.rounds() ends, or raise the limit."
             )
-        if self._terms.noise_multiplier:
+        if self._noise:
             await self._disk_writer.run_in_thread(self._count, 1, round)
-        add_noise = partial(privatize, as_change=as_change)
-        return await trio.to_thread.run_sync(
-            add_noise, self._spec, arrays, start, self._terms, os.urandom
-        )
 
     def _count(self, updates: int, round: int) -> None:
-        account = self._account.with_update(self._terms.noise_multiplier, updates)
+        account = self._account.with_update(self._noise, updates)
         round = max(round, account.last_round(self._swarm, 0))
         account = msgspec.structs.replace(account, swarm=self._swarm, round=round)
         save_account(self._state_dir, account)
         self._account = account
 
     def loss(self) -> PrivacyLoss | None:
-        """Return the privacy loss so far; None if updates are only clipped."""
-        if not self._terms.noise_multiplier:
+        """Return the privacy loss so far; None without noise."""
+        if not self._noise:
             return None
         return PrivacyLoss(
             epsilon=self._account.epsilon(self._delta),

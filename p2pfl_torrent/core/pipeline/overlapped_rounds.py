@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
-import trio
 
 from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RoundExchange
 from p2pfl_torrent.core.user_events import UNDERWAY, RoundReport, report_without_merging
-from p2pfl_torrent.peer.round_exchange import ExchangeResult, RoundExchange
+
+StartTask = Callable[[Callable[[], Awaitable[None]]], Callable[[], Awaitable[None]]]
+"""Runs a coroutine function in the background, and returns one that waits for its end."""
 
 
 @dataclass(slots=True)
@@ -21,13 +25,13 @@ class _Background:
     Attributes:
         start: the published weights, from which the user trains on.
         metrics: the metrics of that round.
-        ended: set when the exchange has ended or failed.
+        wait: returns when the exchange has ended or failed.
         result: None until the exchange has succeeded.
     """
 
     start: Arrays
     metrics: Mapping[str, float]
-    ended: trio.Event = field(default_factory=trio.Event)
+    wait: Callable[[], Awaitable[None]] | None = None
     result: ExchangeResult | None = None
 
 
@@ -35,25 +39,18 @@ class OverlappedRounds:
     """Wraps `RoundExchange`, so that each call returns the previous round's result.
 
     Args:
-        spec: of the model, without the aggregator's state.
-        total: number of rounds of the run.
-        nursery: runs the exchanges between two calls.
+        start_task: runs the exchanges between two calls.
         on_report: called with each report that no call of ``exchange`` returns.
     """
 
     def __init__(
         self,
         rounds: RoundExchange,
-        *,
-        spec: ModelSpec,
-        total: int,
-        nursery: trio.Nursery,
+        start_task: StartTask,
         on_report: Callable[[RoundReport], object],
     ) -> None:
         self._rounds = rounds
-        self._spec = spec
-        self._total = total
-        self._nursery = nursery
+        self._start_task = start_task
         self._on_report = on_report
         self._background: _Background | None = None
         self._training = 0  # the round in training while the previous one is exchanged
@@ -82,15 +79,17 @@ class OverlappedRounds:
         """
         with self._rounds.exclusive_call():
             previous = await self._previous_result()
-            if previous is not None and self._rounds.round > self._total:
+            if previous is not None and self._rounds.round > self._rounds.life.total:
                 self._background = None  # all others have finished, and would not merge an update
                 return previous
-            own = await trio.to_thread.run_sync(self._add_progress, previous, arrays)
+            own = await self._rounds.context.storage.compute(
+                partial(self._add_progress, previous, arrays)
+            )
             solo = await self._rounds.publish(own, num_samples, metrics, started_at)
             # No checkpoint (await) may follow in this call, except to close the last round: a call
             # that is cancelled after publishing would leave the user with the previous model.
             new_weights = own if previous is not None else None
-            if solo is None and self._rounds.round < self._total:
+            if solo is None and self._rounds.round < self._rounds.life.total:
                 self._start_in_background(own, metrics)
                 if previous is None:
                     return ExchangeResult(None, self._report(started_at, metrics))
@@ -111,15 +110,11 @@ class OverlappedRounds:
     def _start_in_background(self, start: Arrays, metrics: Mapping[str, float]) -> None:
         self._background = _Background(start, metrics)
         self._training = self._rounds.round + 1
-        self._nursery.start_soon(self._close, self._background)
+        self._background.wait = self._start_task(partial(self._close, self._background))
 
     async def _close(self, background: _Background) -> None:
-        try:
+        with suppress(Exception):  # the user's next call tries again, and raises it
             await self._finish(background)
-        except Exception:  # noqa: BLE001 - the user's next call tries again, and raises it
-            pass
-        finally:
-            background.ended.set()
 
     async def _finish(self, background: _Background) -> None:
         background.result = await self._rounds.close(background.metrics)
@@ -127,9 +122,9 @@ class OverlappedRounds:
     async def _previous_result(self) -> ExchangeResult | None:
         """Return the result of the previous round's exchange; None if there was none."""
         background = self._background
-        if background is None:
+        if background is None or background.wait is None:
             return None
-        await background.ended.wait()
+        await background.wait()
         if background.result is None:
             await self._finish(background)
         return background.result
@@ -140,7 +135,8 @@ class OverlappedRounds:
             return {name: np.array(array) for name, array in arrays.items()}
         assert self._background is not None
         assert previous.weights is not None  # a solo round never runs in the background
-        return apply_delayed_average(self._spec, previous.weights, self._background.start, arrays)
+        spec = self._rounds.context.plan.model
+        return apply_delayed_average(spec, previous.weights, self._background.start, arrays)
 
     def _report(self, started_at: float, metrics: Mapping[str, float]) -> RoundReport:
         """Return the report of a call before which no exchange was running."""
@@ -150,7 +146,15 @@ class OverlappedRounds:
             next_round=round + 1,
             closed_by=UNDERWAY,
             members=self._rounds.members,
-            seconds=trio.current_time() - started_at,
+            seconds=self._rounds.now() - started_at,
             model_hash=self._rounds.base_hash.hex(),
             metrics=metrics,
         )
+
+
+def choose_rounds(
+    rounds: RoundExchange, start_task: StartTask, on_report: Callable[[RoundReport], object]
+) -> RoundExchange | OverlappedRounds:
+    """Return what the user's calls of ``exchange`` go to; the arguments are those of the class."""
+    is_overlapped = rounds.context.plan.terms.overlap
+    return OverlappedRounds(rounds, start_task, on_report) if is_overlapped else rounds

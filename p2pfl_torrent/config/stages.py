@@ -1,0 +1,202 @@
+"""What each configured stage of a round needs, prevents and reads.
+
+Two settings are refused together only if one needs what the other prevents, and a key that no stage
+reads gives a warning. A new codec, route or aggregator gets both from its class's attributes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.model.aggregators import Aggregator, terms_read_by
+from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.routes import MODES
+
+if TYPE_CHECKING:
+    from p2pfl_torrent.config.peer_config import PeerConfig
+
+
+class Need(Enum):
+    """What a stage may need of the others. The value completes the sentence "X needs ..."."""
+
+    COMMON_MODEL = "the same weights at every peer when a round starts"
+    TIMELY_MODEL = "the swarm's model at each site while it trains"
+    WHOLE_UPDATES = "whole updates in one place"
+    SINGLE_VALUES = "each member's own values"
+    READABLE_VALUES = "values that are not masked"
+    WEIGHTS = "a weight for each update's chunks"
+    SHARED_AVERAGES = "members that average for each other (federate.mode: reduce)"
+    DIRECT_LINKS = "a link to every member that it averages with (topology.type: full or groups)"
+    ONE_GROUP = "all members in one group"
+    FIXED_OVERLAY = "the same neighbours in all rounds"
+    ONLY_PARAMETERS = "updates with nothing but the model's parameters"
+    EVERY_MEMBER = "every member's values in the average"
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """One setting's part in the round.
+
+    Attributes:
+        setting: as a user would write it.
+        needs, prevents: each with whether it applies.
+        reads: keys that have no effect without a stage that reads them.
+    """
+
+    setting: str
+    needs: Mapping[Need, bool] = field(default_factory=dict)
+    prevents: Mapping[Need, bool] = field(default_factory=dict)
+    reads: tuple[str, ...] = ()
+
+
+_LATE_UPDATES = (
+    "federate.max_staleness bittorrent.fill bittorrent.fill_decay bittorrent.fill_max_age"
+)
+_SERVER = "federate.server_lr federate.server_beta1 federate.server_beta2 federate.server_tau"
+
+READ_BY = {
+    "federate.fragment_share": "federate.mode: fragment",
+    **dict.fromkeys(("federate.collect_share", "network.uplink"), "federate.mode: reduce"),
+    **dict.fromkeys((*_LATE_UPDATES.split(), "chunk.architecture"), "a mode other than reduce"),
+    "topology.connections": "topology.type: mesh, in a mode other than reduce",
+    "topology.arity": "topology.type: tree",
+    "topology.group_size": "topology.type: groups",
+    "chunk.topk_share": "chunk.compression: topk",
+    "federate.trim_share": "federate.aggregator: trimmed_mean",
+    "federate.byzantine": "federate.aggregator: krum or multi_krum",
+    **dict.fromkeys(_SERVER.split(), "a server optimizer as federate.aggregator"),
+    "federate.secure_absent": "federate.secure_sums",
+    "federate.secure_range": "federate.secure_sums, and no privacy.clip_norm",
+    "privacy.conspirators": "federate.secure_sums and privacy.clip_norm",
+    "privacy.delta": "privacy.noise_multiplier",
+}
+"""Each key that only some stages read, and the settings with which it has an effect."""
+
+
+def check_stages(config: PeerConfig, aggregator: Aggregator) -> None:
+    """Raise ConfigError if one setting needs what another prevents."""
+    stages = list(_stages(config, aggregator))
+    for stage in stages:
+        for need in (need for need, applies in stage.needs.items() if applies):
+            for other in stages:
+                if other is not stage and other.prevents.get(need):
+                    raise ConfigError(
+                        f"{stage.setting} needs {need.value}, and so does not work with "
+                        f"{other.setting}: change one of them."
+                    )
+
+
+def unread_keys(config: PeerConfig, aggregator: Aggregator) -> Iterator[str]:
+    """Yield a warning for each key that is set, and that no stage reads."""
+    read, defaults = {key for s in _stages(config, aggregator) for key in s.reads}, type(config)()
+    for key, condition in READ_BY.items():
+        if key not in read and attrgetter(key)(config) != attrgetter(key)(defaults):
+            yield f"{key} is set, but has an effect only with {condition}: remove it, or set that."
+
+
+def _stages(config: PeerConfig, aggregator: Aggregator) -> Iterator[Stage]:
+    yield from _change(config)
+    yield from _protect(config)
+    yield from _encode(config)
+    yield from _route(config)
+    yield from _combine(config, aggregator)
+
+
+def _change(config: PeerConfig) -> Iterator[Stage]:
+    federate = config.federate
+    if federate.overlap:
+        yield Stage("federate.overlap", prevents={Need.TIMELY_MODEL: True})
+    if federate.shared_metrics:
+        needs = {Need.COMMON_MODEL: True, Need.EVERY_MEMBER: True}
+        yield Stage("federate.shared_metrics", needs, {Need.ONLY_PARAMETERS: True})
+    if federate.best_metric:
+        yield Stage("federate.best_metric", {Need.TIMELY_MODEL: True})
+
+
+def _protect(config: PeerConfig) -> Iterator[Stage]:
+    is_clipped = config.privacy.clip_norm > 0
+    if is_clipped:
+        reads = ("privacy.delta",) if config.privacy.noise_multiplier else ()
+        yield Stage("privacy.clip_norm", {Need.ONLY_PARAMETERS: True}, reads=reads)
+    if config.federate.secure_sums:
+        yield Stage(
+            "federate.secure_sums",
+            needs=dict.fromkeys((Need.SHARED_AVERAGES, Need.ONE_GROUP), True),
+            prevents=dict.fromkeys((Need.SINGLE_VALUES, Need.READABLE_VALUES, Need.WEIGHTS), True),
+            reads=(
+                "federate.secure_absent",
+                "privacy.conspirators" if is_clipped else "federate.secure_range",
+            ),
+        )
+
+
+def _encode(config: PeerConfig) -> Iterator[Stage]:
+    chunk, codec = config.chunk, CODECS[config.chunk.compression]
+    needs = {Need.COMMON_MODEL: codec.needs_base, Need.READABLE_VALUES: not codec.is_exact}
+    yield Stage(f"chunk.compression: {codec.name}", needs, reads=codec.reads)
+    if chunk.delta:  # a masked update is a change in any case
+        yield Stage("chunk.delta", {Need.COMMON_MODEL: True})
+    if chunk.zstd_level:
+        yield Stage("chunk.zstd_level", {Need.READABLE_VALUES: True})
+
+
+def _route(config: PeerConfig) -> Iterator[Stage]:
+    name, mode, kind = config.federate.mode, MODES[config.federate.mode], config.topology_type()
+    shares = mode.has_committees
+    reads: tuple[str, ...] = ("federate.collect_share", "network.uplink")
+    if not shares:
+        reads = (*_LATE_UPDATES.split(), "chunk.architecture")
+    yield Stage(
+        f"federate.mode: {name}",
+        needs={Need.DIRECT_LINKS: shares},
+        prevents={
+            Need.COMMON_MODEL: not mode.has_common_model,
+            Need.WHOLE_UPDATES: shares or not mode.fetches_whole_updates,
+            Need.WEIGHTS: not mode.uses_num_samples,
+            Need.SHARED_AVERAGES: not shares,
+        },
+        reads=reads if mode.fetches_whole_updates else (*reads, "federate.fragment_share"),
+    )
+    has_groups = kind == "groups"
+    key = {"mesh": "connections", "tree": "arity", "groups": "group_size"}.get(kind)
+    yield Stage(
+        f"topology.type: {kind}",
+        needs=dict.fromkeys((Need.SHARED_AVERAGES, Need.FIXED_OVERLAY), has_groups),
+        prevents={
+            Need.DIRECT_LINKS: kind not in ("full", "groups"),
+            **dict.fromkeys((Need.SINGLE_VALUES, Need.ONE_GROUP), has_groups),
+        },
+        reads=(f"topology.{key}",) if key else (),
+    )
+    if config.topology.redraw:
+        yield Stage("topology.redraw", prevents={Need.FIXED_OVERLAY: True})
+
+
+def _combine(config: PeerConfig, aggregator: Aggregator) -> Iterator[Stage]:
+    federate, chooses = config.federate, aggregator.choose is not None
+    yield Stage(
+        f"federate.aggregator: {aggregator.name}",
+        needs={
+            Need.COMMON_MODEL: aggregator.optimizer is not None or aggregator.has_controls,
+            Need.TIMELY_MODEL: aggregator.has_controls,
+            Need.WHOLE_UPDATES: chooses,
+            Need.SINGLE_VALUES: aggregator.combine is not None,
+        },
+        prevents={
+            Need.WEIGHTS: not aggregator.is_weighted,
+            Need.ONLY_PARAMETERS: aggregator.has_controls,
+            Need.EVERY_MEMBER: chooses,
+        },
+        reads=tuple(f"federate.{term}" for term in terms_read_by(federate.aggregator)),
+    )
+    if federate.clip_norm:
+        yield Stage("federate.clip_norm", {Need.SINGLE_VALUES: True})
+    if federate.importance_weighting:
+        yield Stage("federate.importance_weighting", {Need.WEIGHTS: True})
+    if config.bittorrent.fill == "recycle":
+        yield Stage("bittorrent.fill: recycle", {Need.COMMON_MODEL: True})

@@ -1,0 +1,113 @@
+"""What a swarm's settings mean for the stages of its rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+
+import msgspec
+
+from p2pfl_torrent.core.genesis import Genesis, Terms
+from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.control_variates import without_controls
+from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.core.routes import MODES
+
+KEPT_CHECKPOINTS = 3  # the current start weights, and two more that others may be fetching
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The decisions that hold for all rounds of a swarm.
+
+    Attributes:
+        layout: of updates, with the roles on which the swarm has agreed.
+        model: the tensors of an update without control variates.
+        state: the tensors that a round starts from: those of an update, and an optimizer's moments.
+        has_common_model: whether all members have the same model after a round.
+        shares_averages: whether members average chunks for each other. An update then counts in
+            its own round or not at all.
+    """
+
+    swarm: bytes
+    terms: Terms
+    layout: Layout
+    model: ModelSpec
+    state: ModelSpec
+    aggregator: Aggregator
+    has_common_model: bool
+    shares_averages: bool
+
+    @property
+    def hides_updates(self) -> bool:
+        """Whether trained weights may leave a peer only clipped, with noise or with masks."""
+        return self.terms.privacy is not None or self.terms.secure_sums is not None
+
+    @property
+    def has_noise(self) -> bool:
+        """Whether updates get noise."""
+        return _has_noise(self.terms)
+
+    @property
+    def carries_over(self) -> bool:
+        """Whether a change that has not counted stays in its owner's model.
+
+        A hidden one does not: it would add mostly noise, or go into two sums.
+        """
+        return self.shares_averages and not self.hides_updates
+
+    @property
+    def averages_need_start(self) -> bool:
+        """Whether the file of an average depends on the start weights of the peer that makes it."""
+        compression = self.layout.compression
+        return self.shares_averages and (compression.needs_base or not compression.is_exact)
+
+    @property
+    def serves_bases(self) -> bool:
+        """Whether other members may need the weights that an earlier round started from."""
+        return (
+            self.layout.compression.needs_base
+            or self.layout.is_masked
+            or self.averages_need_start
+            or self.terms.rounds.fill == "recycle"
+            or self.aggregator.optimizer is not None
+        )
+
+    @property
+    def kept_checkpoints(self) -> int:
+        """How many checkpoints a peer keeps: late changes and substitutes need older models."""
+        rounds, needs_base = self.terms.rounds, self.layout.compression.needs_base
+        oldest = rounds.max_staleness if needs_base else 0
+        if rounds.fill == "recycle" or (rounds.fill == "last" and needs_base):
+            oldest = max(oldest, rounds.fill_max_age)
+        return max(KEPT_CHECKPOINTS, oldest + 1)
+
+
+def make_plan(genesis: Genesis, layout: Layout) -> Plan:
+    """Return the plan of a swarm."""
+    terms, bits = genesis.terms, int(genesis.frozen or "0", 16)
+    frozen = frozenset(t.name for index, t in enumerate(layout.spec.tensors) if bits >> index & 1)
+    layout = replace(layout, spec=msgspec.structs.replace(layout.spec, frozen=frozen))
+    aggregator, mode = make_aggregator(terms.aggregator, terms.aggregation), MODES[terms.mode]
+    return Plan(
+        swarm=genesis.swarm_id,
+        terms=terms,
+        layout=layout,
+        model=without_controls(layout.spec) if aggregator.has_controls else layout.spec,
+        state=aggregator.state_spec(layout.spec),
+        aggregator=aggregator,
+        has_common_model=mode.has_common_model,
+        shares_averages=mode.has_committees,
+    )
+
+
+def frozen_bits(terms: Terms, layout: Layout, frozen: Collection[str]) -> str:
+    """Return ``Genesis.frozen`` for a new swarm whose creator has frozen these parameters."""
+    bits = sum(1 << index for index, t in enumerate(layout.spec.tensors) if t.name in frozen)
+    is_needed = _has_noise(terms) or layout.compression.rounds_unchanged
+    return f"{bits:x}" if bits and is_needed else ""
+
+
+def _has_noise(terms: Terms) -> bool:
+    return terms.privacy is not None and terms.privacy.noise_multiplier > 0

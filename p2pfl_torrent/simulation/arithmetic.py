@@ -1,0 +1,334 @@
+"""Invariants about the values in a simulated run, one for each stage of the round.
+
+What they expect is computed here with numpy, apart from the stages. Only the files of a codec are
+read with its own decoder, and the result is compared with what the peer has trained.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
+from p2pfl_torrent.core.model.chunking import Layout, slice_of
+from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.plan import Plan
+from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.simulation.simulated_storage import StoredWeights
+
+EXACT = 1e-9  # the largest error of a value that only float64's rounding may cause
+CODED = 0.02  # of a chunk's norm, or that of its change: the error that a lossy codec may cause
+NOISE_RANGE = (0.7, 1.3)  # of the noise's measured deviation, over the promised one
+
+Vector = npt.NDArray[np.float64]
+
+
+class WrongValues(Exception):
+    """A stage has computed other values than it should. The message says which."""
+
+
+class Disk(Protocol):
+    """What the invariants read of a peer."""
+
+    @property
+    def name(self) -> PeerId: ...
+
+    def read(self, update: UpdateId, chunk: int) -> bytes: ...
+
+
+class Sent(NamedTuple):
+    """An update by chunk: the values that others get, and those of its base, and its factors."""
+
+    values: list[Vector]
+    base: list[Vector]
+    factors: list[float]
+    weight: int
+
+
+@dataclass(slots=True)
+class _Model:
+    """What a program's model has held, as one vector of all chunks.
+
+    Attributes:
+        given: after the last call of ``exchange``.
+        settled: the result of a round that has ended since; None if none has.
+    """
+
+    given: Vector
+    trained: Vector | None = None
+    settled: Vector | None = None
+
+
+class Arithmetic:
+    """Follows the values of all updates and averages. Its methods raise `WrongValues`."""
+
+    def __init__(self, plan: Plan, step: float = 0.0) -> None:
+        """With secure sums, ``step`` is the weighted change to which they round."""
+        self._plan = plan
+        self._layout = plan.layout
+        self._chunks = range(len(plan.layout.chunks))
+        self._step = step
+        self._sent: dict[UpdateId, Sent] = {}
+        self._own: dict[tuple[PeerId, int], UpdateId] = {}
+        self._averages: dict[UpdateId, Manifest] = {}
+        self._copies: dict[tuple[UpdateId, int], bytes] = {}
+        self._models: dict[PeerId, _Model] = {}
+        self._states: dict[bytes, Arrays] = {}
+        self._counted: dict[tuple[int, bytes], dict[int, set[UpdateId]]] = {}  # by result's hash
+
+    def _values(self, arrays: Arrays, chunk: int, suffix: str = "") -> Vector:
+        tensors, parts = self._layout.spec.tensors, self._layout.chunks[chunk].slices
+        return _flat(slice_of(arrays[tensors[p.tensor].name + suffix], p) for p in parts)
+
+    def _all(self, arrays: Arrays) -> list[Vector]:
+        return [self._values(arrays, chunk) for chunk in self._chunks]
+
+    def round_begins(self, state_hash: bytes, state: Arrays) -> None:
+        """Remember weights that a peer starts a round from."""
+        self._states[state_hash] = state
+
+    # --- change ------------------------------------------------------------------------------
+
+    def model_given(self, peer: PeerId, model: Arrays) -> None:
+        """Remember the weights that a program trains on from."""
+        self._models[peer] = _Model(_flat(self._all(model)))
+
+    def model_trained(self, peer: PeerId, model: Arrays) -> None:
+        """Remember the weights that a program passes to ``exchange``."""
+        self._models[peer].trained = _flat(self._all(model))
+
+    def shares_what_it_trained(self, peer: PeerId, arrays: Arrays) -> None:
+        """An update is the last result plus all that the peer has trained since, once."""
+        model = self._models[peer]
+        assert model.trained is not None
+        start = model.given if model.settled is None else model.settled
+        if _differ(_flat(self._all(arrays)), start + model.trained - model.given, EXACT):
+            raise WrongValues("an update is not the last result plus the training since")
+
+    # --- protect and encode ------------------------------------------------------------------
+
+    def sends_its_update(
+        self, disk: Disk, weights: StoredWeights, manifest: Manifest, arrays: Arrays, weight: int
+    ) -> None:
+        """The files of an update hold its values, apart from the codec's error or the noise."""
+        start, privacy = self._states[manifest.header.base_hash], self._plan.terms.privacy
+        base, meant = self._all(start), self._all(arrays)
+        if privacy is not None:
+            norm = _norm(_flat(meant) - _flat(base))
+            factor, weight = min(1.0, privacy.clip_norm / norm), 1
+            meant = [b + factor * (x - b) for x, b in zip(meant, base, strict=True)]
+        values = meant
+        if not self._layout.is_masked:
+            files = (disk.read(manifest.update, chunk) for chunk in self._chunks)
+            values = [_decoded(self._layout, k, file, start) for k, file in enumerate(files)]
+            self._check_sent(_flat(values) - _flat(meant), _flat(meant), weights, manifest.round)
+        factors = [1.0] * len(values)
+        if self._plan.terms.aggregation.importance_weighting:
+            factors = [2 * (rank + 1) / (len(values) + 1) for rank in manifest.ranks]
+        self._sent[manifest.update] = Sent(values, base, factors, weight)
+        self._own[disk.name, manifest.round] = manifest.update
+
+    def _check_sent(self, error: Vector, meant: Vector, weights: StoredWeights, round: int) -> None:
+        compression, privacy = self._layout.compression, self._plan.terms.privacy
+        if compression.keeps_unsent:  # what is not sent is kept, and what was kept is added
+            kept = weights.kept["unsent"]
+            before, after = kept.load_before(round), kept.by_round[round]
+            error = error + _flat(self._all(after)) - (_flat(self._all(before)) if before else 0)
+        allowed = (
+            EXACT if compression.is_exact or compression.keeps_unsent else CODED * _norm(meant)
+        )
+        deviation = 0.0 if privacy is None else privacy.deviation * math.sqrt(error.size)
+        low, high = NOISE_RANGE
+        if not low * deviation <= _norm(error) <= high * deviation + allowed:
+            raise WrongValues("the files of an update do not hold its values, or its noise")
+
+    # --- combine, encode the average, and step -----------------------------------------------
+
+    def averages_signed(self, disk: Disk, manifest: Manifest) -> None:
+        """Remember which updates some averages name, and the files of a delegate's copies."""
+        self._averages[manifest.update] = manifest
+        for chunk in manifest.weights:
+            self._copies[manifest.update, chunk] = disk.read(manifest.update, chunk)
+
+    def _updates_in(self, manifest: UpdateId, chunk: int) -> Iterator[UpdateId]:
+        for source in self._averages[manifest].sources[chunk]:
+            yield from self._updates_in(source, chunk) if source in self._averages else (source,)
+
+    def is_true_average(
+        self, disk: Disk, average: UpdateId, chunk: int, *, has_liars: bool
+    ) -> bool:
+        """Whether a stored average is that of the updates that it names.
+
+        Args:
+            has_liars: whether delegates may have cheated. A total is then compared with its copies.
+        """
+        manifest, files = self._averages[average], self._layout.averages
+        start = self._states[manifest.header.base_hash]
+        before, levels = self._values(start, chunk), 1 + (manifest.level is Level.TOTAL)
+        try:
+            found = _decoded(files, chunk, disk.read(average, chunk), start)
+            if has_liars and manifest.level is Level.TOTAL:
+                copies = manifest.sources[chunk]
+                rows = [_decoded(files, chunk, self._copies[c, chunk], start) for c in copies]
+                weights = [self._averages[copy].weights[chunk] for copy in copies]
+            else:
+                rows, weights = self._rows(average, chunk, before)
+        except RemoteProtocolError:  # a cheater has changed other weights than its manifest names
+            return has_liars
+        error, privacy = (
+            _norm(found - self._combined(rows, weights, before)),
+            self._plan.terms.privacy,
+        )
+        if self._layout.is_masked and privacy is not None:  # nobody sees a single update's noise
+            deviation = privacy.deviation * math.sqrt(found.size / len(rows))
+            return deviation / 2 <= error <= 2 * deviation
+        coded = 0.0 if self._layout.compression.is_exact else levels * CODED
+        return error <= EXACT + coded * max(_norm(row - before) for row in rows)
+
+    def _rows(
+        self, average: UpdateId, chunk: int, start: Vector
+    ) -> tuple[list[Vector], list[float]]:
+        """Return the values and weights of the updates in an average."""
+        sent = [self._sent[update] for update in self._updates_in(average, chunk)]
+        rows = [each.values[chunk] for each in sent]
+        changes = [each.values[chunk] - each.base[chunk] for each in sent]
+        if self._layout.is_masked:
+            steps = [self._step / each.weight for each in sent]
+            rows = [
+                start + np.rint(c / step) * step for c, step in zip(changes, steps, strict=True)
+            ]
+        elif self._layout.compression.needs_base:
+            rows = [start + change for change in changes]
+        return rows, [each.weight * each.factors[chunk] for each in sent]
+
+    def _combined(self, rows: list[Vector], weights: list[float], start: Vector) -> Vector:
+        if most := self._plan.terms.clip_norm:
+            norms = [_norm(row - start) for row in rows]
+            limit = most * sorted(norms)[(len(rows) - 1) // 2]
+            rows = [
+                start + (r - start) * min(1, limit / n) for r, n in zip(rows, norms, strict=True)
+            ]
+        if self._plan.aggregator.name == "fedmedian":
+            return np.asarray(np.median(rows, axis=0))
+        return np.asarray(np.average(rows, axis=0, weights=weights))
+
+    def _central_update(self, close: ev.CloseRound) -> int:
+        """Return the position of the update that is closest to its n - f - 2 nearest ones."""
+        updates = [_flat(self._sent[each.manifest.update].values) for each in close.contributions]
+        near = len(updates) - self._plan.terms.aggregation.byzantine - 2
+        distances = [sorted(_norm(a - b) ** 2 for b in updates) for a in updates]
+        return int(np.argmin([sum(row[1 : 1 + near]) for row in distances]))
+
+    def merges_the_average(
+        self, disk: Disk, close: ev.CloseRound, start_hash: bytes, state: Arrays, state_hash: bytes
+    ) -> None:
+        """The new weights are the average of what has arrived, after the optimizer's step."""
+        start, counted = self._states[start_hash], {}
+        for chunk in self._chunks:
+            mean, counted[chunk] = self._mean_of(disk, close, chunk, start)
+            expected = (
+                self._values(start, chunk) if mean is None else self._stepped(chunk, start, mean)
+            )
+            is_known = mean is not None or close.averages is not None
+            if is_known and _differ(self._values(state, chunk), expected, EXACT):
+                raise WrongValues(f"the new weights of chunk {chunk} are not its average")
+        self._counted.setdefault((close.round, state_hash), counted)
+
+    def _mean_of(
+        self, disk: Disk, close: ev.CloseRound, chunk: int, start: Arrays
+    ) -> tuple[Vector | None, set[UpdateId]]:
+        """Return a chunk's average, or None if there is none or it is unknown, and its updates."""
+        if close.averages is not None:
+            _, average, _ = close.averages.get(chunk, (None, None, None))
+            if average is None:
+                return None, set()
+            updates = set(self._updates_in(average, chunk))
+            try:
+                file = disk.read(average, chunk)
+                return _decoded(self._layout.averages, chunk, file, start), updates
+            except RemoteProtocolError:  # this peer could not get the weights that it changes
+                return None, updates
+        rows, weights = [], []
+        for each in close.contributions:
+            if chunk not in each.chunks:
+                if chunk in each.wanted:
+                    return None, set()  # the rules for replacing it have tests of their own
+                continue
+            sent = self._sent[each.manifest.update]
+            if self._layout.compression.needs_base and _differ(
+                sent.base[chunk], self._values(start, chunk), 0.0
+            ):
+                return None, set()  # it counts only if its base could be fetched
+            rows.append(sent.values[chunk])
+            weights.append(each.weight * sent.factors[chunk])
+        owners = {each.manifest.owner for each in close.contributions}
+        is_plain = self._plan.aggregator.is_weighted or len(owners) == len(close.contributions)
+        if len(rows) < self._plan.aggregator.least or not is_plain:
+            return None, set()
+        if self._plan.aggregator.name == "krum":
+            rows = [rows[self._central_update(close)]]
+            weights = [1.0]
+        return self._combined(rows, weights, self._values(start, chunk)), set()
+
+    def _stepped(self, chunk: int, start: Arrays, mean: Vector) -> Vector:
+        optimizer, before = self._plan.aggregator.optimizer, self._values(start, chunk)
+        if optimizer is None:
+            return mean
+        assert optimizer.kind == "fedadam"
+        change, (b1, b2) = mean - before, (optimizer.beta1, optimizer.beta2)
+        m = b1 * self._values(start, chunk, ":m") + (1 - b1) * change
+        v = b2 * self._values(start, chunk, ":v") + (1 - b2) * change**2
+        return before + optimizer.learning_rate * m / (np.sqrt(v) + optimizer.tau)
+
+    # --- settle ------------------------------------------------------------------------------
+
+    def keeps_what_has_not_counted(self, peer: PeerId, result: ExchangeResult) -> None:
+        """A peer adds a change to its model only if the averages lack it, and then it does."""
+        assert result.weights is not None
+        report, state_hash = result.report, bytes.fromhex(result.report.model_hash)
+        weights, common = self._all(result.weights), self._all(self._states[state_hash])
+        self._models[peer].settled = _flat(weights)
+        update = self._own.get((peer, report.round))
+        counted = self._counted.get((report.round, state_hash))
+        is_common = report.next_round > self._plan.terms.rounds.total
+        for chunk in self._chunks:
+            added = weights[chunk] - common[chunk]
+            has_counted = counted is not None and update in counted[chunk]
+            if update is None or has_counted or not self._may_carry(chunk):
+                if added.any():
+                    raise WrongValues(f"a peer kept a change of chunk {chunk} that it must not")
+            elif added.any() or not ((report.late and not report.owners) or is_common):
+                sent = self._sent[update]
+                if _differ(added, sent.values[chunk] - sent.base[chunk], EXACT):
+                    raise WrongValues(f"a peer lost its change of chunk {chunk}")
+
+    def _may_carry(self, chunk: int) -> bool:
+        terms, first = self._plan.terms, self._layout.chunks[chunk].slices[0]
+        is_hidden = terms.privacy is not None or terms.secure_sums is not None
+        is_control = first.tensor >= len(self._plan.model.tensors)
+        return terms.mode == "reduce" and not is_hidden and not is_control
+
+
+def _flat(arrays: Iterable[npt.ArrayLike]) -> Vector:
+    return np.concatenate([np.ravel(array) for array in arrays], dtype=np.float64)
+
+
+def _decoded(layout: Layout, chunk: int, file: bytes, base: Arrays) -> Vector:
+    return _flat(decode_chunk_file(layout, chunk, file, base))
+
+
+def _norm(values: Vector) -> float:
+    return math.sqrt(float(values @ values))
+
+
+def _differ(ours: Vector, theirs: Vector, tolerance: float) -> bool:
+    return not (np.abs(ours - theirs) <= tolerance).all()

@@ -1,0 +1,72 @@
+"""The configuration of a simulated run: given by options, or drawn from its seed."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from importlib.util import find_spec
+from typing import Any
+
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.stages import check_stages
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.model.aggregators import make_aggregator
+from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS, MIN_SUM_MEMBERS
+
+Settings = Mapping[str, Any]
+"""Values by the dotted name of their key."""
+
+_NOISE = {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
+_REDUCE = {"federate.mode": "reduce"}
+_ROUTES: Sequence[Settings] = (
+    *[{"federate.mode": mode} for mode in ("swarm", "swarm", "neighbour", "fragment", "reduce")],
+    _REDUCE,
+    {**_REDUCE, "topology.type": "groups", "topology.group_size": 3},
+    {**_REDUCE, "federate.secure_sums": True},
+)
+_CHOICES: Sequence[Sequence[Settings]] = (
+    [{}, *({"chunk.compression": name} for name in CODECS)],
+    [{}, {}, {"chunk.delta": True}],
+    [{}, {}, {}, {"chunk.zstd_level": 1} if find_spec("zstandard") else {}],
+    [{}, {}, {"federate.overlap": True}],
+    [{}, {}, {}, _NOISE],
+    [
+        {"federate.aggregator": name}
+        for name in ("fedavg", "fedavg", "fedadam", "scaffold", "fedmedian")
+    ],
+    [{}, *({"bittorrent.fill": name} for name in ("recycle", "renormalise", "round_start"))],
+)
+"""For each stage but the route, the settings from which one is drawn."""
+
+
+def configure(settings: Settings) -> PeerConfig:
+    """Return a configuration; ConfigError if its stages do not work together.
+
+    Other checks are left out, because simulated peers have no real ids or addresses.
+    """
+    config = PeerConfig()
+    for path, value in settings.items():
+        name, key = path.split(".")
+        config = replace(config, **{name: replace(getattr(config, name), **{key: value})})
+    if config.federate.mode == "reduce" and config.topology.type != "groups":
+        config = replace(config, topology=replace(config.topology, type="full"))
+    check_stages(config, make_aggregator(config.federate.aggregator))
+    return config
+
+
+def draw_settings(seed: int, peers: int) -> Settings:
+    """Return a route, and settings of the other stages that work with it and with each other."""
+    rng = random.Random(f"settings {seed}")
+    has_sums = MIN_SUM_MEMBERS <= peers <= MAX_SUM_MEMBERS
+    route = rng.choice([each for each in _ROUTES if has_sums or "federate.secure_sums" not in each])
+    while True:
+        settings = dict(route)
+        for choices in _CHOICES:
+            settings.update(rng.choice(choices))
+        try:
+            configure(settings)
+        except ConfigError:
+            continue
+        return settings

@@ -1,0 +1,199 @@
+"""The disk and threads of a simulated peer, as the stages of a round use them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from random import Random
+from typing import Protocol, TypeVar
+
+import numpy as np
+
+from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
+from p2pfl_torrent.core.model.server_optimizers import SliceWriter
+from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.context import FileParts, LastDelivered
+from p2pfl_torrent.core.pipeline.plan import Plan
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+
+_T = TypeVar("_T")
+
+Fetch = Callable[[bytes, Collection[PeerId], bool], Awaitable[Arrays | None]]
+"""Does what ``Storage.fetch_start`` does."""
+
+
+class Updates(Protocol):
+    """The stored updates of a peer; see ``SimulatedNode``."""
+
+    def read(self, update: UpdateId, chunk: int) -> bytes: ...
+
+    def keep(self, manifest: Manifest, files: Sequence[bytes]) -> None: ...
+
+    @property
+    def manifests(self) -> Mapping[UpdateId, Manifest]: ...
+
+
+@dataclass
+class KeptInMemory:
+    """Arrays by round; implements ``KeptArrays``."""
+
+    spec: ModelSpec
+    by_round: dict[int, Arrays] = field(default_factory=dict)
+
+    def load_before(self, round: int) -> Arrays | None:
+        return self.by_round.get(max((each for each in self.by_round if each < round), default=-1))
+
+    @contextmanager
+    def draft(self, round: int) -> Iterator[SliceWriter]:
+        arrays, write = _empty(self.spec)
+        yield write
+        before = max((each for each in self.by_round if each < round), default=round)
+        self.by_round = {k: v for k, v in self.by_round.items() if k >= before} | {round: arrays}
+
+
+@dataclass
+class StoredWeights:
+    """The weights on a simulated disk, which a restarted peer gets back.
+
+    Attributes:
+        checkpoints: round -> the hash of the state that it ended with, and that state.
+        kept: what stages keep, by name.
+    """
+
+    checkpoints: dict[int, tuple[bytes, Arrays]] = field(default_factory=dict)
+    kept: dict[str, KeptInMemory] = field(default_factory=dict)
+
+    def find(self, state_hash: bytes) -> Arrays | None:
+        """Return the state with a hash; None if no checkpoint has it."""
+        return next((s for found, s in self.checkpoints.values() if found == state_hash), None)
+
+    def save(self, round: int, state_hash: bytes, state: Arrays, num_kept: int) -> None:
+        """Store a checkpoint, and delete all but the latest ones."""
+        self.checkpoints[round] = state_hash, state
+        for old in sorted(self.checkpoints)[:-num_kept]:
+            del self.checkpoints[old]
+
+
+class SimulatedStorage:
+    """Implements ``core.pipeline.context.Storage``, where the methods are described.
+
+    Args:
+        pause: awaited before a checkpoint is written, for the time that averaging takes.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        updates: Updates,
+        weights: StoredWeights,
+        fetch: Fetch,
+        rng: Random,
+        pause: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self.weights = weights
+        self._plan = plan
+        self._updates = updates
+        self._fetch = fetch
+        self._rng = rng
+        self._pause = pause
+
+    async def compute(self, function: Callable[[], _T], *, shield: bool = False) -> _T:
+        return function()
+
+    async def write(self, function: Callable[[], _T]) -> _T:
+        return function()
+
+    def random_bytes(self, count: int) -> bytes:
+        return self._rng.randbytes(count)
+
+    def kept(self, name: str, spec: ModelSpec) -> KeptInMemory:
+        return self.weights.kept.setdefault(name, KeptInMemory(spec))
+
+    def checkpoint(self, round: int) -> Arrays:
+        return self.weights.checkpoints[round][1]
+
+    def has_checkpoint(self, round: int) -> bool:
+        return round in self.weights.checkpoints
+
+    def save(self, round: int, state: Arrays) -> bytes:
+        """Store the state that a round ended with, and return its hash."""
+        state_hash = model_hash(self._plan.state, state)
+        self.weights.save(round, state_hash, state, self._plan.kept_checkpoints)
+        return state_hash
+
+    async def write_checkpoint(
+        self, round: int, fill: Callable[[SliceWriter], _T]
+    ) -> tuple[_T, bytes]:
+        if self._pause is not None:
+            await self._pause()
+        state, write = _empty(self._plan.state)
+        return fill(write), self.save(round, state)
+
+    async def bases(
+        self, manifests: Sequence[Manifest], *, fetch: bool
+    ) -> Mapping[UpdateId, Arrays | None]:
+        found: dict[bytes, Arrays | None] = {}
+        for manifest in manifests:
+            base_hash = manifest.header.base_hash
+            found[base_hash] = found.get(base_hash) or self.weights.find(base_hash)
+            if fetch and found[base_hash] is None:
+                found[base_hash] = await self._fetch(base_hash, [manifest.owner], False)
+        return {manifest.update: found[manifest.header.base_hash] for manifest in manifests}
+
+    async def fetch_start(
+        self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
+    ) -> Arrays | None:
+        return await self._fetch(base_hash, owners, is_patient)
+
+    def read(self, update: UpdateId, chunk: int) -> bytes:
+        return self._updates.read(update, chunk)
+
+    async def hold(
+        self, chunks: Iterable[tuple[UpdateId, int]]
+    ) -> Mapping[tuple[UpdateId, int], bytes] | None:
+        wanted = list(chunks)
+        if not all(update in self._updates.manifests for update, _ in wanted):
+            return None
+        return {(update, chunk): self.read(update, chunk) for update, chunk in wanted}
+
+    async def store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
+        self._updates.keep(manifest, [b"".join(encode(k)) for k in range(len(manifest.entries))])
+
+    async def store_averages(
+        self, manifest: Manifest, averages: Mapping[int, AveragedChunk]
+    ) -> None:
+        self._updates.keep(manifest, [bytes(averages[chunk].file) for chunk in manifest.sources])
+
+
+def _empty(spec: ModelSpec) -> tuple[dict[str, Array], SliceWriter]:
+    """Return new arrays, and a function that writes slices into them."""
+    arrays: dict[str, Array] = {
+        t.name: np.empty(t.shape, NUMPY_DTYPES[t.dtype]) for t in spec.tensors
+    }
+
+    def write(part: TensorSlice, rows: Array) -> None:
+        slice_of(arrays[spec.tensors[part.tensor].name], part)[...] = rows
+
+    return arrays, write
+
+
+@dataclass
+class FunctionRanker:
+    """A ``Ranker`` that calls a function with the trained weights and the last delivered ones."""
+
+    rank: Callable[[Arrays, LastDelivered], list[int]]
+    method: str = "simulated"
+
+    def ranks(
+        self, round: int, arrays: Arrays, last: LastDelivered, start: Callable[[], Arrays]
+    ) -> list[int]:
+        return self.rank(arrays, last)
+
+    def skip(self, round: int) -> None:
+        pass
+
+    def observe(self, round: int, loss: float | None) -> str | None:
+        return None
