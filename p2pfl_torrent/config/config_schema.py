@@ -308,7 +308,7 @@ class FederateSection:
         -1,
         "for `secure_sums`: how many members of the allowlist may be missing from a sum; -1: "
         "fewer than a third",
-        "as in the paper; only 0, or noise, keeps a cheating member from reading an update",
+        "as in the paper; with more than 0, a cheating member can read an update by leaving it out",
         Bounds(-1, MAX_MEMBERS),
     )
     secure_range: float = shared_key(

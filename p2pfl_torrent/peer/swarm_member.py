@@ -310,7 +310,6 @@ class SwarmMember:
     ) -> ExchangeResult:
         """Share an update and merge those of all members; see ``RoundExchange.exchange``."""
         started_at = trio.current_time()
-        await self.life.prepare_exchange(has_data=num_samples != 0)
         self._resumed = None
         if self._decisions is not None:
             arrays = {**arrays, **self._decisions.tensors(metrics)}

@@ -235,12 +235,12 @@ class Arithmetic:
         start, counted = self._states[start_hash], {}
         for chunk in self._chunks:
             mean, counted[chunk] = self._mean_of(disk, close, chunk, start)
-            expected = (
-                self._values(start, chunk) if mean is None else self._stepped(chunk, start, mean)
-            )
-            is_known = mean is not None or close.averages is not None
-            if is_known and _differ(self._values(state, chunk), expected, EXACT):
-                raise WrongValues(f"the new weights of chunk {chunk} are not its average")
+            if mean is None and close.averages is None:
+                continue
+            for suffix, expected in self._stepped(chunk, start, mean).items():
+                if _differ(self._values(state, chunk, suffix), expected, EXACT):
+                    what = "moments" if suffix else "weights"
+                    raise WrongValues(f"the new {what} of chunk {chunk} are wrong")
         self._counted.setdefault((close.round, state_hash), counted)
 
     def _mean_of(
@@ -279,24 +279,30 @@ class Arithmetic:
             weights = [1.0]
         return self._combined(rows, weights, self._values(start, chunk)), set()
 
-    def _stepped(self, chunk: int, start: Arrays, mean: Vector) -> Vector:
+    def _stepped(self, chunk: int, start: Arrays, mean: Vector | None) -> dict[str, Vector]:
+        """Return a chunk's new weights and moments, by the suffix of their tensors' names."""
         optimizer, before = self._plan.aggregator.optimizer, self._values(start, chunk)
-        if optimizer is None:
-            return mean
+        if optimizer is None or mean is None:
+            return {"": before if mean is None else mean}
         assert optimizer.kind == "fedadam"
         change, (b1, b2) = mean - before, (optimizer.beta1, optimizer.beta2)
         m = b1 * self._values(start, chunk, ":m") + (1 - b1) * change
         v = b2 * self._values(start, chunk, ":v") + (1 - b2) * change**2
-        return before + optimizer.learning_rate * m / (np.sqrt(v) + optimizer.tau)
+        step = optimizer.learning_rate * m / (np.sqrt(v) + optimizer.tau)
+        return {"": before + step, ":m": m, ":v": v}
 
     # --- settle ------------------------------------------------------------------------------
 
-    def keeps_what_has_not_counted(self, peer: PeerId, result: ExchangeResult) -> None:
+    def keeps_what_has_not_counted(
+        self, peer: PeerId, result: ExchangeResult, *, has_lied: bool
+    ) -> None:
         """A peer adds a change to its model only if the averages lack it, and then it does."""
         assert result.weights is not None
         report, state_hash = result.report, bytes.fromhex(result.report.model_hash)
         weights, common = self._all(result.weights), self._all(self._states[state_hash])
         self._models[peer].settled = _flat(weights)
+        if has_lied:
+            return  # it may have signed two updates
         update = self._own.get((peer, report.round))
         counted = self._counted.get((report.round, state_hash))
         is_common = report.next_round > self._plan.terms.rounds.total

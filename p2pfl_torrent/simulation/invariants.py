@@ -281,7 +281,8 @@ class Invariants:
                     process, f"the model already contained {owner}'s update of round {round}"
                 )
         merged = {contribution.manifest.update for contribution in close.contributions}
-        self.merged_updates.setdefault(model, contained | merged)
+        if model != start:  # a round with too few updates leaves the model as it was
+            self.merged_updates.setdefault(model, contained | merged)
 
     def waits_before_it_ends_alone(self, process: SimulatedProcess, seconds: float) -> None:
         """No peer finishes the run alone before it has waited for the others."""

@@ -124,7 +124,6 @@ class VirtualPeer:
             trained = self._trained(model, user_rounds.round)
             checker.model_trained(process, trained)
             self._called_at = self.now()
-            await life.prepare_exchange(has_data=True)
             weight = 10 + process.number
             result = await user_rounds.exchange(trained, weight, {}, self._called_at)
             model = result.weights or trained

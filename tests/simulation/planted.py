@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
@@ -18,7 +18,11 @@ from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.sync_scheduler import SyncScheduler
-from p2pfl_torrent.core.model import aggregation
+from p2pfl_torrent.core.model import aggregation, averaging
+from p2pfl_torrent.core.model.codecs.int8 import Int8
+from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer
+from p2pfl_torrent.core.pipeline import jobs, overlapped_rounds, settle
+from p2pfl_torrent.core.privacy import private_change
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.rounds.inbox import Inbox
@@ -32,6 +36,7 @@ from p2pfl_torrent.simulation.seed_runner import run
 from p2pfl_torrent.simulation.simulated_run import Case, Result
 
 PEERS, ROUNDS = 5, 3
+REDUCE = {"federate.mode": "reduce"}
 
 
 @dataclass(frozen=True)
@@ -43,6 +48,7 @@ class Bug:
         seed: the first seed that finds it.
         where: class or module, and name, of the function that is replaced.
         mistake: given the right function, returns the wrong one.
+        settings: with which the stage runs.
     """
 
     name: str
@@ -50,6 +56,7 @@ class Bug:
     seed: int
     where: tuple[Any, str]
     mistake: Callable[[Any], Any]
+    settings: Mapping[str, Any] = field(default_factory=dict)
 
     def run(self, seed: int) -> Result:
         """Run a seed with the bug."""
@@ -58,7 +65,7 @@ class Bug:
             with patch.object(
                 aggregation, "_check_sources"
             ):  # it would find one of the bugs itself
-                return run(Case(self.scenario, PEERS, ROUNDS, seed))
+                return run(Case(self.scenario, PEERS, ROUNDS, seed, changes=self.settings))
 
 
 def _keep_dead_members(right: Any) -> Any:
@@ -116,6 +123,10 @@ def _forget_takeover(right: Any) -> Any:
     return begin
 
 
+def _coarse(steps: Any, scales: Any) -> Any:
+    return [steps // 8 * 8, scales]
+
+
 BUGS = (
     Bug("blocks are not verified", "poison", 1, (Downloader, "_bad_block"),
         lambda right: lambda self, manifest, request, data: None),
@@ -157,6 +168,32 @@ BUGS = (
         (Lifecycle, "_earlier_update"), lambda right: lambda self: None),
     Bug("catching up: updates in the fetched weights are merged again", "churn", 0,
         (Lifecycle, "begin"), _forget_takeover),
+    Bug("change: with overlap, the training during an exchange is dropped", "calm", 0,
+        (overlapped_rounds, "apply_delayed_average"),
+        lambda right: lambda spec, aggregate, start, trained: right(spec, aggregate, start, start),
+        {"federate.overlap": True}),
+    Bug("protect: the noise is half as strong", "calm", 0, (private_change, "standard_normal"),
+        lambda right: lambda count, random: right(count, random) / 2,
+        {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}),
+    Bug("encode: int8 rounds down to every eighth step", "calm", 0, (Int8, "encode"),
+        lambda right: lambda self, *arguments: _coarse(*right(self, *arguments)),
+        {"chunk.compression": "int8"}),
+    Bug("combine: all updates have the same weight", "calm", 0,
+        (averaging, "weighted_mean_float64"),
+        lambda right: lambda tiles, *buffers: right([(1.0, each) for _, each in tiles], *buffers)),
+    Bug("encode the average: it is a tenth too large", "calm", 0, (jobs, "encode_average"),
+        lambda right: lambda layout, chunk, slices, start:
+            right(layout, chunk, slices and [1.1 * each for each in slices], start),
+        {**REDUCE, "chunk.compression": "int8"}),
+    Bug("step: the first moment is forgotten", "calm", 0, (ServerOptimizer, "step"),
+        lambda right: lambda self, start, mean, m, *rest: right(self, start, mean, 0 * m, *rest),
+        {"federate.aggregator": "fedadam"}),
+    Bug("settle: a change that has counted is kept", "calm", 0, (settle, "counted_chunks"),
+        lambda right: lambda context, round, close: (), REDUCE),
+    Bug("settle: a change that has not counted is dropped", "slow", 0, (settle, "_add_missed"),
+        lambda right: lambda context, update, chunks, start, aggregate: aggregate, REDUCE),
+    Bug("settle: what topk left out is forgotten", "calm", 0, (settle.Unsent, "load_before"),
+        lambda right: lambda self, round: None, {"chunk.compression": "topk"}),
 )  # fmt: skip
 
 

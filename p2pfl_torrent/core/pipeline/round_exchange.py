@@ -173,6 +173,7 @@ class RoundExchange:
             The result, where it is known at once since there are too few members; None otherwise.
         """
         if self._pending is None:
+            await self.life.prepare_exchange(has_data=num_samples != 0)
             self._pending = await self._publish_update(arrays, num_samples, began)
         ranker = self.context.ranker
         if (why := ranker.observe(self.round, metrics.get("loss"))) is not None:

@@ -4,10 +4,10 @@ The way of a chunk (docs/specs/reduce.md):
 
 1. ``committees``: four members are responsible for it. The first of them is its *lead*.
 2. ``duties``: the lead fetches this chunk of every update, and signs the average.
-3. ``check_sums``: the next member of the committee checks the average, and signs it too.
+3. ``core.pipeline.check_sums``: the next member checks the average, and signs it too.
 4. ``tally``: two signatures *confirm* an average. Every peer then fetches it.
 
 If a member dies, is silent or signs a wrong average, the next one of the committee does its work.
-``core.routes`` connects these parts with the chunk transfer, and ``jobs`` does the arithmetic.
+``core.routes`` connects these parts with the transfer; ``core.pipeline.jobs`` does the arithmetic.
 Large swarms do all this twice, in groups and then between them: see ``totals``.
 """
