@@ -84,7 +84,7 @@ RULES = {
     "statistics": may_import("core", "msgspec"),
     "runlog": may_import("core statistics", "msgspec"),
     "metrics": may_import("core", "prometheus_client"),
-    "peer": may_import(f"{BELOW_PEER} wording", f"{TRIO} multiaddr numpy msgspec"),
+    "peer": may_import(f"{BELOW_PEER} progress wording", f"{TRIO} multiaddr numpy msgspec"),
     "integrations": may_import("config core learning peer", "transformers lightning"),
     "fleetlog": may_import("core runlog", "msgspec"),
     "version": may_import(),

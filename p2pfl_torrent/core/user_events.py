@@ -349,6 +349,10 @@ class PeerStatistics:
             encryption and control messages.
         unreachable: members that this peer cannot dial, and that cannot dial it, for lack of a
             relay.
+        mode: the swarm's ``federate.mode``; empty in logs of older versions.
+        waiting_for: members whose updates the round needs, and that have not published them.
+        bytes_verified, bytes_announced: the two parts of ``completeness``. In the mode ``reduce``
+            they count the round's averages, before compression.
     """
 
     peer: PeerId
@@ -374,6 +378,17 @@ class PeerStatistics:
     bytes_relayed_down: int = 0
     bytes_relayed_up: int = 0
     unreachable: tuple[PeerId, ...] = ()
+    mode: str = ""
+    waiting_for: tuple[PeerId, ...] = ()
+    bytes_verified: int = 0
+    bytes_announced: int = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether some members have not published their updates, and no other chunk is missing."""
+        is_missing = any("." in each.chunks or "+" in each.chunks for each in self.progress)
+        has_averages = self.mode == "reduce" and self.bytes_verified > 0
+        return bool(self.waiting_for) and not is_missing and not has_averages
 
 
 @dataclass(frozen=True, slots=True)
@@ -385,12 +400,16 @@ class Joined:
         peer: this peer's id.
         round: the swarm's round at that time; 0 before the first.
         members: number of members known at that time, this peer included.
+        mode: the swarm's ``federate.mode``; empty in logs of older versions.
+        settings: this peer's settings for training and exchange that differ from the defaults.
     """
 
     swarm: str
     peer: PeerId
     round: int
     members: int
+    mode: str = ""
+    settings: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)

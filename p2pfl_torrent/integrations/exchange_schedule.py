@@ -16,6 +16,8 @@ from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.user_warnings import warn_user
 
+PEER_OPTIONS = ("evaluate", "calibration", "on_address", "show_progress")
+
 
 @dataclass(frozen=True, slots=True)
 class Training:
@@ -70,7 +72,7 @@ class ExchangeSchedule:
             raise ConfigError(f"The callback got {quoted(peer)}: give it a PeerConfig or a Peer.")
         self._options = dict(options or {})
         for name in self._options:
-            if not self._joins or name not in ("evaluate", "calibration", "on_address"):
+            if not self._joins or name not in PEER_OPTIONS:
                 raise ConfigError(
                     f"This callback takes no {name}: give it to a Peer, and pass that."
                 )

@@ -30,7 +30,8 @@ class HuggingFaceCallback(TrainerCallback):
             peer that has joined.
         steps_per_round: optimizer steps per round; None for an epoch.
         num_samples: the update's weight in the average; None for the size of the training set.
-        options: with a configuration: ``on_address``, ``evaluate`` and ``calibration`` of ``Peer``.
+        options: with a configuration: ``on_address``, ``show_progress``, ``evaluate`` and
+            ``calibration`` of ``Peer``.
 
     Attributes:
         reports: the reports of all rounds so far.

@@ -20,6 +20,7 @@ from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_step
 from p2pfl_torrent.peer.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
 
 
 class AsyncPeer:
@@ -58,6 +59,7 @@ class AsyncPeer:
         gradients: GradientStats | None = None,
         controls: Scaffold | None = None,
         on_address: Callable[[str], object] | None = None,
+        show_progress: bool = False,
     ) -> None:
         config = config.checked()
         feed = EventFeed()
@@ -80,11 +82,15 @@ class AsyncPeer:
             feed,
         )
         self._stack = AsyncExitStack()
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._output = ProgressOutput(self._node, lambda: self._token, is_on=show_progress)
 
     async def __aenter__(self) -> AsyncPeer:
+        self._token = trio.lowlevel.current_trio_token()
         await self._stack.__aenter__()
         try:
-            await self._stack.enter_async_context(open_node(self._node))
+            with self._output.shown(JOINING):
+                await self._stack.enter_async_context(open_node(self._node))
             node = self._node
             await trio.to_thread.run_sync(
                 self._model.begin, node.round, node.start_weights(), node.own_controls()
@@ -102,7 +108,8 @@ class AsyncPeer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool | None:
-        result = await self._stack.__aexit__(kind, error, trace)
+        with self._output.shown(LEAVING if kind is None else ""):
+            result = await self._stack.__aexit__(kind, error, trace)
         if self._node.final_weights is not None:
             end = partial(self._model.end, self._node.final_weights, has_failed=kind is not None)
             with trio.CancelScope(shield=True):
@@ -136,12 +143,14 @@ class AsyncPeer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = await trio.to_thread.run_sync(self._model.score)
         arrays = await trio.to_thread.run_sync(self._model.arrays)
-        result = await self._node.exchange(arrays, samples, values)
+        with self._output.shown(EXCHANGING):
+            result = await self._node.exchange(arrays, samples, values)
         finished = partial(trio.from_thread.run_sync, self._node.finished)
         with trio.CancelScope(shield=True):  # the next round has begun: the model needs its start
             report = await trio.to_thread.run_sync(
                 self._model.apply_result, result, before, finished
             )
+        self._output.show_round(report)
         self._node.feed.warnings.issue()
         return report
 

@@ -23,6 +23,7 @@ from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_step
 from p2pfl_torrent.peer.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
 
 T = TypeVar("T")
 
@@ -61,6 +62,8 @@ class Peer:
         on_address: called with each multiaddr of this peer as soon as it listens, for example
             ``print``. Joining waits for other peers, which may need this address. It is called in
             the network's thread.
+        show_progress: show what the peer waits for, a bar for downloads, and a line for each round,
+            on standard error or in the notebook. A file or pipe gets plain lines.
 
     Raises:
         ConfigError: the configuration does not fit the arguments.
@@ -77,6 +80,7 @@ class Peer:
         gradients: GradientStats | None = None,
         controls: Scaffold | None = None,
         on_address: Callable[[str], object] | None = None,
+        show_progress: bool = False,
     ) -> None:
         config = config.checked()
         feed = EventFeed()
@@ -108,6 +112,7 @@ class Peer:
         self._scope = trio.CancelScope()
         self._error: BaseException | None = None
         self._progress_at = 0.0
+        self._output = ProgressOutput(self._node, lambda: self._token, is_on=show_progress)
 
     def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
         return LocalModel(config, model, **options)
@@ -192,8 +197,9 @@ class Peer:
             self._is_ending = True  # in case the thread did start
             raise
         try:
-            while not self._ready.wait(SIGNAL_LATENCY):
-                self._issue_warnings()  # joining can take a day
+            with self._output.shown(JOINING):
+                while not self._ready.wait(SIGNAL_LATENCY):
+                    self._issue_warnings()  # joining can take a day
             if self._error is None:
                 node = self._node
                 self._model.begin(node.round, node.start_weights(), node.own_controls())
@@ -214,7 +220,8 @@ class Peer:
     ) -> None:
         try:
             # After an error leave at once; otherwise upload first what the neighbours still need.
-            self._end(self._stop.set if kind is None else self._scope.cancel)
+            with self._output.shown(LEAVING if kind is None else ""):
+                self._end(self._stop.set if kind is None else self._scope.cancel)
         except BaseException:  # Ctrl-C during these uploads
             self._end(self._scope.cancel)
             raise
@@ -291,10 +298,12 @@ class Peer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = self._model.score()
         arrays = self._model.arrays()
-        result = self._call(self._node.exchange, arrays, samples, values)
+        with self._output.shown(EXCHANGING):
+            result = self._call(self._node.exchange, arrays, samples, values)
         report = self._model.apply_result(
             result, before, partial(self._call_soon, self._node.finished)
         )
+        self._output.show_round(report)
         self._issue_warnings()
         return report
 

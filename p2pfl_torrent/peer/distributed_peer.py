@@ -49,6 +49,7 @@ class DistributedPeer:
         optimizer: Optimizer | None = None,
         calibration: Iterable[Any] | None = None,
         on_address: Callable[[str], object] | None = None,
+        show_progress: bool = False,
     ) -> None:
         self._config, self._model = config.checked(), model
         self._peer: Peer  # at rank 0 only
@@ -65,6 +66,7 @@ class DistributedPeer:
                 optimizer=optimizer,
                 calibration=calibration,
                 on_address=on_address,
+                show_progress=show_progress,
             )
 
         with self._closed_on_error():

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from heapq import nlargest
+from operator import attrgetter
 
+from p2pfl_torrent.config import PeerConfig, list_keys
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
@@ -17,6 +19,19 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.exchange.edges import Edge
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+
+# Reports are passed on, so they get no addresses, paths or credentials.
+REPORTED_SECTIONS = ("federate.", "topology.", "bittorrent.", "chunk.", "privacy.")
+
+
+def changed_settings(config: PeerConfig) -> dict[str, str]:
+    """Return the settings for training and exchange that differ from their defaults."""
+    default = PeerConfig()
+    paths = (key.path for key in list_keys() if key.path.startswith(REPORTED_SECTIONS))
+    values = {path: attrgetter(path)(config) for path in paths}
+    return {
+        path: str(value) for path, value in values.items() if value != attrgetter(path)(default)
+    }
 
 
 def take_statistics(
@@ -65,6 +80,14 @@ def take_statistics(
         bytes_relayed_down=relayed[0],
         bytes_relayed_up=relayed[1],
         unreachable=tuple(sorted(unreachable)),
+        mode=machine.state.agreed.mode,
+        waiting_for=tuple(
+            peer
+            for peer in progress.waiting_for
+            if peer != machine.local and machine.registry.find(peer, machine.round) is None
+        ),
+        bytes_verified=progress.bytes_verified,
+        bytes_announced=progress.bytes_announced,
     )
 
 

@@ -45,7 +45,7 @@ from p2pfl_torrent.peer.peer_storage import PeerStorage
 from p2pfl_torrent.peer.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.round_warnings import round_warnings
 from p2pfl_torrent.peer.secure_sums import SecureSums
-from p2pfl_torrent.peer.snapshot import take_statistics
+from p2pfl_torrent.peer.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.start_weights import check_start_weights
 from p2pfl_torrent.peer.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.swarm_connection import SwarmConnection
@@ -212,7 +212,8 @@ class SwarmMember:
         if self._swarm.via is not None:
             connection.membership.record_received(self._swarm.statements, self._swarm.via)
         num_members = len(connection.neighbourhood.members) + 1
-        local.feed.emit(Joined(self.genesis.swarm_id.hex(), local.id, 0, num_members))
+        about = self.genesis.terms.mode, changed_settings(local.config)
+        local.feed.emit(Joined(self.genesis.swarm_id.hex(), local.id, 0, num_members, *about))
         own, damage = await self.runtime.load_own_state()
         if own is not None and self._decisions is not None:
             self._decisions.follow(own.round - 1)

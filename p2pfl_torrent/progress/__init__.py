@@ -17,4 +17,9 @@ frame                                               arranges the parts that fit
 display                                             redraws it, or prints plain lines
 follower                                            updates it from a run directory
 result_tables                                       the tables at the end of a run
+
+``show_progress`` of a peer, which must not import Rich:
+
+peer_progress   what the peer waits for, and the results of its rounds
+status_line     prints them in a terminal, notebook or file
 """

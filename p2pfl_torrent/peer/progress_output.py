@@ -1,0 +1,84 @@
+"""Shows a peer's progress while the user's program waits for it: ``show_progress``."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+import trio
+
+from p2pfl_torrent.core.user_events import PeerStatistics, RoundFinished, RoundReport
+from p2pfl_torrent.peer.node import Node
+from p2pfl_torrent.progress.peer_progress import PeerProgress
+from p2pfl_torrent.progress.status_line import open_status_line
+
+INTERVAL = 0.25  # seconds between two updates of the status
+
+JOINING = "looks for the swarm"
+EXCHANGING = "shares its update"
+LEAVING = "uploads what the other members still need"
+
+
+class ProgressOutput:
+    """Prints only inside ``shown``, so that the program's own bars have the terminal otherwise.
+
+    Args:
+        token: returns the token of the node's trio run; None before that has begun.
+    """
+
+    def __init__(
+        self, node: Node, token: Callable[[], trio.lowlevel.TrioToken | None], *, is_on: bool
+    ) -> None:
+        self._node, self._token = node, token
+        self._events = node.feed.subscribe() if is_on else None
+        self._reported: set[str] = set()
+        self._snapshot: PeerStatistics | None = None
+
+    @contextmanager
+    def shown(self, activity: str) -> Iterator[None]:
+        """Show the progress during the block, from a thread: a slow terminal must delay no peer."""
+        if self._events is None:
+            yield
+            return
+        stop, began = threading.Lock(), time.monotonic()  # unlike an Event, a lock survives Ctrl-C
+        stop.acquire()
+        self._snapshot = None
+
+        def run(progress: PeerProgress) -> None:
+            while not stop.acquire(timeout=INTERVAL):
+                self._handle_events(progress, time.monotonic() - began)
+                if self._node.addrs:  # ``on_address`` prints first
+                    progress.show_status(self._snapshot, time.monotonic() - began)
+                if activity == EXCHANGING and (token := self._token()) is not None:
+                    with suppress(trio.RunFinishedError):
+                        # Without waiting: trio's thread may be waiting for the end of this one.
+                        token.run_sync_soon(self._take_snapshot, idempotent=True)
+            self._handle_events(progress, time.monotonic() - began)
+
+        with open_status_line() as line:
+            progress = PeerProgress(line, activity, self._reported)
+            thread = threading.Thread(target=run, args=(progress,), name="progress", daemon=True)
+            try:
+                thread.start()
+                yield
+            finally:
+                stop.release()
+                if thread.is_alive():
+                    thread.join()
+
+    def show_round(self, report: RoundReport) -> None:
+        """Print the line of a round now; its event may reach the feed only later."""
+        if self._events is not None:
+            with open_status_line() as line:
+                progress = PeerProgress(line, "", self._reported)
+                self._handle_events(progress, 0.0)
+                progress.handle_event(RoundFinished(report), 0.0)
+
+    def _handle_events(self, progress: PeerProgress, seconds: float) -> None:
+        for event in self._events.drain() if self._events is not None else ():
+            progress.handle_event(event, seconds)
+
+    def _take_snapshot(self) -> None:
+        self._snapshot = self._node.snapshot()

@@ -1,0 +1,104 @@
+"""Describes what the peer in a user's program waits for, and the results of its rounds."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from p2pfl_torrent import statistics as events
+from p2pfl_torrent.fleetlog.run_history import short_id
+from p2pfl_torrent.progress.event_text import describe_event, describe_round
+from p2pfl_torrent.progress.status_line import StatusLine
+from p2pfl_torrent.wording import counted, duration, rate, size
+
+BAR_WIDTH = 16  # columns
+WINDOW = 10.0  # seconds of progress from which the remaining time is estimated
+
+PRINTED = (
+    events.Joined, events.ReachabilityChanged, events.StorageChanged, events.BlockRefused,
+    events.UpdateRefused, events.AverageRejected, events.PeerDropped,
+)  # fmt: skip
+"""Events that always get a line. Python itself prints warnings and errors."""
+
+
+class PeerProgress:
+    """Shows a peer's events and statistics during one call of the user's program.
+
+    Args:
+        idle: the status while no event or snapshot gives a better one.
+        reported: the lines of the rounds that earlier calls have printed; this call adds its own.
+    """
+
+    def __init__(self, line: StatusLine, idle: str, reported: set[str]) -> None:
+        self._line, self._idle, self._reported = line, idle, reported
+        self._wait: events.WaitingForMembers | events.StateProgress | None = None
+        self._wait_began = 0.0
+        self._verified: deque[tuple[float, int]] = deque()
+
+    def handle_event(self, event: events.PeerEvent, seconds: float) -> None:
+        """Process an event, ``seconds`` after the call began."""
+        is_printed = isinstance(event, PRINTED)
+        match event:
+            case events.WaitingForMembers():
+                self._wait, self._wait_began = event, seconds
+                is_printed = bool(event.advice) or not self._line.is_live
+            case events.StateProgress():
+                self._wait = event
+            case events.RoundStarted():
+                self._wait = None
+            case events.RoundFinished() if not event.report.underway:
+                text = describe_round(event.report, short_id)
+                if text not in self._reported:
+                    self._reported.add(text)
+                    self._line.print(text)
+            case events.MemberChanged():
+                is_printed = event.change in ("dead", "returned")
+            case events.EdgeChanged():
+                is_printed = event.change == "unreachable"
+        if is_printed:
+            self._line.print(describe_event(event, short_id) or "")
+
+    def show_status(self, snapshot: events.PeerStatistics | None, seconds: float) -> None:
+        """Show what the peer waits for, ``seconds`` after the call began."""
+        wait = self._wait
+        if isinstance(wait, events.WaitingForMembers) and snapshot is not None:
+            wait = wait if len(snapshot.members) < wait.wanted else None
+        if isinstance(wait, events.StateProgress):
+            speed = wait.done / wait.seconds if wait.seconds else 0.0
+            bar = self._bar(wait.done, wait.total, speed, speed)
+            status = f"downloads the model ({size(wait.total)}) {bar}"
+        elif wait is not None:
+            left = max(0, round(wait.in_seconds - (seconds - self._wait_began)))
+            now = events.WaitingForMembers(wait.members, wait.wanted, left)
+            status = (describe_event(now, short_id) or "") if self._line.is_live else ""
+        elif snapshot is not None and snapshot.phase in ("exchanging", "aggregating"):
+            status = f"round {snapshot.round}: {self._describe_exchange(snapshot, seconds)}"
+        else:
+            status = self._idle
+        self._line.show(status, seconds)
+
+    def _describe_exchange(self, snapshot: events.PeerStatistics, seconds: float) -> str:
+        if snapshot.phase == "aggregating":
+            return "computes the next model"
+        done, total = snapshot.bytes_verified, snapshot.bytes_announced
+        self._verified.append((seconds, done))
+        while self._verified[0][0] < seconds - WINDOW:
+            self._verified.popleft()
+        training = counted(len(snapshot.waiting_for), "member")
+        if snapshot.is_waiting:
+            deadline = snapshot.deadline_in
+            limit = "" if deadline is None else f" up to {duration(max(1, round(deadline)))}"
+            return f"waits{limit} for {training} to finish training"
+        then, before = self._verified[0]
+        # Not the links' rate: in the mode reduce, they also carry what this peer averages.
+        speed = (done - before) / (seconds - then) if seconds > then else 0.0
+        bar = self._bar(done, total, sum(each.rate_down for each in snapshot.neighbours), speed)
+        what = "averages" if snapshot.mode == "reduce" else "updates"
+        return f"{what} {bar}{f', {training} training' if snapshot.waiting_for else ''}"
+
+    def _bar(self, done: int, total: int, link_rate: float, speed: float) -> str:
+        """Draw a bar with the share, the rate, and the time that the rest takes at ``speed``."""
+        parts = [f"{100 * done // max(1, total)}%", rate(link_rate)]
+        if speed > 0 and done < total:
+            parts.append(f"{duration(max(1, round((total - done) / speed)))} left")
+        bar = f"{self._line.glyphs.bar(done, total, BAR_WIDTH)} " if self._line.is_live else ""
+        return bar + ", ".join(part for part in parts if part != "-")

@@ -1,0 +1,144 @@
+"""``show_progress``: what a peer shows in the terminal, notebook or log of the user's program."""
+
+import io
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+import trio
+from torch import nn
+from tqdm import tqdm
+
+from p2pfl_torrent import AsyncPeer, Peer, PeerConfig
+from p2pfl_torrent.progress.peer_progress import PeerProgress
+from p2pfl_torrent.progress.status_line import StatusLine, open_status_line
+from p2pfl_torrent.statistics import RoundFinished, StateProgress, WaitingForMembers
+from tests.progress.swarms import IDS, report, snapshot
+
+
+class Terminal(io.StringIO):
+    encoding = "utf-8"
+
+    def isatty(self):
+        return True
+
+
+class Notebook(io.StringIO):
+    __module__ = "ipykernel.iostream"
+
+
+def screen(stream):
+    """Return the lines as they look after all carriage returns."""
+    lines = []
+    for written in stream.getvalue().split("\n"):
+        line = ""
+        for part in written.split("\r"):
+            line = part + line[len(part) :]
+        lines.append(line.rstrip())
+    return lines
+
+
+def shown_on(stream):
+    return PeerProgress(StatusLine(stream), "idle", set())
+
+
+def exchanging(done, **values):
+    return replace(snapshot(0), bytes_verified=done, bytes_announced=100, **values)
+
+
+@pytest.fixture(autouse=True)
+def _capable_terminal(monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+
+
+@pytest.mark.parametrize("kind", [Terminal, Notebook])
+def test_the_wait_for_members_counts_down_in_one_line(kind):
+    progress = shown_on(stream := kind())
+    progress.handle_event(WaitingForMembers(1, 3, 100.0), 0.0)
+    progress.show_status(None, 0.0)
+    progress.show_status(None, 40.0)
+    assert screen(stream) == ["waits up to 60 s for 2 more members: 1 of 3 are here"]
+
+
+def test_a_download_has_a_bar_with_rate_and_remaining_time():
+    progress = shown_on(stream := Terminal())
+    progress.handle_event(StateProgress(10_000_000, 40_000_000, (), 5.0), 5.0)
+    progress.show_status(None, 5.0)
+    assert screen(stream) == [
+        "downloads the model (40.0 MB) ━━━━╌╌╌╌╌╌╌╌╌╌╌╌ 25%, 2.0 MB/s, 15 s left"
+    ]
+
+
+@pytest.mark.parametrize(("mode", "what"), [("swarm", "updates"), ("reduce", "averages")])
+def test_the_bar_of_an_exchange_gives_way_to_the_line_of_its_round(mode, what):
+    progress = shown_on(stream := Terminal())
+    progress.show_status(exchanging(30, mode=mode), 1.0)
+    progress.show_status(exchanging(50, mode=mode), 3.0)
+    assert screen(stream) == [f"round 2: {what} ━━━━━━━━╌╌╌╌╌╌╌╌ 50%, 3.8 MB/s, 5 s left"]
+    for _ in range(2):
+        progress.handle_event(RoundFinished(report(2)), 4.0)
+    assert [line[:16] for line in screen(stream)] == ["round 2 finished", ""]
+
+
+def test_waiting_for_slow_trainers_is_not_shown_as_a_download():
+    shown_on(stream := Terminal()).show_status(
+        exchanging(100, progress=(), waiting_for=(IDS[1],)), 1.0
+    )
+    assert screen(stream) == ["round 2: waits up to 42 s for 1 member to finish training"]
+
+
+def test_a_file_gets_few_plain_lines():
+    progress = shown_on(stream := io.StringIO())
+    for second in range(70):
+        progress.show_status(exchanging(second), second)
+    assert stream.getvalue() == (
+        "round 2: updates 30%, 3.8 MB/s, 70 s left\nround 2: updates 60%, 3.8 MB/s, 40 s left\n"
+    )
+
+
+def test_a_closed_stream_does_not_stop_the_program():
+    (stream := io.StringIO()).close()
+    shown_on(stream).handle_event(RoundFinished(report(2)), 0.0)
+
+
+def test_a_bar_of_tqdm_returns_below_the_lines(monkeypatch):
+    monkeypatch.setattr(sys, "stderr", stream := Terminal())
+    monkeypatch.setattr(tqdm, "monitor_interval", 0)
+    with tqdm(total=2, bar_format="a long bar of the trainer"):
+        with open_status_line() as line:
+            line.print("round 1")
+            line.show("waits", 0.0)
+            assert screen(stream) == ["round 1", "waits"]
+        assert screen(stream) == ["round 1", "a long bar of the trainer"]
+
+
+def run_blocking(config, **options):
+    with Peer(config, nn.Linear(2, 2), **options) as peer:
+        for _ in peer.rounds():
+            peer.exchange(1)
+
+
+def run_async(config, **options):
+    async def main():
+        async with AsyncPeer(config, nn.Linear(2, 2), **options) as peer:
+            async for _ in peer.rounds():
+                await peer.exchange(1)
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("run", [run_blocking, run_async])
+def test_a_peer_prints_each_round_once_and_only_on_request(run, capsys):
+    config = PeerConfig().with_values(bittorrent__enable=False, federate__total_round_num=2)
+    run(config)
+    assert capsys.readouterr() == ("", "")
+    run(config, show_progress=True)
+    out, err = capsys.readouterr()
+    assert [line[:7] for line in err.splitlines()] == ["joined ", "round 1", "round 2"]
+    assert not out
+
+
+def test_it_does_not_import_rich():
+    code = "import sys, p2pfl_torrent.progress.peer_progress; sys.exit('rich' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
