@@ -89,6 +89,7 @@ KRUM = MEDIAN.replace("fedmedian", "krum")
         ("bittorrent: {timout: 3}", "timout is not a key; did you mean bittorrent.timeout?"),
         ("num_chunks: 3", "num_chunks is not a key; did you mean chunk.num_chunks?"),
         ("federat: {}", "federat is not a key"),
+        ("chunk: {zstd: 3}", "did you mean chunk.zstd_level?"),
         ("topology: {timeouts: 3}", "did you mean topology.timeout?"),
         ("{1: 2}", "1 is not a key"),
         ("bittorrent: {timeout: soon}", "bittorrent.timeout must be a number, not 'soon'."),

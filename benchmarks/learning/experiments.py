@@ -95,6 +95,8 @@ SETTINGS = (
     *(replace(REAL_MODEL, compression=codec) for codec in ("fp16", "bf16", "int8")),
     replace(REAL_MODEL, compression="int8", delta=True),
     replace(REAL_MODEL, compression="topk", topk_share=0.1),
+    replace(REAL_MODEL, mode="reduce"),
+    replace(REAL_MODEL, mode="reduce", compression="int8"),
     *(
         replace(REAL_MODEL, fraction=0.7, fill=fill, fill_decay=0.7)
         for fill in ("last", "recycle", "renormalise", "round_start")
@@ -193,7 +195,7 @@ EXPERIMENTS = {
         conditions=[replace(way, task=task) for task in ("digits", "text") for way in SETTINGS],
         varied=(
             *("task", "compression", "delta", "fraction", "fill", "aggregator", "clip_norm"),
-            "plain_lr",
+            *("plain_lr", "mode"),
         ),
         baseline=REAL_MODEL,
         within=("task", "plain_lr"),

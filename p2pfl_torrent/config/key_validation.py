@@ -96,6 +96,7 @@ def _unknown_key(root: type[Any], path: str) -> str:
         beside = sorted({key.partition(".")[0] for key in known})
     close = [key for key, names in _OTHER_NAMES.items() if name.replace("-", "_") in names.split()]
     close = close or _similar(name, beside, 0.7) or _similar(name, known, 0.75)
+    close = close or [key for key in beside if key.startswith(f"{path}_")]
     close = close or ([] if parent else difflib.get_close_matches(path, known, n=1, cutoff=0.6))
     hint = f"did you mean {close[0]}?" if close else "see docs/reference/configuration.md."
     return f"{shorten(path)} is not a key; {hint}"
