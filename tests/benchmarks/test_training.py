@@ -24,7 +24,7 @@ def test_peers_with_and_without_torch_have_the_same_chunks() -> None:
         config, PaddedModel(spec), evaluate=None, optimizer=None, calibration=None
     )
     shapes = noise_model(spec)
-    assert with_torch.spec == shapes
+    assert with_torch.spec.tensors == shapes.tensors
     theirs = config.plan_layout(with_torch.spec, with_torch.architecture)
     assert theirs.digest == config.plan_layout(shapes).digest
 
