@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ast
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-from tests.import_rules import RULES, everywhere_violations, package_violations
+from tests.import_rules import RULES, everywhere_violations, imports, package_violations
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("p2pfl_torrent", "testnet", "benchmarks", "scripts", "tests")
@@ -44,6 +46,17 @@ def test_no_packages_import_each_other_in_a_circle() -> None:
 
     for name in RULES:
         below(name, ())
+
+
+def test_no_modules_of_the_simulation_import_each_other_in_a_circle() -> None:
+    package = ("p2pfl_torrent", "simulation")
+    graph = {
+        ".".join((*package, path.stem)): {
+            found.module for found in imports(ast.parse(path.read_text("utf-8")), package)
+        }
+        for path in ROOT.joinpath(*package).glob("*.py")
+    }
+    TopologicalSorter(graph).prepare()  # raises CycleError
 
 
 @pytest.mark.parametrize(

@@ -5,15 +5,16 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
+from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
+from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
 from p2pfl_torrent.simulation.simulated_jobs import CHEATS
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-    from p2pfl_torrent.simulation.simulated_run import SimulatedRun
+from p2pfl_torrent.simulation.simulated_links import SharedLinks
+from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 MIN_RUNNING = 3  # peers that keep running; the fault "decimate" spares only two
 FIRST_CONTACT = 2.0  # seconds after the start by which the first peers have found each other
@@ -107,6 +108,18 @@ def draw_faults(
     return sorted(faults, key=lambda fault: (fault.at, fault.kind, fault.who))
 
 
+class Run(Protocol):
+    """What faults change of a ``SimulatedRun``."""
+
+    network: FaultyNetwork
+    links: SharedLinks
+    checker: InvariantChecker
+    bootstrap_node: BootstrapNode
+
+    def add_peer(self) -> PeerId: ...
+    def start(self, peer: PeerId, *, has_disk: bool = True) -> None: ...
+
+
 class FaultInjector:
     """Injects each fault into a run at its time.
 
@@ -114,7 +127,7 @@ class FaultInjector:
         num_open: faults that have not ended, including those that have not begun.
     """
 
-    def __init__(self, run: SimulatedRun, faults: Iterable[Fault]) -> None:
+    def __init__(self, run: Run, faults: Iterable[Fault]) -> None:
         self._run = run
         self._network = run.network
         self.num_open = 0

@@ -9,23 +9,21 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.simulation.simulated_network import (
     SimulatedNetwork,
     SimulatedStream,
 )
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
 
 PING = 1.0  # seconds between two pings on a connection, as in ``ExchangeDriver``
 DIAL_TIMEOUT = 10.0  # seconds
@@ -48,6 +46,16 @@ class GossipFaults:
     max_delay: float = 0.0
 
 
+class NetworkChecker(Protocol):
+    """What a network tells its ``InvariantChecker``."""
+
+    def killed(self, process: SimulatedProcess) -> None: ...
+    def averages_signed(self, process: SimulatedProcess, manifest: Manifest) -> None: ...
+    def event_handled(
+        self, process: SimulatedProcess, effects: Collection[ev.ExchangeEffect]
+    ) -> None: ...
+
+
 class FaultyNetwork(SimulatedNetwork):
     """A network on which peers join, fail and restart by themselves.
 
@@ -60,7 +68,7 @@ class FaultyNetwork(SimulatedNetwork):
         connected: the peers to which each peer has a connection, in the order of connecting.
     """
 
-    checker: InvariantChecker
+    checker: NetworkChecker
 
     def __init__(
         self,
@@ -71,8 +79,8 @@ class FaultyNetwork(SimulatedNetwork):
     ) -> None:
         super().__init__(
             **others,
-            on_closed=lambda node, close: self.process(node.name).peer.exchange_over(close),
-            on_missed=lambda node, round: self.process(node.name).peer.exchange_over(
+            on_closed=lambda node, close: self.process(node.name).exchange_over(close),
+            on_missed=lambda node, round: self.process(node.name).exchange_over(
                 ev.MissedRound(round)
             ),
         )
@@ -161,7 +169,8 @@ class FaultyNetwork(SimulatedNetwork):
         process = self.process(node.name)
         if isinstance(event, ev.ChunksAveraged) and event.manifest is not None:
             self.checker.averages_signed(process, event.manifest)
-        process.peer.feed(event)
+        if not process.killed:
+            self.feed(process.name, event)
 
     def freeze(self, process: SimulatedProcess) -> None:
         """Stop a process as SIGSTOP does: its connections stay open."""

@@ -5,7 +5,7 @@ The module ``invariants`` says what must hold.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -62,14 +62,16 @@ class InvariantChecker:
     def started(self, process: SimulatedProcess) -> None:
         """A peer has started, or restarted."""
         self._invariants.killed_at.pop(process.name, None)
+        self._invariants.final_models.pop(process.name, None)
 
     # --- rounds ------------------------------------------------------------------------------
 
     def round_begins(self, process: SimulatedProcess, round: int) -> None:
         """A peer is about to begin a round."""
-        self._invariants.arithmetic.round_begins(*process.peer.disk.weights.checkpoints[round - 1])
+        self._invariants.arithmetic.round_begins(*process.disk.weights.checkpoints[round - 1])
         if not process.round:
-            self._invariants.begins_with_the_others(process)
+            if round <= self._invariants.terms.total:  # a finished peer only serves its model
+                self._invariants.begins_with_the_others(process)
             self._invariants.joins_the_current_round(process, round)
         self._invariants.goes_on(process, round)
         self._invariants.leaves_a_missed_round(process, round)
@@ -106,7 +108,7 @@ class InvariantChecker:
     ) -> None:
         """A peer has signed and stored an update of these weights."""
         with self._values_of(process) as values:
-            values.sends_its_update(process, process.peer.disk.weights, manifest, arrays, weight)
+            values.sends_its_update(process, process.disk.weights, manifest, arrays, weight)
 
     def averages_signed(self, process: SimulatedProcess, manifest: Manifest) -> None:
         """A peer has computed, checked or copied averages."""
@@ -151,7 +153,7 @@ class InvariantChecker:
         self._invariants.counts_what_is_young(process, close)
         self._invariants.has_the_same_bits(process, close, start, new_hash)
         self._invariants.merges_nothing_twice(process, close, new_hash)
-        _, state = process.peer.disk.weights.checkpoints[close.round]
+        _, state = process.disk.weights.checkpoints[close.round]
         with self._values_of(process) as values:
             values.merges_the_average(process, close, merged.start_hash, state, new_hash)
         self._invariants.models.setdefault(close.round, set()).add(new_hash)
@@ -210,6 +212,15 @@ class InvariantChecker:
             and process.wanted_neighbours() <= self._network.connected.get(process.name, {}).keys()
             for process in members
         )
+
+    def differing_models(self, members: Sequence[SimulatedProcess]) -> InvariantViolation | None:
+        """Return the violation if these peers do not have one final model; None if they do."""
+        try:
+            for process in members:
+                self._invariants.has_the_final_model(process, members[0])
+        except InvariantViolation as violation:
+            return violation
+        return None
 
     def unsettled(self) -> InvariantViolation | None:
         """Return an invariant that need not hold at once, and does not hold yet; None if all do."""

@@ -6,8 +6,6 @@ is also in ``docs/contributing/testing.md``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
 from p2pfl_torrent.core.peers import PeerId
@@ -18,10 +16,8 @@ from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet, WarningIssued
 from p2pfl_torrent.simulation.arithmetic import Arithmetic
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-    from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
+from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 DETECTION_SECONDS = 20.0  # within which all members that can must know that one has died
 MAX_QUEUED = 64  # waiting requests of one fetcher
@@ -90,7 +86,7 @@ class Invariants:
         has_begun = any(member.joined_round > 1 for member in others) or process.has_found_round
         if has_begun or self._reachable_rounds(process):
             return
-        needed = members_needed(self.terms, process.peer.disk.recent_members())
+        needed = members_needed(self.terms, process.disk.recent_members())
         # Some may have left again while this peer waited for its connections to them.
         present = max(process.most_members, Gathering.of(process.membership, 1).here)
         if present < needed and process.now < process.joined_at + self.terms.join_timeout:
@@ -233,7 +229,7 @@ class Invariants:
         seen: set[tuple[PeerId, int]] = set()
         for contribution in close.contributions:
             owner, round = contribution.manifest.owner, contribution.manifest.round
-            merged_in = process.peer.disk.merged_in.get(contribution.manifest.update, close.round)
+            merged_in = process.disk.merged_in.get(contribution.manifest.update, close.round)
             if merged_in != close.round or (owner, round) in seen:
                 raise self._violation(
                     process, f"{owner}'s update of round {round} was merged twice"
@@ -272,7 +268,7 @@ class Invariants:
         self, process: SimulatedProcess, close: ev.CloseRound, model: bytes
     ) -> None:
         """No late update is merged into a model that has it."""
-        start = process.peer.life.base_hash
+        start = process.life.base_hash
         contained = self.merged_updates.get(start, frozenset())
         for contribution in close.contributions:
             if contribution.manifest.update in contained:
@@ -286,7 +282,7 @@ class Invariants:
 
     def waits_before_it_ends_alone(self, process: SimulatedProcess, seconds: float) -> None:
         """No peer finishes the run alone before it has waited for the others."""
-        if seconds < process.peer.life.patience.members:
+        if seconds < process.life.patience.members:
             raise self._violation(process, f"a peer finished the run alone after {seconds:.0f} s")
 
     def converges(self, process: SimulatedProcess, round: int) -> None:
@@ -299,16 +295,15 @@ class Invariants:
 
     def goes_on(self, process: SimulatedProcess, round: int) -> None:
         """No peer repeats or loses a round that it has finished, while it keeps its disk."""
-        last = max(process.peer.disk.finished, default=0)
+        last = max(process.disk.finished, default=0)
         if round != last + 1:
             raise self._violation(process, f"a peer began round {round} after finishing {last}")
 
     def ends_with_the_others(self, process: SimulatedProcess) -> None:
         """All peers that finish the run without a warning have the same model."""
-        self.final_models.pop(process.name, None)
         is_warned = any(isinstance(event, WarningIssued) for event in process.events)
         if process.machine.route.has_common_model and not is_warned:
-            self.final_models[process.name] = process.peer.life.base_hash
+            self.final_models[process.name] = process.life.base_hash
         if len(set(self.final_models.values())) > 1:
             raise self._violation(process, "a peer finished with another model, and no warning")
 
@@ -327,3 +322,9 @@ class Invariants:
             number = self.network.unanswered_by(process.name, peer)
             if number or process.machine.picker.open_requests(peer):
                 raise self._violation(process, f"{peer} has not answered {number} requests")
+
+    def has_the_final_model(self, process: SimulatedProcess, other: SimulatedProcess) -> None:
+        """In the end, all members have one model, at the latest after all were started again."""
+        is_same = process.life.base_hash == other.life.base_hash
+        if process.machine.route.has_common_model and not is_same:
+            raise self._violation(process, f"the final model differs from that of {other.name}")

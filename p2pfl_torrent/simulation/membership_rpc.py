@@ -9,16 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.membership.member_messages import Sync, answer_sync, first_sync, second_sync
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.membership_effects import ProbeMember, SyncWith
 from p2pfl_torrent.core.peers import PeerId
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-    from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
+from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 Reply = Callable[[], None]
 """Called in the process that sent a request, when the answer arrives."""

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId, block_hashes
+from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 
 @dataclass
@@ -38,22 +35,24 @@ class SimulatedDisk:
         return [self.members[round] for round in sorted(self.members)[-RECENT_ROUNDS:]]
 
 
-def restore_updates(process: SimulatedProcess, old: SimulatedProcess) -> list[ev.Restored]:
+def restore_updates(
+    process: SimulatedNode, old: SimulatedNode, disk: SimulatedDisk
+) -> list[ev.Restored]:
     """Take over the updates of a peer's previous process, and return an event for each."""
     process.manifests, process.blocks, process.complete = old.manifests, old.blocks, old.complete
-    size = len(process.network.layout.chunks)
+    size = len(process.machine.layout.chunks)
     events = []
     for update, manifest in list(process.manifests.items()):
         held = Bitfield.from_indices(size, process.complete[update])
         blocks = {chunk: _verified_blocks(process, manifest, chunk) for chunk in range(size)}
-        merged_in = process.peer.disk.merged_in.get(update)
+        merged_in = disk.merged_in.get(update)
         events.append(ev.Restored(manifest, held, blocks, merged_in))
     return events
 
 
-def _verified_blocks(process: SimulatedProcess, manifest: Manifest, chunk: int) -> Bitfield:
+def _verified_blocks(process: SimulatedNode, manifest: Manifest, chunk: int) -> Bitfield:
     """Return the blocks of a stored chunk that match the hashes signed by the owner."""
-    size, entry = process.network.layout.block_size, manifest.entries[chunk]
+    size, entry = process.machine.layout.block_size, manifest.entries[chunk]
     hashes = block_hashes(process.read(manifest.update, chunk), size)
     verified = [
         block

@@ -10,29 +10,49 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_effects import (
     DuplicateIdentity,
     GossipStatements,
     Member,
     MembershipEffect,
+    ProbeMember,
     ReportMemberChange,
     RosterChanged,
+    SyncWith,
 )
 from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL
+from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, Neighbours
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.simulation.simulated_disk import restore_updates
+from p2pfl_torrent.simulation.coroutines import Wake, suspend
+from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk, restore_updates
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
-from p2pfl_torrent.simulation.virtual_peer import VirtualPeer
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-    from p2pfl_torrent.simulation.membership_rpc import MembershipRpc
 
 LEAVE_SECONDS = 1.0  # for which a leaving peer still runs, so that its farewell is sent
+
+
+class ProcessNetwork(Protocol):
+    """What a process needs of its ``FaultyNetwork``."""
+
+    now: float
+
+    def later(
+        self, process: SimulatedProcess, seconds: float, action: Callable[[], None]
+    ) -> None: ...
+    def feed(self, peer: PeerId, event: ev.ExchangeEvent) -> object: ...
+    def kill(self, peer: PeerId) -> None: ...
+    def overlay(self, roster: tuple[PeerId, ...], round: int) -> Neighbours: ...
+    def update_connections(self, process: SimulatedProcess) -> None: ...
+
+
+class ProcessRpc(Protocol):
+    """What a process needs of its ``MembershipRpc``."""
+
+    def gossip(self, sender: SimulatedProcess, data: bytes) -> None: ...
+    def request(self, process: SimulatedProcess, effect: ProbeMember | SyncWith) -> None: ...
 
 
 @dataclass(eq=False, kw_only=True)
@@ -40,13 +60,16 @@ class SimulatedProcess(SimulatedNode):
     """One process of a peer that finds the other members by itself.
 
     Attributes:
-        peer: the user's program.
+        life: set by the user's program when it starts.
+        outcome: how the exchange of its round has ended; None if it has not.
+        state_bytes_sent: of weights that others have downloaded.
         number: of the peer; each process of a peer has the same.
         round: that the peer trains for or exchanges; 0 before the first.
         thawed_at: when the process last continued after it was frozen, by the network's time.
         joined_at: when it began to look for members, by its own clock.
         most_members: the largest number of members it has seen.
         has_found_round: whether another member said that it is in a round.
+        has_finished: whether its program has got the final model.
         has_left: whether it has left the swarm.
         has_lied: whether a fault ever made it corrupt pieces, sign two updates or cheat.
         equivocates: whether it signs two updates for each round at the moment.
@@ -55,10 +78,13 @@ class SimulatedProcess(SimulatedNode):
         banned: peers that violated the protocol, and until when no connection to them is made.
     """
 
-    network: FaultyNetwork
-    rpc: MembershipRpc
+    network: ProcessNetwork
+    rpc: ProcessRpc
     membership: Membership
-    peer: VirtualPeer = field(init=False)
+    life: Lifecycle = field(init=False)
+    disk: SimulatedDisk = field(default_factory=SimulatedDisk)
+    outcome: ev.CloseRound | ev.MissedRound | None = None
+    state_bytes_sent: int = 0
     rng: random.Random
     number: int
     round: int = 0
@@ -67,6 +93,7 @@ class SimulatedProcess(SimulatedNode):
     joined_at: float = 0.0
     most_members: int = 0
     has_found_round: bool = False
+    has_finished: bool = False
     has_left: bool = False
     has_lied: bool = False
     equivocates: bool = False
@@ -76,6 +103,7 @@ class SimulatedProcess(SimulatedNode):
     banned: dict[PeerId, float] = field(default_factory=dict)
     _overlay_neighbours: frozenset[PeerId] = frozenset()
     _former_neighbours: set[PeerId] = field(default_factory=set)
+    _wake_on_outcome: Wake | None = None
     _is_redraw_planned: bool = False
     _drawn_at: float = float("-inf")
 
@@ -100,12 +128,29 @@ class SimulatedProcess(SimulatedNode):
 
     def restore_from(self, old: SimulatedProcess) -> None:
         """Take over the disk of the peer's previous process."""
-        self.peer.disk = old.peer.disk
-        if self.peer.disk.finished:
-            disk = self.peer.disk
+        self.disk = disk = old.disk
+        if disk.finished:
             self.network.feed(self.name, ev.Restarted(max(disk.finished) + 1, disk.merged_in))
-        for event in restore_updates(self, old):
+        for event in restore_updates(self, old, disk):
             self.network.feed(self.name, event)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for some time in this process."""
+        await suspend(lambda wake: self.network.later(self, seconds, lambda: wake(None)))
+
+    async def wait_for_outcome(self) -> ev.CloseRound | ev.MissedRound:
+        """Wait until the exchange machine has closed or missed the round."""
+        if self.outcome is None:
+            await suspend(lambda wake: setattr(self, "_wake_on_outcome", wake))
+        assert self.outcome is not None
+        return self.outcome
+
+    def exchange_over(self, outcome: ev.CloseRound | ev.MissedRound) -> None:
+        """Wake the program that waits for the outcome."""
+        self.outcome = outcome
+        wake, self._wake_on_outcome = self._wake_on_outcome, None
+        if wake is not None:  # not at once: the effects of the machine are still being applied
+            self.network.later(self, 0.0, lambda: wake(None))
 
     def leave(self) -> None:
         """Announce that the peer leaves, and end the process a moment later."""

@@ -30,10 +30,10 @@ from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.membership_rpc import BootstrapNode, MembershipRpc
 from p2pfl_torrent.simulation.run_settings import Settings, configure, draw_settings
 from p2pfl_torrent.simulation.scenarios import SCENARIOS
-from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk
 from p2pfl_torrent.simulation.simulated_links import Link, SharedLinks
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.simulated_sums import SimulatedSums
 from p2pfl_torrent.simulation.virtual_peer import VirtualPeer
 
 DEFAULT_MODE = "swarm"
@@ -168,6 +168,7 @@ class SimulatedRun:
 
     Attributes:
         checker: checks the invariants.
+        sums: with secure sums, the part of each peer that masks and opens them.
     """
 
     def __init__(self, case: Case) -> None:
@@ -182,6 +183,7 @@ class SimulatedRun:
         start_hash = model_hash(MODEL, self._start).hex()
         genesis = Genesis(config.terms(MODEL, layout), "run", "bootstrap", start_hash)
         self.links = SharedLinks({})
+        self.sums: dict[PeerId, SimulatedSums] = {}
         self.network = FaultyNetwork(
             gossip_faults=self._scenario.gossip,
             make_process=self._make_process,
@@ -197,9 +199,8 @@ class SimulatedRun:
         for _ in range(case.peers):
             peer = self.add_peer()
             self.network.at(self._rng.random(), lambda peer=peer: self.start(peer))  # type: ignore[misc]
-        self.checker = self.network.checker = InvariantChecker(
-            self.network, is_ample=self._is_ample()
-        )
+        self.checker = InvariantChecker(self.network, is_ample=self._is_ample())
+        self.network.checker = self.checker
         self._injector = FaultInjector(self, case.all_faults())
 
     # --- peers -------------------------------------------------------------------------------
@@ -220,12 +221,24 @@ class SimulatedRun:
             process.restore_from(old)
         self.checker.started(process)
         process.start_ticks()
-        process.peer.run()
+        allowlist = tuple(map(PeerId, self._config.security.allow))
+        sums = SimulatedSums(process, self.network, allowlist, self.sums) if allowlist else None
+        VirtualPeer(
+            process,
+            self.network,
+            self.checker,
+            self.bootstrap_node,
+            self._start,
+            _noise(process.number + 1, self._layout.spec),
+            lambda round: process.rng.uniform(*self._scenario.training),
+            leaves=self._scenario.leaves,
+            sums=None if sums is None else sums.rounds,
+        ).run()
 
     def _make_process(self, peer: PeerId, machine: ExchangeMachine) -> SimulatedProcess:
         network, number = self.network, int(peer[1:])
         rng = random.Random(self._rng.random())
-        process = SimulatedProcess(
+        return SimulatedProcess(
             name=peer,
             machine=machine,
             network=network,
@@ -244,17 +257,6 @@ class SimulatedRun:
                 entry_points=[(self.bootstrap_node.name, ("/ip4/198.18.255.1/tcp/4001",))],
             ),
         )
-        shortest, longest = self._scenario.training
-        process.peer = VirtualPeer(
-            process,
-            SimulatedDisk(),
-            self._start,
-            _noise(number + 1, self._layout.spec),
-            lambda round: rng.uniform(shortest, longest),
-            leaves=self._scenario.leaves,
-            allowlist=tuple(map(PeerId, self._config.security.allow)),
-        )
-        return process
 
     def _is_ample(self) -> bool:
         """Whether the slowest link could carry a round's updates several times in its window."""
@@ -266,7 +268,7 @@ class SimulatedRun:
     # --- the run -----------------------------------------------------------------------------
 
     def run(self) -> Result:
-        """Run until all rounds are over and all rosters are right, or an invariant is broken."""
+        """Run until all have one model and the right roster, or an invariant is broken."""
         violation = ""
         try:
             self._run()
@@ -279,18 +281,41 @@ class SimulatedRun:
         return Result(self.case, violation, self.network.fed, self.network.trace_hash())
 
     def _run(self) -> None:
+        self._run_rounds()
+        self._settle()
+        everybody = map(self.network.process, self.network.nodes)
+        members = [p for p in everybody if p.has_finished or not (p.killed or p.has_left)]
+        if self.checker.differing_models(members) is not None:
+            self._restart([process.name for process in members])
+
+    def _restart(self, peers: list[PeerId]) -> None:
+        """Start peers with different final models again, as the warning about that advises."""
+        for peer in peers:
+            self.network.kill(peer)
+        self.network.run(CHECK_INTERVAL)
+        self.checker.open_faults += 1
+        for peer in peers:
+            self.start(peer)
+        self._run_rounds()
+        if violation := self.checker.differing_models(list(map(self.network.process, peers))):
+            raise violation
+
+    def _run_rounds(self) -> None:
         network, scenario = self.network, self._scenario
         usual = JOIN_TIMEOUT + self.case.rounds * scenario.round_seconds
         faults_end = max((fault.at + fault.seconds for fault in self.case.all_faults()), default=0)
-        until = MAX_DURATION * usual + faults_end
+        until = MAX_DURATION * usual + max(faults_end, network.now)
         while not self._is_over():
             if network.now > until:
                 slowest = min(network.running(), key=lambda process: process.round)
                 raise InvariantViolation(
-                    f"the rounds do not end: {slowest.name} is {slowest.peer.life.phase} in round "
+                    f"the rounds do not end: {slowest.name} is {slowest.life.phase} in round "
                     f"{slowest.round} at {network.now:.0f} s"
                 )
             network.run(CHECK_INTERVAL)
+
+    def _settle(self) -> None:
+        network = self.network
         until = network.now + SETTLING_SECONDS
         while (violation := self.checker.unsettled()) is not None:
             if network.now > until:
@@ -306,10 +331,13 @@ class SimulatedRun:
         if process.has_left:
             return True
         if not self._scenario.leaves:
-            return process.peer.life.phase == "seeding"
+            return process.has_finished
         # Too few peers that come back after the others have left cannot continue.
-        remaining = sum(not other.has_left for other in self.network.running())
-        return remaining < self.network.genesis.terms.rounds.min_members
+        everybody = list(map(self.network.process, self.network.nodes))
+        remaining = [each for each in self.network.running() if not each.has_left]
+        able = sum(bool(each.round or each.disk.finished) for each in remaining)
+        is_ended = any(each.has_finished for each in everybody)
+        return is_ended and able < self.network.genesis.terms.rounds.min_members
 
 
 def _peer_name(number: int) -> PeerId:

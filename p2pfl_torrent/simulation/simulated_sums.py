@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
@@ -12,10 +12,9 @@ from p2pfl_torrent.core.secure_sums.sum_group import SumGroup
 from p2pfl_torrent.core.secure_sums.sum_machine import FIRST_PAUSE, MAX_PAUSE, SumMachine
 from p2pfl_torrent.core.secure_sums.sum_member import draw_secrets
 from p2pfl_torrent.core.secure_sums.sum_messages import SumRequest, SumResponse
+from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 POLL_INTERVAL = 0.05  # seconds between two checks of what a peer waits for
 
@@ -27,21 +26,23 @@ class SimulatedSums:
 
     Args:
         members: the allowlist, sorted.
-        sleep: waits on the peer's clock.
+        everybody: the latest such object of each peer, to which this one is added.
     """
 
     def __init__(
         self,
         process: SimulatedProcess,
+        network: FaultyNetwork,
         members: tuple[PeerId, ...],
-        sleep: Callable[[float], Awaitable[None]],
+        everybody: dict[PeerId, SimulatedSums],
     ) -> None:
-        network, sign = process.network, sign_as(process.name)
+        sign = sign_as(process.name)
         terms, layout = network.genesis.terms, network.layout
         assert terms.secure_sums is not None
         self._process = process
         self._network = network
-        self._sleep = sleep
+        self._everybody = everybody
+        everybody[process.name] = self
         self._busy: set[int] = set()  # members with a request under way, or in a pause
         fixed_point = FixedPoint(network.plan.layout, len(members), terms.secure_sums.range)
         self.machine = SumMachine(
@@ -52,7 +53,7 @@ class SimulatedSums:
             lambda message: 2 * sign(message),  # a file has room for a signature of Ed25519
             lambda peer, message, signature: verify(peer, message, signature[:32]),
             live=lambda: process.members,
-            last_dealt=0,  # set when the program starts, and has its disk
+            last_dealt=process.disk.dealt_round,
         )
         self.rounds = SecureRounds(self, fixed_point, terms.rounds.exchange_timeout)
 
@@ -63,7 +64,7 @@ class SimulatedSums:
         until = self._process.now + seconds
         self._work()
         while not condition() and self._process.now < until:
-            await self._sleep(POLL_INTERVAL)
+            await self._process.sleep(POLL_INTERVAL)
             self._work()
 
     async def compute(self, function: Callable[[], _T]) -> _T:
@@ -74,7 +75,7 @@ class SimulatedSums:
         """Draw secrets if they are needed, and send all requests that are due."""
         machine = self.machine
         if (round := machine.round_to_deal()) is not None:
-            self._process.peer.disk.dealt_round = round
+            self._process.disk.dealt_round = round
             machine.start_round(round, draw_secrets(machine.group, self._process.rng.randrange))
         for member in range(len(machine.group.members)):
             if member not in self._busy:
@@ -91,7 +92,7 @@ class SimulatedSums:
 
         def arrive() -> None:
             is_answering = network.is_answering(process.name, peer)
-            other = network.process(peer).peer.sums if is_answering else None
+            other = self._everybody[peer] if is_answering else None
             response = None if other is None else other._answer(self.machine.number, request)
             network.later(process, latency, lambda: self._receive(member, request, response, pause))
 

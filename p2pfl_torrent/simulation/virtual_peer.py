@@ -11,7 +11,6 @@ updates it contains.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 from msgspec.structs import replace
@@ -29,17 +28,16 @@ from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RecordRou
 from p2pfl_torrent.core.pipeline.round_merger import MergedRound
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Claim
+from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.user_events import TAKEN, PeerEvent, RoundReport
-from p2pfl_torrent.simulation.coroutines import Wake, run_task, start_task, suspend
-from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk
+from p2pfl_torrent.simulation.coroutines import run_task, start_task
+from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
+from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
+from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
+from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 from p2pfl_torrent.simulation.simulated_storage import FunctionRanker, SimulatedStorage
-from p2pfl_torrent.simulation.simulated_sums import SimulatedSums
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-    from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 POLL_INTERVAL = 0.2  # seconds between two checks of a condition that causes no event
 AVERAGING_SECONDS = 0.05
@@ -56,43 +54,43 @@ class VirtualPeer:
         target: the values towards which this peer's training moves the weights.
         training_seconds: returns the duration of a round's training.
         leaves: whether the program ends after the last round.
-        allowlist: the members, if updates are masked for secure sums.
+        sums: masks its updates; None without secure sums.
     """
 
     def __init__(
         self,
         process: SimulatedProcess,
-        disk: SimulatedDisk,
+        network: FaultyNetwork,
+        checker: InvariantChecker,
+        bootstrap_node: BootstrapNode,
         start: Arrays,
         target: Arrays,
         training_seconds: Callable[[int], float],
         *,
         leaves: bool,
-        allowlist: tuple[PeerId, ...] = (),
+        sums: SecureRounds | None,
     ) -> None:
-        self.disk = disk
+        self.disk = process.disk
         self._process = process
-        self._network: FaultyNetwork = process.network
+        self._network = network
+        self._checker = checker
+        self._bootstrap_node = bootstrap_node
         self._start = start
         self._target = target
         self._training_seconds = training_seconds
         self._leaves = leaves
-        self._state_bytes_sent = 0
         self._called_at = 0.0  # when the program last called ``exchange``
         self._contained: dict[PeerId, tuple[bytes, ...]] = {}
-        self._outcome: ev.CloseRound | ev.MissedRound | None = None
-        self._wake_on_outcome: Wake | None = None
         self._plan = self._network.plan
-        self.sums = SimulatedSums(process, allowlist, self.sleep) if allowlist else None
-        self.life = Lifecycle(
+        self.life = process.life = Lifecycle(
             self,
             process.machine,
             process.membership,
             self._network.genesis,
             PATIENCE,
             is_networked=True,
-            recent_members=lambda: self.disk.recent_members(),
-            sums=None if self.sums is None else self.sums.rounds,
+            recent_members=self.disk.recent_members,
+            sums=sums,
         )
 
     # --- the user's program ------------------------------------------------------------------
@@ -103,8 +101,6 @@ class VirtualPeer:
 
     async def _program(self) -> None:
         life, own, rounds = self.life, self._stored_state(), self._make_rounds()
-        if self.sums is not None:
-            self.sums.machine.last_dealt = self.disk.dealt_round
         if own is not None:
             self._process.apply_effects(self._process.membership.set_resumable(own.round))
         was_finished = own is not None and own.round > life.total
@@ -115,7 +111,7 @@ class VirtualPeer:
                 await JoinProcedure(life, own, has_bootstrap=True).run()
             except JoinError:
                 pass  # the user starts the program again
-        checker, process = self._network.checker, self._process
+        checker, process = self._checker, self._process
         user_rounds = choose_rounds(rounds, start_task, lambda report: None)
         model: Arrays = await rounds.resume()
         checker.model_given(process, model)
@@ -128,15 +124,16 @@ class VirtualPeer:
             result = await user_rounds.exchange(trained, weight, {}, self._called_at)
             model = result.weights or trained
             checker.model_given(process, model)
+        await FinalHandover(life).run(is_restart=was_finished)
+        process.has_finished = True
+        checker.finished(process)
         if self._leaves:
-            await FinalHandover(life).run(is_restart=was_finished)
-            self._network.checker.finished(self._process)
             self._process.leave()
 
     async def _find_swarm(self) -> None:
         """Get the members from the bootstrap node, or from any running member if it is down."""
         process, network = self._process, self._network
-        bootstrap_node = process.rpc.bootstrap_node
+        bootstrap_node = self._bootstrap_node
         while not bootstrap_node.is_up:
             reachable = [
                 other
@@ -165,7 +162,7 @@ class VirtualPeer:
         }
 
     def _make_rounds(self) -> RoundExchange:
-        """Create the stages of the round. The peer has its disk by now."""
+        """Create the stages of the round."""
         process, layout = self._process, self._plan.layout
         self._storage = SimulatedStorage(
             self._plan,
@@ -183,7 +180,9 @@ class VirtualPeer:
 
         ranker = FunctionRanker(shuffled)
         context = self._network.context(process, self._storage, ranker, self.life.sums)
-        rounds = _CheckedRounds(context, self.life, self._record_round, process)
+        rounds = _CheckedRounds(
+            context, self.life, self._record_round, process, self._network, self._checker
+        )
         process.merger = rounds.merger
         return rounds
 
@@ -195,10 +194,7 @@ class VirtualPeer:
 
     async def sleep(self, seconds: float) -> None:
         """See ``Runtime.sleep``."""
-        await suspend(lambda wake: self._wake_later(seconds, wake))
-
-    def _wake_later(self, seconds: float, wake: Wake) -> None:
-        self._network.later(self._process, seconds, lambda: wake(None))
+        await self._process.sleep(seconds)
 
     def emit(self, event: PeerEvent) -> None:
         """See ``Runtime.emit``."""
@@ -229,10 +225,6 @@ class VirtualPeer:
         ):
             await self.sleep(POLL_INTERVAL)
 
-    def claim(self) -> Claim | None:
-        """Return the round that this peer is in and its weights; None if it waits for members."""
-        return None if self.life.is_waiting else (self.life.round, self.life.base_hash)
-
     async def ask_claims(
         self, members: Sequence[PeerId], patience: float
     ) -> Mapping[PeerId, Claim]:
@@ -242,12 +234,14 @@ class VirtualPeer:
         is_silent = any(network.is_silent(local, peer) for peer in asked)
         latency = max((network.links.latency(local, peer) for peer in asked), default=0.0)
         await self.sleep(patience if is_silent else min(patience, 4 * latency))
-        claims = {
-            peer: network.process(peer).peer.claim()
-            for peer in asked
-            if network.is_answering(local, peer)
+        lives = {
+            peer: network.process(peer).life for peer in asked if network.is_answering(local, peer)
         }
-        found = {peer: claim for peer, claim in claims.items() if claim is not None}
+        found = {
+            peer: (life.round, life.base_hash)
+            for peer, life in lives.items()
+            if not life.is_waiting
+        }
         self._process.has_found_round |= any(round for round, _ in found.values())
         for peer in found:
             self._contained[peer] = network.process(peer).machine.contained_updates()
@@ -284,18 +278,18 @@ class VirtualPeer:
         if not network.is_answering(local, peer):
             await self.sleep(4 * network.links.latency(local, peer))
             return None
-        state = other.peer.disk.weights.find(base_hash)
+        state = other.disk.weights.find(base_hash)
         _, arrives = network.links.carry(peer, local, self._plan.state.nbytes, network.now)
         seconds, left = arrives - network.now, until - self.now()
         await self.sleep(min(seconds, left))
         if state is None or seconds > left or not network.is_answering(local, peer):
             return None
-        other.peer._state_bytes_sent += self._plan.state.nbytes
+        other.state_bytes_sent += self._plan.state.nbytes
         return state
 
     def bytes_sent(self) -> int:
         """See ``Runtime.bytes_sent``."""
-        return self._process.machine.uploader.bytes_uploaded + self._state_bytes_sent
+        return self._process.machine.uploader.bytes_uploaded + self._process.state_bytes_sent
 
     # --- the disk ----------------------------------------------------------------------------
 
@@ -310,7 +304,7 @@ class VirtualPeer:
         self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
     ) -> None:
         """See ``round_exchange.RecordRound``."""
-        checker, disk = self._network.checker, self.disk
+        checker, disk = self._checker, self.disk
         if close is None or merged is None:
             checker.finishes_alone(self._process, self.now() - self._called_at)
         else:
@@ -344,11 +338,11 @@ class VirtualPeer:
         """See ``Runtime.begin_round``."""
         process, round = self._process, opened.round
         deleted = process.prune(round, self._network.genesis.terms.rounds)
-        self._network.checker.round_begins(process, round)
+        self._checker.round_begins(process, round)
         process.round, process.start_hash = round, base_hash
         process.start = self._storage.checkpoint(round - 1)
         process.membership.round_changed(round)
-        self._outcome = None
+        process.outcome = None
         self.feed(replace(opened, removed=deleted))
         process.round_begun()
 
@@ -358,33 +352,30 @@ class VirtualPeer:
         if process.killed:
             return  # Python closes the coroutine of a killed process, which runs its `finally`
         if isinstance(event, ev.UpdateReady):
-            self._network.checker.update_published(process, event.manifest)
+            self._checker.update_published(process, event.manifest)
         self._network.feed(process.name, event)
 
     async def outcome(self) -> ev.CloseRound | ev.MissedRound:
         """See ``Runtime.outcome``."""
-        if self._outcome is None:
-            await suspend(lambda wake: setattr(self, "_wake_on_outcome", wake))
-        assert self._outcome is not None
-        return self._outcome
-
-    def exchange_over(self, outcome: ev.CloseRound | ev.MissedRound) -> None:
-        """Called when the exchange machine has closed or missed the round."""
-        self._outcome = outcome
-        wake, self._wake_on_outcome = self._wake_on_outcome, None
-        if wake is not None:  # not at once: the effects of the machine are still being applied
-            self._wake_later(0.0, wake)
+        return await self._process.wait_for_outcome()
 
 
 class _CheckedRounds(RoundExchange):
     """The rounds of real peers, which show the checker what goes in and what comes out."""
 
     def __init__(
-        self, context: Context, life: Lifecycle, record: RecordRound, process: SimulatedProcess
+        self,
+        context: Context,
+        life: Lifecycle,
+        record: RecordRound,
+        process: SimulatedProcess,
+        network: FaultyNetwork,
+        checker: InvariantChecker,
     ) -> None:
         super().__init__(context, life, record)
         self._process = process
-        self._checker = process.network.checker
+        self._network = network
+        self._checker = checker
 
     async def make_update(self, arrays: Arrays, num_samples: int) -> Manifest | None:
         """Sign this peer's update. A peer that equivocates also gossips a second one."""
@@ -394,8 +385,10 @@ class _CheckedRounds(RoundExchange):
             other = await super().make_update(opposite, num_samples)
             assert other is not None  # no peer equivocates with secure sums
             self._checker.update_made(process, other, opposite, num_samples)
-            process.peer.feed(ev.Restored(other, Bitfield.full(len(other.entries)), {}, None))
-            process.network.publish_manifest(process, other.encode())
+            self._network.feed(
+                process.name, ev.Restored(other, Bitfield.full(len(other.entries)), {}, None)
+            )
+            self._network.publish_manifest(process, other.encode())
         self._checker.update_begun(process, arrays)
         manifest = await super().make_update(arrays, num_samples)
         if manifest is not None:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
+from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.gathering import Gatherer
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -162,7 +163,7 @@ BUGS = (
         (Lifecycle, "gatherer"),
         lambda right: lambda self, seconds: Gatherer(
             self.runtime, self.membership, self.terms, needed=1, seconds=seconds)),
-    Bug("waiting: a peer that is alone does not wait for others", "farewell", 15,
+    Bug("waiting: a peer that is alone does not wait for others", "farewell", 34,
         (Lifecycle, "_needs_members"), lambda right: property(lambda self: False)),
     Bug("closing: a second update is signed after a restart", "farewell", 1,
         (Lifecycle, "_earlier_update"), lambda right: lambda self: None),
@@ -194,6 +195,10 @@ BUGS = (
         lambda right: lambda context, update, chunks, start, aggregate: aggregate, REDUCE),
     Bug("settle: what topk left out is forgotten", "calm", 0, (settle.Unsent, "load_before"),
         lambda right: lambda self, round: None, {"chunk.compression": "topk"}),
+    Bug("ending: a peer does not warn of another final model", "farewell", 14,
+        (FinalHandover, "_warn_of_other_models"), lambda right: lambda self, is_restart: None),
+    Bug("ending: a peer keeps a final model that few have", "farewell", 7,
+        (FinalHandover, "_adopt_majority"), lambda right: lambda self: self._runtime.sleep(0.0)),
 )  # fmt: skip
 
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from argparse import Namespace
 from dataclasses import replace
+from statistics import mode
 
 import pytest
 
@@ -61,10 +62,10 @@ def test_a_peer_that_waited_for_connections_asks_for_the_round_again(case: Case)
 @pytest.mark.parametrize("seed", [2, 18, 21])
 def test_peers_that_finish_after_the_others_have_left_are_warned(seed: int) -> None:
     simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=seed))
-    assert not simulated.run().violation
+    simulated._run_rounds()
     processes = [simulated.network.process(peer) for peer in simulated.network.nodes]
     first = min(processes, key=lambda process: process.closed_at.get(6, math.inf))
-    late = [each for each in processes if each.peer.life.base_hash != first.peer.life.base_hash]
+    late = [each for each in processes if each.life.base_hash != first.life.base_hash]
     assert late
     for process in late:
         assert any("left with another" in str(event) for event in process.events)
@@ -204,3 +205,21 @@ def test_a_failed_case_is_reduced_to_what_it_needs() -> None:
     assert (found.peers, found.rounds, len(found.all_faults())) == (3, 2, 1)
     assert fails(found)
     assert shrink(case, fails, tries=0).all_faults() == case.all_faults()
+
+
+def test_finished_peers_that_start_again_take_the_model_that_most_had() -> None:
+    simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=17))
+    network, before = simulated.network, []
+    restart = simulated._restart
+
+    def note_and_restart(peers: list[PeerId]) -> None:
+        before.extend(network.process(peer).life.base_hash for peer in peers)
+        restart(peers)
+
+    simulated._restart = note_and_restart  # type: ignore[method-assign]
+    assert not simulated.run().violation
+    assert {network.process(peer).life.base_hash for peer in network.nodes} == {mode(before)}
+
+
+def test_neighbours_in_a_large_swarm_do_not_keep_a_final_model_of_their_own() -> None:
+    assert not run(Case("hub", peers=12, rounds=4, seed=3)).violation

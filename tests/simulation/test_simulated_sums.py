@@ -28,7 +28,7 @@ def sum_sizes(run: SimulatedRun, round: int) -> list[int]:
 
 
 def models(run: SimulatedRun) -> set[bytes]:
-    return {process.peer.life.base_hash for process in run.network.running()}
+    return {process.life.base_hash for process in run.network.running()}
 
 
 def test_without_faults_every_sum_has_every_update() -> None:
@@ -53,10 +53,15 @@ def test_a_member_may_die_at_any_moment_of_a_round(kind: str) -> None:
 def test_too_few_members_wait_for_the_others_instead_of_training_alone() -> None:
     run = SimulatedRun(secure(5, 6, Fault(9.0, "crash", 0.9, 60.0), Fault(9.1, "crash", 0.9, 60.0)))
     run.network.run(20.0)
-    peer = run.network.running()[-1].peer
+    peer = run.network.running()[-1]
     trainings: list[int] = []
-    training_seconds = peer._training_seconds
-    peer._training_seconds = lambda round: trainings.append(round) or training_seconds(round)
+    model_trained = run.checker.model_trained
+
+    def count_training(process, model):
+        trainings.extend([process.round] * (process is peer))
+        model_trained(process, model)
+
+    run.checker.model_trained = count_training
     assert run.run().violation == ""
     assert len(trainings) == len(set(trainings)) > 0
     assert len(sum_sizes(run, 6)) == CHUNKS

@@ -114,14 +114,14 @@ def test_a_member_that_is_cut_off_for_hours_waits_and_then_catches_up() -> None:
     sites.network.partition([alone])
     sites.network.run(2 * HOUR)
     assert sites[alone].round == 2
-    assert list(sites[alone].peer.disk.finished) == [1]
+    assert list(sites[alone].disk.finished) == [1]
     waits = sites.waits(alone)[-20:]
     assert [(wait.members, wait.wanted) for wait in waits] == [(1, 3)] * 20
     sites.network.heal()
     round = sites[others[0]].round + 3
     sites.until(lambda: all(sites[name].round > round for name in sites.names), 2 * HOUR)
     assert sites.counted(others[0], round) == set(sites.names)
-    assert len({sites[name].peer.disk.finished[round][1] for name in sites.names}) == 1
+    assert len({sites[name].disk.finished[round][1] for name in sites.names}) == 1
 
 
 @pytest.mark.parametrize("was_stopped", [True, False], ids=["stopped", "cut off"])
@@ -134,7 +134,7 @@ def test_a_member_that_missed_the_end_says_to_start_another_one(was_stopped: boo
     else:
         sites.network.partition([late])
     sites.until(lambda: all(sites[name].killed for name in others))
-    final = sites[others[0]].peer.life.base_hash
+    final = sites[others[0]].life.base_hash
     sites.network.heal()
     if was_stopped:
         sites.start([late])
@@ -142,4 +142,4 @@ def test_a_member_that_missed_the_end_says_to_start_another_one(was_stopped: boo
     assert not sites.waits(late)[-2].advice  # at first, the others may only be starting
     sites.start(others[:1])
     sites.until(lambda: sites[late].has_left)
-    assert sites[late].peer.life.base_hash == sites[others[0]].peer.life.base_hash == final
+    assert sites[late].life.base_hash == sites[others[0]].life.base_hash == final

@@ -26,7 +26,7 @@ class FinalHandover:
 
     It serves its updates and weights until the others have finished that round, too, also if the
     run has more. If most of them have other weights, it takes those over. In a large swarm, each
-    peer asks and waits for only the neighbours to which it is connected.
+    peer waits only for its neighbours and a sample of the others.
 
     Members that were apart may have finished the run twice. So a peer warns unless most members are
     known to have its model, and none has left with another.
@@ -38,6 +38,8 @@ class FinalHandover:
         self._is_shared = life.machine.route.has_common_model
         self._final: dict[PeerId, bytes] = {}  # hashes of the final weights of finished members
         self._ahead: set[PeerId] = set()  # members that have finished a later round
+        self._sample: Collection[PeerId] = ()  # members that are no neighbours, and have answered
+        self._is_awaited = False  # whether a peer is joining, and so will need the weights
         self._progress: object = None  # what `_has_progressed` saw last
 
     async def run(self, *, is_restart: bool) -> TakenState | None:
@@ -52,6 +54,8 @@ class FinalHandover:
         """
         taken: TakenState | None = None
         pause, linger = FIRST_PAUSE, self._life.patience.linger
+        if distant := sorted(self._not_asked()):  # neighbours may share a model that few have
+            self._sample = set(await self._runtime.ask_claims(distant, ASK_PATIENCE))
         progress_at = self._runtime.now()
         while True:
             others = self._others()
@@ -61,7 +65,7 @@ class FinalHandover:
             idle = self._runtime.now() - progress_at
             # Do not wait until `linger` is over for members that are still downloading: the others
             # leave then, and could no longer provide their weights.
-            is_early = is_restart and self._may_be_outvoted()
+            is_early = is_restart and self._lacks_members()
             if idle >= linger / 2 or (all(peer in self._final for peer in others) and not is_early):
                 taken = await self._adopt_majority() or taken
             if idle >= linger or (self._is_done(others, is_restart=is_restart) and not is_early):
@@ -73,24 +77,23 @@ class FinalHandover:
     def _others(self) -> list[PeerId]:
         """The members that this peer waits for."""
         others = self._runtime.others()
-        asked = others if len(others) <= MAX_ASKED else self._runtime.neighbours()
-        return [peer for peer in asked if peer not in self._ahead]
+        if len(others) > MAX_ASKED:
+            asked = {*self._runtime.neighbours(), *self._sample}
+            others = [peer for peer in others if peer in asked]
+        return [peer for peer in others if peer not in self._ahead]
 
     def _not_asked(self) -> set[PeerId]:
         return set(self._runtime.others()) - set(self._others())
 
-    def _may_be_outvoted(self) -> bool:
-        """Whether members that are still starting could make another model the most common."""
-        counts, not_asked = (
-            Counter([self._life.base_hash, *self._final.values()]),
-            self._not_asked(),
-        )
-        missing = self._life.terms.client_num - counts.total() - len(not_asked)
-        (_, first), (_, second), *_ = *counts.most_common(2), (b"", 0)
-        return self._is_shared and missing > 0 and second + missing >= first + len(not_asked)
+    def _lacks_members(self) -> bool:
+        """Whether members may still be starting, which need this model or have another."""
+        seen = self._final.keys() | self._not_asked()
+        return 1 + len(seen) < self._life.terms.client_num
 
     def _is_done(self, others: Collection[PeerId], *, is_restart: bool) -> bool:
         """Whether no other member needs this peer any more."""
+        if self._is_awaited:
+            return False
         if not others:
             return not is_restart or bool(self._ahead)
         if not self._is_shared:
@@ -100,7 +103,9 @@ class FinalHandover:
     async def _update_final_hashes(self, others: Collection[PeerId]) -> None:
         """Ask which members have finished, and with which weights."""
         different = [peer for peer in others if self._final.get(peer) != self._life.base_hash]
-        claims = await self._runtime.ask_claims(different, ASK_PATIENCE)
+        joining = self._life.membership.joining() - {self._life.membership.local}
+        claims = await self._runtime.ask_claims([*different, *sorted(joining)], ASK_PATIENCE)
+        self._is_awaited = not joining.isdisjoint(claims)
         for peer, (round, base_hash) in claims.items():
             if round == self._life.round:
                 self._final[peer] = base_hash
@@ -122,7 +127,8 @@ class FinalHandover:
         taken = TakenState(self._life.round, final, arrays, attested=True, contained=contained)
         await self._runtime.store_taken(taken)
         self._life.base_hash = final
-        self._life.membership.result = self._life.total, final
+        if self._life.membership.result is not None:
+            self._life.membership.result = self._life.total, final
         return taken
 
     def _warn_of_other_models(self, *, is_restart: bool) -> None:
@@ -137,8 +143,10 @@ class FinalHandover:
         }
         others = sum(not is_same for is_same in results.values())
         # Members of older versions leave without a result, and a large swarm is not asked in full.
-        assumed = membership.left().intersection(life.last_members) | self._not_asked()
+        assumed = membership.left().intersection(life.last_members) | self._ahead
         known = {peer: final == life.base_hash for peer, final in self._final.items()} | results
+        if all(known.values()):
+            assumed |= self._not_asked()
         holders = sum({**dict.fromkeys(assumed, True), **known, local: True}.values())
         configured = life.terms.client_num - len(membership.revoked())
         count = max(len(members), configured, life.most_members, holders + others)
