@@ -63,6 +63,7 @@ from p2pfl_torrent.store import load_addresses
 JOIN_TIMEOUT = 10.0  # seconds for one answer of a bootstrap node, dialling included
 GRACE_PERIOD = 1.0  # seconds in which the others may still answer after one knows the swarm
 HTTPS_PORT = 443
+RECORD_ATTEMPTS = 4  # to get the members of a swarm with another schedule; 7.5 s in all
 RETRY_PAUSE = 0.5  # seconds before the second attempt; doubles each time
 
 
@@ -333,6 +334,14 @@ async def find_other_schedule(
 
     A genesis has the schedule with which the swarm began, and a bootstrap node knows no other.
     """
+    via = [(swarm.via, (f"/p2p/{swarm.via}",))] if swarm.via and is_newcomer else []
+    request = Join(encode_terms(swarm.genesis.terms), b"", b"")
+    for attempt in range(RECORD_ATTEMPTS):  # members that have just started are not registered yet
+        if swarm.statements or not via:
+            break
+        await trio.sleep(RETRY_PAUSE * 2**attempt)
+        found = _swarms_in(await _ask_all(host, via, request, {}), terms, {})
+        swarm = next((each for each in found if each.genesis == swarm.genesis), swarm)
     table = MemberTable(swarm.genesis.swarm_id, verify)
     table.merge(swarm.statements)
     nodes = [
@@ -340,8 +349,8 @@ async def find_other_schedule(
         for record in table
         if record.status != LEFT and record.addrs and record.peer != host.peer_id
     ]
-    if is_newcomer and not swarm.statements and swarm.via is not None:
-        nodes = [(swarm.via, (f"/p2p/{swarm.via}",))]
+    if not swarm.statements:
+        nodes = list(via)
     nodes.sort(key=lambda node: node[0] != swarm.via)
     answers = await _ask_all(host, nodes[:MAX_ASKED], Join(encode_terms(terms), b"", b""), {})
     if any(isinstance(answer, Welcome) for answer in answers.values()):

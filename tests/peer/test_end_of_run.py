@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 import trio
+from msgspec.structs import replace
 
 from p2pfl_torrent import AsyncPeer, P2PFLWarning, RoundFinished, RoundReport
 from p2pfl_torrent.core.lifecycle import lifecycle
 from p2pfl_torrent.core.lifecycle.gathering import members_needed
-from p2pfl_torrent.core.model.aggregation import AggregationPlan
+from p2pfl_torrent.core.rounds.exchange_events import CloseRound
 from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm, until
 from tests.peer.test_start_again import ROUNDS, Site, run_first_rounds, until_joined
 
@@ -35,13 +35,12 @@ def end_differently(member: Member) -> None:
         rounds = member.swarm_member.rounds
         if rounds.round == LAST:
             merger: Any = rounds.merger
-            average = merger._average
+            merge = merger.merge
 
-            def average_less(round: int, plan: AggregationPlan, *others: Any) -> Any:
-                less = {chunk: found[:1] for chunk, found in plan.sources.items()}
-                return average(round, replace(plan, sources=less), *others)
+            async def merge_less(close: CloseRound, base_hash: bytes) -> Any:
+                return await merge(replace(close, contributions=close.contributions[:1]), base_hash)
 
-            merger._average = average_less
+            merger.merge = merge_less
         return await exchange(num_samples)
 
     member.peer.exchange = exchange_less  # type: ignore[assignment, method-assign]

@@ -60,15 +60,14 @@ def test_a_peer_that_waited_for_connections_asks_for_the_round_again(case: Case)
 
 
 @pytest.mark.parametrize("seed", [2, 18, 21])
-def test_peers_that_finish_after_the_others_have_left_are_warned(seed: int) -> None:
+def test_peers_that_come_back_at_the_end_get_the_final_model_or_a_warning(seed: int) -> None:
     simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=seed))
     simulated._run_rounds()
     processes = [simulated.network.process(peer) for peer in simulated.network.nodes]
     first = min(processes, key=lambda process: process.closed_at.get(6, math.inf))
-    late = [each for each in processes if each.life.base_hash != first.life.base_hash]
-    assert late
-    for process in late:
-        assert any("left with another" in str(event) for event in process.events)
+    for process in processes:
+        if process.has_finished and process.life.base_hash != first.life.base_hash:
+            assert any("final model may not be" in str(event) for event in process.events)
 
 
 def test_no_update_counts_twice_if_only_distant_members_have_the_same_weights(
