@@ -87,15 +87,22 @@ class FinalHandover:
 
     def _lacks_members(self) -> bool:
         """Whether members may still be starting, which need this model or have another."""
-        seen = self._final.keys() | self._not_asked()
-        return 1 + len(seen) < self._life.terms.client_num
+        served = (peer for peer, is_same in self._results().items() if is_same)
+        seen = {*self._final, *self._not_asked(), *served}
+        return not seen or 1 + len(seen) < self._num_members()
+
+    def _num_members(self) -> int:
+        """How many members the swarm has had, but at least as many as it was configured for."""
+        life, revoked = self._life, self._life.membership.revoked()
+        members = {each.peer for each in life.membership.member_table if each.joined_round}
+        return max(len(members - revoked), life.terms.client_num - len(revoked), life.most_members)
 
     def _is_done(self, others: Collection[PeerId], *, is_restart: bool) -> bool:
         """Whether no other member needs this peer any more."""
         if self._is_awaited:
             return False
         if not others:
-            return not is_restart or bool(self._ahead)
+            return not is_restart or bool(self._ahead) or not self._lacks_members()
         if not self._is_shared:
             return all(peer in self._final for peer in others)
         return all(self._final.get(peer) == self._life.base_hash for peer in others)
@@ -131,25 +138,27 @@ class FinalHandover:
             self._life.membership.result = self._life.total, final
         return taken
 
+    def _results(self) -> dict[PeerId, bool]:
+        """For each member that has left after the last round, whether it had this peer's model."""
+        life = self._life
+        return {
+            PeerId(record.peer): record.addrs[0] == result_entry(life.total, life.base_hash)
+            for record in life.membership.member_table
+            if record.addrs and record.addrs[0].startswith(result_entry(life.total))
+        }
+
     def _warn_of_other_models(self, *, is_restart: bool) -> None:
         """Warn the user if this peer's final model may not be the swarm's."""
         life, membership = self._life, self._life.membership
-        table, local = membership.member_table, membership.local
-        members = {PeerId(each.peer) for each in table if each.joined_round} - membership.revoked()
-        results = {
-            PeerId(record.peer): record.addrs[0] == result_entry(life.total, life.base_hash)
-            for record in table
-            if record.addrs and record.addrs[0].startswith(result_entry(life.total))
-        }
+        results = self._results()
         others = sum(not is_same for is_same in results.values())
         # Members of older versions leave without a result, and a large swarm is not asked in full.
         assumed = membership.left().intersection(life.last_members) | self._ahead
         known = {peer: final == life.base_hash for peer, final in self._final.items()} | results
         if all(known.values()):
             assumed |= self._not_asked()
-        holders = sum({**dict.fromkeys(assumed, True), **known, local: True}.values())
-        configured = life.terms.client_num - len(membership.revoked())
-        count = max(len(members), configured, life.most_members, holders + others)
+        holders = sum({**dict.fromkeys(assumed, True), **known, membership.local: True}.values())
+        count = max(self._num_members(), holders + others)
         if not self._is_shared or not (others or (2 * holders <= count and not is_restart)):
             return
         cause = f"{others} left with another" if others else "the others may have another"
