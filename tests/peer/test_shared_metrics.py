@@ -105,10 +105,13 @@ async def test_a_metric_that_nobody_passes_and_other_settings_are_named(tmp_path
         ({"federate": {"best_metric": "other"}}, "add it to federate.shared_metrics"),
         ({"federate": {"best_metric": ""}}, "patience is set, but"),
         ({"federate": {"shared_metrics": ["loss", ""]}}, "a name has 1 to 64"),
-        ({"federate": {"mode": "neighbour"}}, "another mean"),
-        ({"federate": {"aggregator": "krum", "client_num": 5}}, "unusual metrics"),
-        (OVERLAP, "no site holds"),
-        (NOISE, "would not cover them"),
+        ({"federate": {"mode": "neighbour"}}, "does not work with federate.mode"),
+        (
+            {"federate": {"aggregator": "krum", "client_num": 5}},
+            "does not work with federate.aggregator",
+        ),
+        (OVERLAP, "does not work with federate.overlap"),
+        (NOISE, "clip_norm .* does not work with federate.shared_metrics"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(settings, reason):
