@@ -12,6 +12,7 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.rounds.exchange_time import exchange_seconds, least_timeout
 from p2pfl_torrent.core.routes import MODES
@@ -20,6 +21,7 @@ from p2pfl_torrent.statistics import ManifestSeen
 from p2pfl_torrent.wording import duration, size
 
 ROW_LENGTH = 1024  # values per row of the assumed tensor; chunks consist of whole rows
+EXAMPLE_MEGABYTES = 10.0  # of the model by which the sizes of updates and averages are compared
 MIN_SAMPLE_INTERVAL = 0.5  # seconds between two samples; a rate from closer ones is too imprecise
 
 
@@ -55,7 +57,7 @@ class ExchangeEstimate:
             else f"should be {self.least_timeout:g} or more"
         )
         return (
-            f"A round's updates ({self.updates:g} times {size(self.update_bytes)}) take "
+            f"A round's updates ({round(self.updates, 2):g} times {size(self.update_bytes)}) take "
             f"{duration(self.seconds)} on a link of {8 * self.rate / 1e6:.3g} Mbit/s: "
             f"bittorrent.timeout is {self.timeout:g} and {verdict}."
         )
@@ -100,19 +102,32 @@ def estimate_exchange(
 
 def updates_received(config: PeerConfig, neighbours: Mapping[int, Sequence[int]]) -> float:
     """Return how many updates the peer with the most neighbours receives in a round."""
-    return MODES[config.federate.mode].updates_per_round(
+    route = MODES[config.federate.mode]
+    updates = route.updates_per_round(
         max(map(len, neighbours.values()), default=0),
         len(neighbours),
         config.federate.fragment_share,
     )
+    layout = _layout(config, EXAMPLE_MEGABYTES) if route.has_committees else None
+    if layout is None or layout.compression.is_exact:
+        return updates
+    # Half of them are averages, which may have another codec. The other half goes to the leads, and
+    # again to the checkers, as sums cannot check a rounded average.
+    return updates / 2 * (2 + _file_bytes(layout.averages) / _file_bytes(layout))
 
 
 def _update_bytes(config: PeerConfig, megabytes: float) -> float:
     """Return the size of an update of float32 weights after the configured compression."""
+    layout = _layout(config, megabytes)
+    return megabytes * 1e6 if layout.compression.is_plain else _file_bytes(layout)
+
+
+def _layout(config: PeerConfig, megabytes: float) -> Layout:
     rows = max(1, round(megabytes * 1e6 / 4 / ROW_LENGTH))
-    layout = config.plan_layout(ModelSpec((TensorSpec("weights", "F32", (rows, ROW_LENGTH)),)))
-    if layout.compression.is_plain:
-        return megabytes * 1e6
+    return config.plan_layout(ModelSpec((TensorSpec("weights", "F32", (rows, ROW_LENGTH)),)))
+
+
+def _file_bytes(layout: Layout) -> int:
     return sum(layout.file_bounds(chunk.index)[1] for chunk in layout.chunks)
 
 

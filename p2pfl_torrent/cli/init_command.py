@@ -46,11 +46,7 @@ QUESTIONS = (
     ),
 )
 
-FEW_PEERS = (
-    5  # with compression, which only the mode swarm has, they receive no more than in reduce
-)
-FEW_PEERS_ON_FAST_LINKS = 10
-FAST_UPLINK = 1000.0  # Mbit/s
+FEWEST_PEERS_FOR_REDUCE = 6  # with a lossy codec a peer moves three models, so fewer gain little
 MOST_PEERS_WITHOUT_GROUPS = 64
 
 PROGRAM = "train.py"
@@ -133,7 +129,7 @@ def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
     """Set the given mode. Without one, choose it if the links are known and the topology is not."""
     mode = arguments.mode
     if mode is None and config.network.uplink and arguments.topology is None:
-        mode, reason = choose_mode(config.federate.client_num, config.network.uplink)
+        mode, reason = choose_mode(config.federate.client_num)
         print(f"Chose federate.mode: {mode}, {reason}.", file=sys.stderr)
     if mode is None:
         return config
@@ -143,11 +139,11 @@ def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
     return config.with_values(federate__mode=mode, topology__type=arguments.topology or topology)
 
 
-def choose_mode(peers: int, uplink: float) -> tuple[str, str]:
-    """Return the mode for a number of peers and their uplink in Mbit/s, and the reason."""
-    if peers <= FEW_PEERS or (peers <= FEW_PEERS_ON_FAST_LINKS and uplink >= FAST_UPLINK):
-        return "swarm", f"since {peers} peers on such links can each receive every update"
-    return "reduce", f"in which a peer receives two models each round instead of {peers - 1}"
+def choose_mode(peers: int) -> tuple[str, str]:
+    """Return the mode for a number of peers, and the reason."""
+    if peers < FEWEST_PEERS_FOR_REDUCE:
+        return "swarm", f"since {peers} peers can each receive every update"
+    return "reduce", f"in which a peer receives about two models each round instead of {peers - 1}"
 
 
 def _write_for_sites(

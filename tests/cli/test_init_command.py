@@ -71,7 +71,7 @@ def test_answers_at_a_terminal(
     [
         ("--peers 12", "swarm", "mesh"),
         ("--peers 5 --uplink 20", "swarm", "mesh"),
-        ("--peers 8 --uplink 1000", "swarm", "mesh"),
+        ("--peers 8 --uplink 1000", "reduce", "full"),
         ("--peers 8 --uplink 20", "reduce", "full"),
         ("--sites 8 --uplink 2.5", "reduce", "full"),
         ("--peers 200 --uplink 20", "reduce", "groups"),

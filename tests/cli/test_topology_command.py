@@ -135,3 +135,11 @@ def test_the_picture_and_the_file(tmp_path: Path, capsys: pytest.CaptureFixture[
     overlay = json.loads(result.read_text())
     assert (overlay["peers"], overlay["farthest"]) == (50, 2)
     assert len(overlay["neighbours"]["1"]) == 49
+
+
+@pytest.mark.parametrize(("codec", "times"), [("none", 1.6), ("int8", 2.4)])
+def test_in_reduce_a_lossy_update_is_sent_twice(codec, times, tmp_path, capsys) -> None:
+    file = tmp_path / "swarm.yaml"
+    file.write_text(f"federate: {{client_num: 5, mode: reduce}}\nchunk: {{compression: {codec}}}")
+    assert main(["topology", str(file)]) == 0
+    assert f"a round costs each peer about {times} times the size" in capsys.readouterr().out
