@@ -36,13 +36,14 @@ def main() -> int:
     parser.add_argument("--run", type=Path, help="directory of a running swarm (a new demo)")
     parser.add_argument("--name", default="view", help="name of the picture, without .svg")
     parser.add_argument("--peers", type=int, default=6, help="number of peers in the demo")
+    parser.add_argument("--mode", default="swarm", help="federate.mode of the demo")
     arguments = parser.parse_args()
     if arguments.run is not None:
         return draw(arguments.run, arguments.name, 1, lambda: True)
     with tempfile.TemporaryDirectory() as temporary:
         run = Path(temporary) / "demo"
         command = [sys.executable, "-m", "p2pfl_torrent", "demo", "--peers", str(arguments.peers)]
-        command += ["--run-dir", str(run)]
+        command += ["--mode", arguments.mode, "--run-dir", str(run)]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as demo:
             try:
                 return draw(run, arguments.name, arguments.peers, lambda: demo.poll() is None)
@@ -72,9 +73,9 @@ def draw(run: Path, name: str, peers: int, runs: Callable[[], bool]) -> int:
 
 
 def is_interesting(swarm: SwarmState) -> bool:
-    """Whether there are curves, and a peer has updates of at least half of the others."""
+    """Whether there are curves, and a peer is in the middle of an exchange."""
     return swarm.round >= ROUND and any(
-        peer.shown_phase == "exchanging" and 2 * len(peer.other_updates) >= len(swarm.peers)
+        peer.shown_phase == "exchanging" and peer.snapshot and 0 < peer.snapshot.completeness < 1
         for peer in swarm.peers.values()
     )
 

@@ -16,6 +16,7 @@ from p2pfl_torrent.core.quantities import RATE, SIZE, TIME, parse_quantity
 from p2pfl_torrent.core.user_input import parse_float, parse_int
 from p2pfl_torrent.learning.recipes import RECIPES
 
+MODES = ("swarm", "reduce", "neighbour", "fragment")
 TOPOLOGIES = ("star", "ring", "mesh", "tree", "full", "groups", "custom")
 MAX_MEMBERS = 1024  # of a swarm; as in core.membership, whose imports would slow down --help
 MAX_SIMULATED = 1000
@@ -136,7 +137,7 @@ def _init(commands: Any) -> None:
     add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds")
     add("--uplink", type=_megabits, metavar="MBIT",
         help="Mbit/s that a typical peer can send; init then chooses the mode")  # fmt: skip
-    add("--mode", choices=("swarm", "reduce", "neighbour", "fragment"), help="who receives what")
+    add("--mode", choices=MODES, help="who receives what")
     add("--topology", choices=TOPOLOGIES[:-1], help="how the peers are connected")
     add("--recipe", metavar="NAME", choices=tuple(RECIPES),
         help=f"what `join` trains: {', '.join(RECIPES)}")  # fmt: skip
@@ -183,7 +184,8 @@ def _demo(commands: Any) -> None:
         help="number of peers, one process each (6)")  # fmt: skip
     add("--rounds", type=_whole_number(1), metavar="R",
         help="number of rounds (the recipe's; 8 for digits)")  # fmt: skip
-    add("--topology", choices=TOPOLOGIES, help="how the peers are connected (mesh)")
+    add("--mode", choices=MODES, help="who receives what, as federate.mode (swarm)")
+    add("--topology", choices=TOPOLOGIES, help="how the peers are connected (mesh; full in reduce)")
     add("--graph", metavar="FILE",
         help="YAML with each peer's neighbours, such as 1: [2, 3]; "
         "sets --topology custom and the number of peers")  # fmt: skip

@@ -9,6 +9,7 @@ from typing import Any
 
 from rich.console import Console
 
+from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES
 from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.wording import LATE, describe_rounds
@@ -36,7 +37,7 @@ def peers_by_round(peers: Sequence[PeerState]) -> list[tuple[int, list[PeerState
 
 
 def failure_reason(peers: Sequence[PeerState], rounds: int) -> str | None:
-    """Return why the peers did not all end with the same model; None if they did."""
+    """Return why the peers did not all finish, with the same model if their mode has one."""
     for peer in peers:
         last = peer.last_report
         if last is not None and last.solo:
@@ -45,7 +46,7 @@ def failure_reason(peers: Sequence[PeerState], rounds: int) -> str | None:
         if following <= rounds:
             return f"{peer.label} did not finish round {following}. {HINT}"
     hashes = Counter(peer.last_report.model_hash for peer in peers if peer.last_report is not None)
-    if len(hashes) > 1:
+    if len(hashes) > 1 and peers[0].mode not in PARTIAL_MODES:
         each = ", ".join(f"{model[:8]} on {count}" for model, count in hashes.most_common())
         return f"The peers ended with different models: {each}. {HINT}"
     return None

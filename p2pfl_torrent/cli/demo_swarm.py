@@ -40,7 +40,7 @@ def demo_config(arguments: Namespace) -> PeerConfig:
         {
             "swarm": {"name": "demo", "seed": arguments.seed},
             "federate": {
-                **_given(aggregator=arguments.aggregator),
+                **_given(aggregator=arguments.aggregator, mode=arguments.mode),
                 "client_num": peers,
                 "total_round_num": arguments.rounds or recipe.rounds,
                 # All processes start at once and slow each other down, so allow time per peer.
@@ -98,7 +98,8 @@ def read_graph(path: Path) -> dict[int, list[int]]:
 
 
 def _topology(arguments: Namespace) -> tuple[str, dict[int, list[int]]]:
-    topology = arguments.topology or ("custom" if arguments.graph else "mesh")
+    usual = "full" if arguments.mode == "reduce" else "mesh"
+    topology = arguments.topology or ("custom" if arguments.graph else usual)
     if arguments.graph and topology != "custom":
         raise ConfigError(
             f"--graph cannot be combined with --topology {topology}: leave one of them out."

@@ -32,12 +32,15 @@ class PeerHistory:
         peer: its PeerId; empty until it has joined.
         round: the last round that it began.
         reports: its last report of each round, the latest report last.
+        mode, settings: as in ``Joined``.
     """
 
     label: str
     peer: str = ""
     round: int = 0
     reports: dict[int, RoundReport] = field(default_factory=dict)
+    mode: str = ""
+    settings: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def last_report(self) -> RoundReport | None:
@@ -47,7 +50,7 @@ class PeerHistory:
     def handle_event(self, event: PeerEvent) -> None:
         """Process an event."""
         if isinstance(event, Joined):
-            self.peer = event.peer
+            self.peer, self.mode, self.settings = event.peer, event.mode, event.settings
         elif isinstance(event, RoundStarted):
             self.round = event.round
         elif isinstance(event, RoundFinished):
@@ -112,6 +115,18 @@ class Attendance:
     expected: int
 
 
+PARTIAL_MODES = ("neighbour", "fragment")
+"""The modes in which a peer fetches only from its neighbours, and so has a model of its own."""
+
+
+def score(report: RoundReport, name: str) -> float | None:
+    """Return a field of a report. Without ``evaluate``, the metric "loss" is ``loss_before``."""
+    value: float | None = getattr(report, name)
+    if name == "loss_before" and value is None and report.loss_after is None:
+        return report.metrics.get("loss")
+    return value
+
+
 P = TypeVar("P", bound=PeerHistory)
 
 
@@ -145,6 +160,17 @@ class RunHistory(Generic[P]):
         self.peers = {label: create_peer(label) for label in self.seats}
         self.faults: list[Fault] = []
         self.down: set[str] = set()
+
+    @property
+    def mode(self) -> str:
+        """The swarm's ``federate.mode``; empty if no log names it."""
+        return next((peer.mode for peer in self.peers.values() if peer.mode), "")
+
+    @property
+    def has_groups(self) -> bool:
+        """Whether the members average in groups; known once a round is finished."""
+        reports = (peer.last_report for peer in self.peers.values())
+        return any(report is not None and report.group is not None for report in reports)
 
     def handle_fault(self, event: FleetEvent) -> None:
         """Process an event of the fleet, which may begin or end a fault."""
@@ -206,6 +232,14 @@ class RunHistory(Generic[P]):
             lacking.update((peer, "absent") for peer in known if peer not in counted | set(lacking))
             expected = len(counted) + len(lacking)
         return Attendance(round, counted, lacking, expected)
+
+    def means(self, what: str) -> dict[int, float]:
+        """Return the peers' mean of a ``score`` of their reports, by round, where it is known."""
+        found = {
+            number: [value for each in by_peer.values() if (value := score(each, what)) is not None]
+            for number, by_peer in self.reports()
+        }
+        return {number: sum(values) / len(values) for number, values in found.items() if values}
 
     def name_of(self, peer: str) -> str:
         """Return the label of a PeerId, or its last characters if the run has no such peer."""

@@ -16,7 +16,7 @@ from p2pfl_torrent.progress.status_line import open_status_line
 
 INTERVAL = 0.25  # seconds between two updates of the status
 
-JOINING = "looks for the swarm"
+JOINING = "joins the swarm"
 EXCHANGING = "shares its update"
 LEAVING = "uploads what the other members still need"
 

@@ -12,7 +12,8 @@ fleet_state     the same for a fleet, whose peers can be killed and restarted
 The view:
 
 glyphs, text_lines, graph                           characters, lines and drawings
-header, peers_panel, updates_panel, overlay_panel   its parts
+header, peers_panel, updates_panel, curve_panel,    its parts
+overlay_panel
 frame                                               arranges the parts that fit
 display                                             redraws it, or prints plain lines
 follower                                            updates it from a run directory

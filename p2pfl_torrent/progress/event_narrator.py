@@ -11,6 +11,7 @@ from p2pfl_torrent.wording import (
     LATE,
     ROUNDED_TO_ZERO,
     VALUES_CUT,
+    counted,
     describe_counted_updates,
     describe_rounds,
     describe_unsummed,
@@ -33,6 +34,8 @@ class EventNarrator:
         self._run = run
         self._described: set[object] = set()
         self._joined: set[str] = set()
+        self._has_begun = False
+        self._held: dict[int, list[str]] = {}  # lines of a round, until the previous one is over
         self._dead: set[str] = set()
         self._relay_of: dict[tuple[str, str], str] = {}  # of each peer's edge to each neighbour
         self._last_described_round = 0  # the last round whose result was described
@@ -66,6 +69,9 @@ class EventNarrator:
             case events.EdgeChanged():
                 return self._edge_changed(label, event, text)
             case events.RoundStarted():
+                if not self._has_begun and not any(p.reports for p in self._run.peers.values()):
+                    self._last_described_round = event.round - 1  # the logs begin in this round
+                self._has_begun = True
                 text = f"round {event.round} begins: each peer trains on its own data"
                 key = (event.round,)
             case events.DeadlineSet():
@@ -81,19 +87,29 @@ class EventNarrator:
         if (type(event), *key) in self._described:
             return []
         self._described.add((type(event), *key))
+        if isinstance(event, (events.RoundStarted, events.DeadlineSet)):
+            if event.round > self._last_described_round + 1:
+                self._held.setdefault(event.round, []).append(text)
+                return []
         return [text]
 
     def describe_finished_rounds(self) -> list[str]:
         """Describe the results of the rounds that all running peers have finished."""
         running = [peer for peer in self._run.peers.values() if not peer.is_lost]
-        last = [peer.last_report.round if peer.last_report else 0 for peer in running]
+        active = self._active()
+        last = [peer.last_report.round if peer.last_report else 0 for peer in active or running]
         lines = []
-        while self._last_described_round < min(last, default=0):
+        while self._last_described_round < (min(last) if active else max(last, default=0)):
             self._last_described_round += 1
             finished = [peer for peer in running if self._last_described_round in peer.reports]
             if finished:
                 lines.append(self._describe_round(self._last_described_round, finished))
+            lines += self._held.pop(self._last_described_round + 1, [])
         return lines
+
+    def _active(self) -> list[PeerState]:
+        """Return the peers that have joined and still run."""
+        return [peer for peer in self._run.peers.values() if peer.peer and not peer.has_ended]
 
     def _join(self, label: str) -> list[str]:
         if label in self._joined:
@@ -155,17 +171,16 @@ class EventNarrator:
         models = len({report.model_hash for report in reports})
         epsilons = [report.privacy.epsilon for report in reports if report.privacy]
         attendance = self._run.attendance(round)
-        counted = "" if together else "no peer merged another's update"
+        merged = "" if together else "no peer merged another's update"
         if attendance is not None:
             missing = sorted(map(self._run.name_of, attendance.lacking))
-            counted = describe_counted_updates(
-                len(attendance.counted), attendance.expected, missing
-            )
+            merged = describe_counted_updates(len(attendance.counted), attendance.expected, missing)
         parts = [
             f"merging took accuracy from {number(before)} to {number(after)}" if after else "",
-            counted,
+            merged,
             "" if complete in (1, None) else f"{complete:.0%} arrived",
             f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",
-            f"{len(reports)} peers, {'one model' if models == 1 else f'{models} models'}",
+            counted(len(reports), "peer"),
+            "one model" if models == 1 else f"{models} models",
         ]
         return f"round {round} is over: {', '.join(part for part in parts if part)}"

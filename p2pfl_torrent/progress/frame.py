@@ -2,31 +2,28 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Sequence
 
 from rich.console import Group
 
+from p2pfl_torrent.progress.curve_panel import curve_panel
 from p2pfl_torrent.progress.glyphs import ASCII, UNICODE, GlyphSet
-from p2pfl_torrent.progress.graph import Canvas
 from p2pfl_torrent.progress.header import header
 from p2pfl_torrent.progress.overlay_panel import overlay_panel, overlay_width
 from p2pfl_torrent.progress.peers_panel import peers_panel
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Line, side_by_side
 from p2pfl_torrent.progress.updates_panel import updates_panel
-from p2pfl_torrent.wording import mean
 
 MIN_EVENTS = 4  # fewest lines for events, except in a tiny terminal
 MAX_EVENTS = 12  # most lines for events
 MIN_PANEL_HEIGHT = 5  # smallest useful height of a panel, in lines
 GAP = 3  # columns between panels
 MAX_OVERLAY_HEIGHT = 16  # most lines of the overlay, unless the panel beside it is higher
-MIN_CURVE_HEIGHT = 8  # fewest lines of the curve, if there is space
+CURVE_HEIGHT = 12  # lines of the curve, if there is space
 WIDE_COLUMNS = 150  # columns from which the overlay is beside all other panels
-MAX_OVERLAY_WIDTH = 64  # columns
-LABEL_WIDTH = 6  # columns for "0.935 " beside the curve
-MIN_CURVE_WIDTH = 24  # fewest columns of the curve
+MAX_OVERLAY_WIDTH = 44  # columns
+MIN_CURVE_WIDTH = 30  # columns that a narrow view keeps for the curve
 
 
 def live_frame(swarm: SwarmState, width: int, height: int, *, ascii_only: bool = False) -> Group:
@@ -44,15 +41,27 @@ def live_frame(swarm: SwarmState, width: int, height: int, *, ascii_only: bool =
 def _arrange_narrow(
     swarm: SwarmState, width: int, height: int, glyphs: GlyphSet
 ) -> list[list[Line]]:
-    """Arrange a narrow view: the peers, and below them the updates beside the overlay."""
+    """Arrange a narrow view: the peers, then the updates, the curve and the overlay."""
     peers = peers_panel(swarm, width, height, glyphs)
     left = height - len(peers) - 1
     if left < MIN_PANEL_HEIGHT:
         return [peers]
-    updates = updates_panel(swarm, width - overlay_width(swarm) - GAP, left, glyphs)
-    taken = max((line.width for line in updates), default=-GAP) + GAP
-    left = min(left, max(len(updates), MAX_OVERLAY_HEIGHT))
-    return [peers, side_by_side(updates, overlay_panel(swarm, width - taken, left, glyphs), taken)]
+    across = width - max(overlay_width(swarm), MIN_CURVE_WIDTH) - GAP
+    first = updates_panel(swarm, across, left, glyphs)
+    lines = min(left, max(len(first), CURVE_HEIGHT))
+    curve = curve_panel(swarm, width - _taken(first) if first else across, lines, glyphs)
+    if first and curve:
+        below = min(left - lines - 1, CURVE_HEIGHT)
+        overlay = overlay_panel(swarm, width - across, below, glyphs)
+        return [peers, side_by_side(first, curve, _taken(first)), overlay]
+    first = first or curve
+    overlay = overlay_panel(swarm, width - _taken(first), lines, glyphs)
+    return [peers, side_by_side(first, overlay, _taken(first))]
+
+
+def _taken(panel: Sequence[Line]) -> int:
+    """Return the columns that a panel and the gap after it take."""
+    return max((line.width for line in panel), default=-GAP) + GAP
 
 
 def _arrange_wide(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) -> list[list[Line]]:
@@ -63,49 +72,14 @@ def _arrange_wide(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) 
     left = height - len(parts[0]) - 1
     if left >= MIN_PANEL_HEIGHT:
         updates = updates_panel(swarm, width_left // 2, left, glyphs)
-        taken = max((line.width for line in updates), default=-GAP) + GAP
-        curve = _curve_panel(
-            swarm, width_left - taken, min(left, max(len(updates), MIN_CURVE_HEIGHT)), glyphs
-        )
+        taken, lines = _taken(updates), min(left, max(len(updates), CURVE_HEIGHT))
+        curve = curve_panel(swarm, width_left - taken, lines, glyphs)
         parts.append(side_by_side(updates, curve, taken))
     panels = _stack(parts)
     overlay = overlay_panel(
         swarm, across, min(max(len(panels), MAX_OVERLAY_HEIGHT), height), glyphs
     )
     return [side_by_side(panels, overlay, width_left + GAP)]
-
-
-def _curve_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) -> list[Line]:
-    """Draw the peers' mean accuracy by round; nothing until two rounds are finished."""
-    pairs = []
-    for _, by_peer in swarm.reports():
-        after = mean(report.accuracy_after for report in by_peer.values())
-        if after is not None:
-            pairs.append((mean(report.accuracy_before for report in by_peer.values()), after))
-    if len(pairs) < 2 or width < MIN_CURVE_WIDTH or height < MIN_PANEL_HEIGHT:
-        return []
-    known = [value for pair in pairs for value in pair if value is not None]
-    low, high = min(known), max(known)
-    canvas = Canvas(width - LABEL_WIDTH, height - 1)
-    across = (2 * canvas.width - 1) / (len(pairs) - 1)
-    down = (4 * canvas.height - 1) / ((high - low) or 1.0)
-    for which, (style, every) in enumerate((("dim", 3), ("cyan", 1))):
-        points = [
-            (place * across, (high - value) * down)
-            for place, pair in enumerate(pairs)
-            if (value := pair[which]) is not None
-        ]
-        for start, end in itertools.pairwise(points):
-            canvas.draw_edge(start, end, style, every)
-    lines = canvas.render(dots=glyphs.has_braille)
-    labels = [f"{high:.3f} ", *[" " * LABEL_WIDTH] * (len(lines) - 2), f"{low:.3f} "]
-    title = Line(
-        ("accuracy by round, ", "dim"), ("after merging", "cyan"), (" and before (dotted)", "dim")
-    )
-    return [
-        title,
-        *(Line((label, "dim"), *each.cells) for label, each in zip(labels, lines, strict=True)),
-    ]
 
 
 def final_frame(swarm: SwarmState, width: int, *, ascii_only: bool = False) -> Group:

@@ -23,11 +23,21 @@ PHASE_EXPLANATIONS = {
     "joining": "The peers find each other, and wait until enough of them are there.",
     "training": "Each peer trains on its own data, which never leaves it.",
     "exchanging": "Each peer fetches the others' updates, chunk by chunk.",
-    "waiting": "All published updates have arrived; some peers are still training.",
+    "waiting": "Some peers are still training; the others wait for their updates.",
     "aggregating": "Each peer averages the updates into its next model.",
     "seeding": "The rounds are over; late peers can still download updates.",
     "left": "All rounds are over.",
 }
+
+MODE_EXPLANATIONS = {
+    ("reduce", "exchanging"): "Leads average the chunks; each peer fetches the averages.",
+    ("reduce", "aggregating"): "Each peer loads the averages as its next model.",
+    ("neighbour", "exchanging"): "Each peer fetches its neighbours' updates, chunk by chunk.",
+    ("fragment", "exchanging"): "Each peer fetches random chunks of its neighbours' updates.",
+}
+"""Explanations that differ in a mode."""
+
+GROUP_EXPLANATION = "Each group averages; each peer fetches the total of all."
 
 
 def phase_name(phase: str) -> str:
@@ -41,6 +51,8 @@ def header(swarm: SwarmState, width: int) -> list[Line]:
     phases = Counter(peer.shown_phase for peer in peers)
     running = Counter(peer.shown_phase for peer in peers if not peer.has_ended) or phases
     [(phase, _)] = running.most_common(1)
+    if phase == "waiting" and "exchanging" in running:
+        phase = "exchanging"
     left: list[Cell] = [
         (swarm.name, "bold"),
         (f"  {_round(swarm)}  ", "bold"),
@@ -49,6 +61,9 @@ def header(swarm: SwarmState, width: int) -> list[Line]:
         text = phase_name(each) if len(phases) == 1 else f"{phases[each]} {phase_name(each)}"
         left += [(", " if place else "", ""), (text, PHASE_STYLES.get(each, ""))]
     explanation = PHASE_EXPLANATIONS.get(phase, "All peers have stopped.")
+    explanation = MODE_EXPLANATIONS.get((swarm.mode, phase), explanation)
+    if phase == "exchanging" and swarm.has_groups:
+        explanation = GROUP_EXPLANATION
     if len(peers) == 1:
         explanation = explanation.replace("Each peer", "This peer").replace("The peers", "Peers")
     return [
@@ -70,7 +85,7 @@ def _phase_order(phase: str) -> int:
 
 
 def _swarm_summary(swarm: SwarmState) -> list[str]:
-    """Return the overlay, the number of members, and the model's accuracy."""
+    """Return the overlay, the mode, the number of members, and the model's accuracy."""
     snapshots = [
         peer.snapshot
         for peer in swarm.peers.values()
@@ -81,6 +96,7 @@ def _swarm_summary(swarm: SwarmState) -> list[str]:
     accuracy = mean([peer.accuracies[-1] for peer in swarm.peers.values() if peer.accuracies])
     parts = [
         swarm.topology,
+        swarm.mode and f"mode {swarm.mode}",
         counted(members, "member") if members else "",
         f"{len(dead)} dead" if dead else "",
         f"accuracy {number(accuracy)}" if accuracy is not None else "",

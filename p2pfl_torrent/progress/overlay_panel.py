@@ -42,7 +42,7 @@ def overlay_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) 
     drawn = canvas.render(dots=glyphs.has_braille)
     while drawn[-1].is_empty:  # a graph of three peers does not use the full height
         drawn.pop()
-    return [Line(("who is connected to whom", "dim")), *drawn]
+    return [Line(("connections: idle, ", "dim"), ("busy", "magenta")), *drawn]
 
 
 def _short_label(label: str) -> str:

@@ -53,10 +53,14 @@ class PeerState(PeerHistory):
     def shown_phase(self) -> str:
         """Its phase, or "waiting" if it has all published updates but some members still train."""
         shown = self.snapshot
-        if self.phase != "exchanging" or shown is None or shown.completeness < 1:
+        if self.phase != "exchanging" or shown is None:
             return self.phase
+        if shown.mode:
+            return "waiting" if shown.is_waiting else self.phase
+        # Logs of older versions do not list the members that a peer waits for.
         published = sum(update.round == shown.round for update in self.other_updates)
-        return "waiting" if published < len(shown.members) - 1 else self.phase
+        is_waiting = shown.completeness == 1 and published < len(shown.members) - 1
+        return "waiting" if is_waiting else self.phase
 
     @property
     def accuracies(self) -> list[float]:

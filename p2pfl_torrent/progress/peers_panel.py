@@ -156,7 +156,7 @@ def _state(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
 
 
 def _progress(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-    """Draw the share of batches during training, later that of the other peers' chunks."""
+    """Draw the share of batches during training, later that of the updates or averages."""
     glyphs, share = context.glyphs, _mean_progress(peers) or 0.0
     if len(peers) > 1:
         return glyphs.bar(share, 1.0, context.bar_width), ""
@@ -164,9 +164,9 @@ def _progress(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
     style = PHASE_STYLES.get(peer.shown_phase, "")
     if peer.is_lost:
         return "", ""
-    if peer.phase == "exchanging":
+    if peer.phase == "exchanging" and peer.mode != "reduce":
         return glyphs.chunk_bar(peer.other_updates, context.bar_width), style
-    if peer.phase in AFTER_EXCHANGE:
+    if peer.phase in ("exchanging", *AFTER_EXCHANGE):
         held = int(share * context.bar_width)
         return glyphs.shades[-1] * held + glyphs.shades[0] * (context.bar_width - held), style
     return glyphs.bar(share, 1.0, context.bar_width), style
@@ -185,8 +185,12 @@ def _mean_progress(peers: Sequence[PeerState]) -> float | None:
         if peer.phase == "training":
             done, total = peer.batches
             shares.append(done / total if total else 0.0)
-        elif peer.snapshot is not None and (peer.other_updates or peer.phase in AFTER_EXCHANGE):
-            shares.append(peer.snapshot.completeness)
+        elif (shown := peer.snapshot) is None:
+            continue
+        elif shown.round > shown.total_rounds:
+            shares.append(1.0)
+        elif peer.other_updates or shown.bytes_announced or peer.phase in AFTER_EXCHANGE:
+            shares.append(shown.completeness)
     return mean(shares)
 
 

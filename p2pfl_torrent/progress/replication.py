@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.statistics import ChunkReceived, UpdateProgress
 
@@ -15,20 +16,24 @@ class UpdateReplication:
 
     Attributes:
         order: its chunks, the most important first.
+        unlisted: the chunks' state at a peer that has not listed the update.
         chunk_states: for each peer's label, the chunks' state as in ``UpdateProgress.chunks``.
     """
 
     round: int
     order: tuple[int, ...]
+    unlisted: str
     chunk_states: dict[str, str] = field(default_factory=dict)
 
     def holder_shares(self, labels: Collection[str]) -> list[float]:
-        """Return for each chunk in ``order`` the share of the given peers that have it, 0-1."""
-        states = [chunks for label, chunks in self.chunk_states.items() if label in labels]
-        if not states or not labels:
-            return [0.0] * len(self.order)
-        columns = list(zip(*states, strict=True))
-        return [columns[chunk].count("#") / len(labels) for chunk in self.order]
+        """Return the share of the given peers that have a chunk, of those that want it, 0-1.
+
+        The chunks are in ``order``, without those that none of the peers wants.
+        """
+        states = [self.chunk_states.get(label, self.unlisted) for label in labels]
+        columns = list(zip(*states or [self.unlisted], strict=True))
+        wanted = ([state for state in columns[chunk] if state != "-"] for chunk in self.order)
+        return [column.count("#") / len(column) for column in wanted if column]
 
 
 class ReplicationTracker:
@@ -39,11 +44,12 @@ class ReplicationTracker:
 
     def record_progress(self, peer: PeerState) -> None:
         """Process a peer's progress with the other peers' updates."""
+        state = "-" if peer.mode in PARTIAL_MODES else "."
         for update in peer.other_updates:
             latest = self._latest.get(update.owner)
             if latest is None or latest.round < update.round:
                 latest = self._latest[update.owner] = UpdateReplication(
-                    update.round, chunks_by_importance(update)
+                    update.round, chunks_by_importance(update), state * len(update.chunks)
                 )
             if latest.round == update.round and len(update.chunks) == len(latest.order):
                 latest.chunk_states[peer.label] = update.chunks
@@ -53,7 +59,7 @@ class ReplicationTracker:
         latest = self._latest.get(event.owner)
         if latest is None or latest.round != event.round or event.chunk >= len(latest.order):
             return
-        states = latest.chunk_states.get(label, "." * len(latest.order))
+        states = latest.chunk_states.get(label, latest.unlisted)
         latest.chunk_states[label] = f"{states[: event.chunk]}#{states[event.chunk + 1 :]}"
 
     def latest_update(self, owner: str) -> UpdateReplication | None:

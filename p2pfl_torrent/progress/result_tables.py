@@ -16,6 +16,7 @@ from p2pfl_torrent.wording import change, mean, number, size
 def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
     """Create a table with one row per round.
 
+    "to merge" is the longest time from the end of a peer's training to its merged model.
     The column "viable" appears only if a round was incomplete, and "counted" only if a member's
     update was missing.
 
@@ -27,7 +28,7 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
     lacking = any(len(r.counted) < r.expected for _, reports in rounds for r in reports)
     counted = ("counted",) if lacking else ()
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
-    for name in ("round", "seconds", *counted, "complete", *viable, "received", "twice"):
+    for name in ("round", "to merge", *counted, "complete", *viable, "received", "twice"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("accuracy", no_wrap=True)
     table.add_column("model", overflow="fold")
@@ -36,7 +37,7 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
         after = [r.accuracy_after for r in reports if r.accuracy_after is not None]
         table.add_row(
             str(number_),
-            f"{max((r.seconds for r in reports), default=0):.1f}",
+            f"{max((r.seconds for r in reports), default=0):.1f} s",
             *(_attendance(reports) for _ in counted),
             f"{mean([r.completeness for r in reports]) or 0:.0%}",
             *(f"{sum(r.viable for r in reports)}/{len(reports)}" for _ in viable),

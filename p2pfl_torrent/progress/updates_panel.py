@@ -11,12 +11,10 @@ from p2pfl_torrent.progress.glyphs import GlyphSet, resample
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.progress.replication import chunks_by_importance
 from p2pfl_torrent.progress.swarm_state import SwarmState
-from p2pfl_torrent.progress.text_lines import Cell, Line, fitted
+from p2pfl_torrent.progress.text_lines import Line, fitted
 
 MAX_CHUNK_WIDTH = 4  # most characters per chunk
 SHARE_WIDTH = 5  # columns for " 100%"
-TIERS = ("magenta", "cyan", "dim")
-"""Styles for the thirds of an update, the most important first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +33,8 @@ class _UpdateRow:
 
 def updates_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) -> list[Line]:
     """Draw a legend and one row per owner; nothing before the first update."""
+    if swarm.mode == "reduce":
+        return []  # updates do not spread, and the peers' bars show the averages
     if len(swarm.peers) == 1:
         [peer] = swarm.peers.values()
         rows, full_means = _peer_rows(swarm, peer), "here"
@@ -84,8 +84,10 @@ def _peer_rows(swarm: SwarmState, peer: PeerState) -> list[_UpdateRow]:
             {"#": 1.0, "+": 0.6}.get(state, 0.1 if available else 0.0)
             for state, available in zip(update.chunks, update.available, strict=True)
         ]
-        order = chunks_by_importance(update)
+        order = [n for n in chunks_by_importance(update) if update.chunks[n] != "-"]
         share = update.bytes_verified / update.bytes_total if update.bytes_total else 0.0
+        if len(order) < len(levels):  # in the mode fragment
+            share = update.chunks.count("#") / max(1, len(order))
         rows.append(_UpdateRow(swarm.name_of(update.owner), [levels[n] for n in order], share))
     return rows
 
@@ -100,10 +102,5 @@ def _legend(full_means: str, width: int, glyphs: GlyphSet) -> Line:
 
 def _update_line(row: _UpdateRow, label: int, cells: int, glyphs: GlyphSet) -> Line:
     drawn = "".join(glyphs.shade(level) for level in resample(row.levels, cells))
-    tiers: list[Cell] = [
-        (drawn[cells * n // len(TIERS) : cells * (n + 1) // len(TIERS)], style)
-        for n, style in enumerate(TIERS)
-    ]
-    return Line(
-        (fitted(row.owner, label) + " ", ""), *tiers, (f"{row.share:>{SHARE_WIDTH}.0%}", "")
-    )
+    share = f"{row.share:>{SHARE_WIDTH}.0%}"
+    return Line((fitted(row.owner, label) + " ", ""), (drawn, "magenta"), (share, ""))

@@ -21,7 +21,7 @@ MAX_COLUMNS = 48  # most chunks to draw of each update; of more, only every seco
 def plot_arrivals(run: RunSummary) -> Plot | None:
     """Plot one exchange: the least complete one, or one of the last if all were complete."""
     peer = _peer_to_plot(run.peers.values())
-    if peer is None:
+    if peer is None or run.mode == "reduce":  # that mode fetches chunks in the model's order
         return None
     chunks: defaultdict[str, list[int]] = defaultdict(list)
     for _, chunk in peer.arrivals:

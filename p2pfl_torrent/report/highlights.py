@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 
 from p2pfl_torrent.core.rounds.exchange_time import least_timeout
@@ -13,7 +13,7 @@ from p2pfl_torrent.report.round_attendance import (
     late_updates,
     round_attendance,
 )
-from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
+from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links
 from p2pfl_torrent.wording import (
     ALONE,
@@ -36,6 +36,13 @@ HEADLINE_STATUSES = ("absent", "left")  # named in the headline instead
 
 ALL_COMPLETE = "all complete"
 
+MODE_TEXTS = {
+    "swarm": "each peer fetched the others' updates and averaged them",
+    "reduce": "each chunk's lead averaged it for all, and the peers fetched these averages",
+    "neighbour": "each peer averaged with its neighbours only, so it has a model of its own",
+    "fragment": "each peer averaged random chunks of its neighbours, so it has a model of its own",
+}
+
 RATES = {RECEIVED: "it received at", SENT: "its updates came at"}
 """How to describe the speed of a slow link in each direction."""
 
@@ -53,7 +60,7 @@ def headline(run: RunSummary) -> str:
         else counted(done, "round")
     )
     lacking = describe_attendance(run, round_attendance(run))
-    complete = _completeness(done for _, by_peer in run.rounds() for done in by_peer.values())
+    complete = _completeness(run)
     parts = [f"{which} by {peers}", *([] if lacking and complete == ALL_COMPLETE else [complete])]
     return f"{', '.join(parts)}{lacking and f': {lacking}'}."
 
@@ -64,6 +71,7 @@ def highlights(run: RunSummary) -> list[str]:
     return [
         *_learning(run),
         *_models(run),
+        *_mode(run),
         *_privacy(run),
         *_secure_sums(run),
         *_links(run, links),
@@ -77,14 +85,31 @@ def highlights(run: RunSummary) -> list[str]:
     ]
 
 
-def _completeness(rounds: Iterable[PeerRound]) -> str:
+def _completeness(run: RunSummary) -> str:
+    rounds = (done for _, by_peer in run.rounds() for done in by_peer.values())
     shared = [done.report for done in rounds if not done.is_alone and not done.report.late]
     if not shared:
         return "none of them together"
     whole = sum(report.completeness for report in shared) / len(shared)
     if whole == 1:
         return ALL_COMPLETE
-    return f"{min(whole, 0.999):.1%} of the updates' bytes arrived in time"
+    what = "averages" if run.mode == "reduce" else "updates"
+    return f"{min(whole, 0.999):.1%} of the {what}' bytes arrived in time"
+
+
+def _mode(run: RunSummary) -> Iterator[str]:
+    """Explain the mode, and count the averages that nobody has checked."""
+    if run.mode in MODE_TEXTS:
+        groups = " Each group averaged first, and delegates combined the groups' averages."
+        yield f"Mode {run.mode}: {MODE_TEXTS[run.mode]}.{groups * run.has_groups}"
+    unconfirmed = {
+        number: count
+        for number, by_peer in run.reports()
+        if (count := max(report.unconfirmed for report in by_peer.values()))
+    }
+    if unconfirmed:
+        averages = counted(sum(unconfirmed.values()), "average")
+        yield f"No second member checked {averages} {in_rounds(unconfirmed)}."
 
 
 def _learning(run: RunSummary) -> Iterator[str]:

@@ -7,7 +7,7 @@ from datetime import datetime, timezone
 from html import escape
 from importlib.resources import files
 
-from p2pfl_torrent.fleetlog.run_history import Attendance
+from p2pfl_torrent.fleetlog.run_history import Attendance, score
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
@@ -18,11 +18,16 @@ from p2pfl_torrent.report.round_attendance import (
     round_attendance,
     rounds_by_member,
 )
-from p2pfl_torrent.report.round_plots import plot_completeness, plot_learning, plot_round_times
+from p2pfl_torrent.report.round_plots import (
+    plot_completeness,
+    plot_learning,
+    plot_loss,
+    plot_round_times,
+)
 from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
 from p2pfl_torrent.report.timeline_plot import plot_timeline
 from p2pfl_torrent.report.traffic_plots import plot_memory, plot_speeds, plot_traffic
-from p2pfl_torrent.wording import duration, in_rounds, mean
+from p2pfl_torrent.wording import duration, in_rounds, mean, named
 from p2pfl_torrent.wording import number as format_number
 
 MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
@@ -31,8 +36,8 @@ MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
 def create_plots(run: RunSummary) -> list[Plot]:
     """Return all plots for which the run has data, in the order of the page."""
     made = (
-        plot_learning, plot_completeness, plot_round_times, plot_timeline, plot_traffic,
-        plot_speeds, plot_arrivals, plot_topology, plot_connect_times, plot_memory,
+        plot_learning, plot_loss, plot_completeness, plot_round_times, plot_timeline,
+        plot_traffic, plot_speeds, plot_arrivals, plot_topology, plot_connect_times, plot_memory,
     )  # fmt: skip
     return [plot for make in made if (plot := make(run)) is not None]
 
@@ -60,6 +65,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *_attendance(run, attended),
         *_rounds(run, attended),
         *_peers(run),
+        *_settings(run),
         *_fleet_events(run),
         "</body></html>\n",
     ]
@@ -104,8 +110,8 @@ def _rounds(run: RunSummary, attended: Sequence[Attendance]) -> Iterator[str]:
     if not rounds:
         return
     heads = (
-        "round", "peers", "counted", "seconds", "complete", "received", "twice", "before", "after",
-        "models", "closed by",
+        "round", "peers", "counted", "seconds", "to merge", "complete", "received", "twice",
+        "before", "after", "models", "closed by",
     )  # fmt: skip
     counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
     rows = [
@@ -125,10 +131,11 @@ def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, .
         str(len(reports)),
         counted,
         f"{max(seconds):.1f}",
+        f"{max(report.seconds for report in reports):.1f} s",
         f"{mean(each.report.completeness for each in done if not each.is_alone) or 0:.1%}",
         format_bytes(sum(report.bytes_payload for report in reports)),
         format_bytes(sum(report.bytes_duplicate for report in reports)),
-        format_number(mean(getattr(report, f"{what}_before") for report in reports)),
+        format_number(mean(score(report, f"{what}_before") for report in reports)),
         format_number(mean(getattr(report, f"{what}_after") for report in reports)),
         str(len({report.model_hash for report in reports})),
         ", ".join(closed),
@@ -138,7 +145,7 @@ def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, .
 def _peers(run: RunSummary) -> Iterator[str]:
     with_device = any(seat.device for seat in run.seats.values())
     heads = ("peer", *(("device",) if with_device else ()), "rounds", "received", "sent",
-             "edges opened", "complete", "accuracy", "end")  # fmt: skip
+             "edges", "complete", "accuracy", "end")  # fmt: skip
     yield _table(
         "Peers", heads, [_peer(run, peer, with_device=with_device) for peer in run.peers.values()]
     )
@@ -157,11 +164,25 @@ def _peer(run: RunSummary, peer: PeerSummary, *, with_device: bool) -> tuple[str
         str(len(reports)),
         format_bytes(sum(report.bytes_payload for report in reports)),
         format_bytes(sum(report.bytes_uploaded for report in reports)),
-        str(len(peer.connect_seconds)),
+        str(len(peer.neighbours)),
         f"{mean(report.completeness for report in reports) or 0:.1%}",
         format_number(final.accuracy_after if final is not None else None),
         end,
     )
+
+
+def _settings(run: RunSummary) -> Iterator[str]:
+    joined = [peer for peer in run.peers.values() if peer.joined]
+    labels: dict[tuple[str, str], list[str]] = {}
+    for peer in joined:
+        for setting in peer.settings.items():
+            labels.setdefault(setting, []).append(peer.label)
+    rows = [
+        (*setting, "all" if len(where) == len(joined) else named(where))
+        for setting, where in sorted(labels.items())
+    ]
+    if rows:
+        yield _table("Settings that differ from the defaults", ("key", "value", "peers"), rows)
 
 
 def _fleet_events(run: RunSummary) -> Iterator[str]:

@@ -85,6 +85,7 @@ class _UnfinishedRound:
         began: start of its training; None if not known.
         closed: end of its exchange; None until then.
         announced: when the last update before ``closed`` was announced.
+        published: when each owner's update was announced.
         last_owner: owner of the last chunk that arrived before ``closed``.
         late_bytes: bytes that arrived between ``announced`` and ``closed``.
         seconds_allowed: seconds until the deadline; None before it was set.
@@ -94,6 +95,7 @@ class _UnfinishedRound:
     began: float | None = None
     closed: float | None = None
     announced: float = 0.0
+    published: dict[str, float] = field(default_factory=dict)
     last_owner: str = ""
     late_bytes: int = 0
     seconds_allowed: float | None = None
@@ -129,6 +131,7 @@ class _PeerLogReader:
             case events.ManifestSeen() | events.DeadlineSet() | events.RoundClosed():
                 self._take_exchange(t, event)
             case events.EdgeChanged() if event.seconds is not None:
+                peer.neighbours.add(event.neighbour)
                 peer.connect_seconds.add(event.seconds)
             case events.BlockRefused():
                 peer.altered_blocks[event.sender] += 1
@@ -152,6 +155,7 @@ class _PeerLogReader:
             unfinished.seconds_allowed = (unfinished.seconds_allowed or 0.0) + event.in_seconds
         elif unfinished.closed is None:
             unfinished.announced, unfinished.late_bytes = t, 0
+            unfinished.published[event.owner] = t
 
     def _finish(self, t: float, report: events.RoundReport) -> None:
         number, peer = report.round, self._peer
@@ -171,6 +175,9 @@ class _PeerLogReader:
             report=report,
             is_alone=peer.was_alone(number),
             all_announced=max(called, unfinished.announced),
+            all_published=max(
+                (unfinished.published.get(p, 0.0) for p in report.counted), default=0
+            ),
             last_owner=unfinished.last_owner,
             late_rate=unfinished.late_bytes / max(0.001, closed - (unfinished.announced or called)),
             seconds_allowed=unfinished.seconds_allowed,

@@ -18,7 +18,7 @@ from p2pfl_torrent.report.plotting import (
     set_log_axis,
 )
 from p2pfl_torrent.report.run_summary import RunSummary
-from p2pfl_torrent.wording import duration
+from p2pfl_torrent.wording import counted, duration
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -81,6 +81,7 @@ def plot_connect_times(run: RunSummary) -> Plot | None:
     if len(seconds) < 2:
         return None
     median = seconds[len(seconds) // 2]
+    edges = {frozenset((p.peer, other)) for p in run.peers.values() for other in p.neighbours}
 
     def draw(figure: Figure) -> None:
         axes = figure.add_subplot()
@@ -103,7 +104,7 @@ def plot_connect_times(run: RunSummary) -> Plot | None:
     return Plot(
         "connections",
         "Time to connect",
-        f"{len(seconds)} edges were opened, half of them within {duration(median)}; the slowest "
-        f"took {duration(seconds[-1])}.",
+        f"The peers had {counted(len(edges), 'edge')}. Opening one took {duration(median)} in the "
+        f"median; the slowest took {duration(seconds[-1])}.",
         draw,
     )

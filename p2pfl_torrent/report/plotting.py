@@ -25,12 +25,16 @@ PNG_DPI = 180
 # printing in grey. DARK has their replacements for dark screens.
 INK, QUIET, GRID, PAPER = "#1d242b", "#5d6873", "#dde2e7", "#fefefe"
 MERGED, OWN, THIRD, WRONG = "#1b6aa8", "#d9822b", "#9fb3c4", "#b02a30"
+WAITING = "#e9dfc4"
 RANKS = ("#0d3a61", "#2b659a", "#5a8fc0", "#8fb6d9", "#c0d7ea", "#e4eef6")
 """Colours for importance, the most important first."""
 
+PHASES = (("training", THIRD), ("waiting", WAITING), ("exchange", MERGED), ("averaging", OWN))
+"""The parts of a round, as in ``PeerRound.phase_times``, with their colours."""
+
 DARK = {
     INK: "#e8ecf0", QUIET: "#a3aeb9", GRID: "#39424b", PAPER: "#1a2027",
-    MERGED: "#63aee8", OWN: "#f2a65a", THIRD: "#5f7283", WRONG: "#ff8a86",
+    MERGED: "#63aee8", OWN: "#f2a65a", THIRD: "#5f7283", WRONG: "#ff8a86", WAITING: "#45412f",
     **dict(zip(RANKS, ("#e2effb", "#a9cdee", "#74a7d4", "#4a7dab", "#315678", "#243a4f"),
                strict=True)),
 }  # fmt: skip

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from math import ceil
 from typing import TYPE_CHECKING
 
+from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES, score
 from p2pfl_torrent.report.plotting import (
     MERGED,
     OWN,
+    PHASES,
     QUIET,
     THIRD,
     Plot,
@@ -21,22 +24,31 @@ from p2pfl_torrent.wording import duration
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-PhaseSeconds = tuple[float, float, float]
+PhaseSeconds = tuple[float, ...]
 MAX_LINES = 40  # most peers with a line each; with more, only the mean is drawn
 MAX_BARS = 60  # most bars that can be distinguished on a phone
 
 
 def plot_learning(run: RunSummary) -> Plot | None:
     """Plot the accuracy or, if it was not measured, the loss."""
-    for what, name in (("accuracy", "Accuracy"), ("loss", "Loss")):
-        if run.means(f"{what}_after") or run.means(f"{what}_before"):
-            return Plot(
-                "learning",
-                f"{name} before and after merging",
-                _learning_caption(run, what),
-                lambda figure, what=what, name=name: _draw_learning(figure, run, what, name),  # type: ignore[misc]
-            )
-    return None
+    return _plot_score(run, "learning", "accuracy") or _plot_score(run, "learning", "loss")
+
+
+def plot_loss(run: RunSummary) -> Plot | None:
+    """Plot the loss, unless ``plot_learning`` does."""
+    return _plot_score(run, "learning", "accuracy") and _plot_score(run, "loss", "loss")
+
+
+def _plot_score(run: RunSummary, file: str, what: str) -> Plot | None:
+    known = [when for when in ("before", "after") if run.means(f"{what}_{when}")]
+    if not known:
+        return None
+    return Plot(
+        file,
+        f"{what.capitalize()} {' and '.join(known)} merging",
+        _learning_caption(run, what),
+        lambda figure: _draw_learning(figure, run, what),
+    )
 
 
 def _learning_caption(run: RunSummary, what: str) -> str:
@@ -49,7 +61,7 @@ def _learning_caption(run: RunSummary, what: str) -> str:
     return f"In round {both[-1]} merging changed the mean by {gain:+.3f}. {key}"
 
 
-def _draw_learning(figure: Figure, run: RunSummary, what: str, name: str) -> None:
+def _draw_learning(figure: Figure, run: RunSummary, what: str) -> None:
     axes = figure.add_subplot()
     for when, label, colour, mark in (
         ("before", "each peer's own model", OWN, "o"),
@@ -59,15 +71,16 @@ def _draw_learning(figure: Figure, run: RunSummary, what: str, name: str) -> Non
             scores = {
                 number: value
                 for number, report in sorted(peer.reports.items())
-                if (value := getattr(report, f"{what}_{when}")) is not None
+                if (value := score(report, f"{what}_{when}")) is not None
             }
             axes.plot(list(scores), list(scores.values()), color=colour, lw=0.7, alpha=0.45)
-        means = run.means(f"{what}_{when}")
+        if not (means := run.means(f"{what}_{when}")):
+            continue
         marks = mark if len(means) <= 30 else ""
         axes.plot(
             list(means), list(means.values()), color=colour, lw=2, marker=marks, ms=4.5, label=label
         )
-    axes.set_ylabel(name.lower())
+    axes.set_ylabel(what)
     set_round_axis(axes, [number for number, _ in run.rounds()])
     add_legend(axes)
 
@@ -108,10 +121,15 @@ def plot_completeness(run: RunSummary) -> Plot | None:
         set_round_axis(axes, numbers)
         add_legend(axes)
 
+    what, everything = "Updates", "every update completely"
+    if run.mode == "reduce":
+        what, everything = "Averages", "the average of every chunk"
+    elif run.mode in PARTIAL_MODES:
+        everything = "all chunks that it wanted from its neighbours"
     return Plot(
         "completeness",
-        "Updates that arrived in time",
-        "Every peer received every update completely."
+        f"{what} that arrived in time",
+        f"Every peer received {everything}."
         if not short
         else f"In {short} of {len(shares)} rounds at least one peer received only a part.",
         draw,
@@ -134,8 +152,7 @@ def plot_round_times(run: RunSummary) -> Plot | None:
         slowest = [max(sum(p) for _, parts in bar for p in parts) for bar in bars]
         width = 0.72 * together
         bottom = [0.0] * len(bars)
-        names = ("training", "exchange", "averaging")
-        for i, (name, colour) in enumerate(zip(names, (THIRD, MERGED, OWN), strict=True)):
+        for i, (name, colour) in enumerate(PHASES):
             heights = [mean[i] for mean in means]
             axes.bar(middles, heights, width, bottom, color=colour, label=name)
             bottom = [b + h for b, h in zip(bottom, heights, strict=True)]
@@ -144,10 +161,16 @@ def plot_round_times(run: RunSummary) -> Plot | None:
         axes.set_ylabel("seconds")
         axes.set_ylim(0)
         set_round_axis(axes, [number for number, _ in rounds])
-        add_legend(axes, columns=4, handletextpad=0.5)
+        add_legend(axes, columns=3, handletextpad=0.5)
 
-    share = total[1] / sum(total) if sum(total) else 0.0
-    usual = f"A round took {duration(sum(total))} on average, {share:.0%} of it for the exchange."
+    _, waiting, exchange, _ = (part / (sum(total) or 1.0) for part in total)
+    trainer = "a group's slowest trainer" if run.has_groups else "the slowest trainer"
+    usual = (
+        f"A round took {duration(sum(total))} on average: {waiting:.0%} of it waiting for "
+        f"{trainer}, and {exchange:.0%} for the exchange after that."
+    )
+    if any("federate.overlap" in peer.settings for peer in run.peers.values()):
+        usual += " The peers trained the next round meanwhile."
     scale = f" Each bar is the mean of {together} rounds." if together > 1 else ""
     return Plot(
         "round-time",
@@ -158,17 +181,9 @@ def plot_round_times(run: RunSummary) -> Plot | None:
 
 
 def _mean_seconds(found: Sequence[PhaseSeconds]) -> PhaseSeconds:
-    training, exchange, averaging = (sum(part) / len(found) for part in zip(*found, strict=True))
-    return training, exchange, averaging
+    return tuple(sum(part) / len(found) for part in zip(*found, strict=True))
 
 
 def _phase_seconds(done: PeerRound) -> PhaseSeconds:
-    """Return the seconds of training, exchange and averaging."""
-    trained = (
-        done.exchange_started - done.training_started if done.training_started is not None else 0.0
-    )
-    return (
-        trained,
-        done.averaging_started - done.exchange_started,
-        done.ended - done.averaging_started,
-    )
+    """Return the seconds of each of the ``PHASES``."""
+    return tuple(end - start for start, end in pairwise(done.phase_times))

@@ -11,7 +11,6 @@ from p2pfl_torrent.core.user_events import ChunkReceived, OwnerReport, RoundRepo
 from p2pfl_torrent.fleetlog import FleetEvent, FleetFile
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, RunHistory
 from p2pfl_torrent.runlog import Sample
-from p2pfl_torrent.wording import mean
 
 MAX_POINTS = 600  # most points of a series over time; a plot cannot show more
 MAX_ARRIVALS = 20_000  # most chunks of an exchange to keep for its plot
@@ -60,6 +59,7 @@ class PeerRound:
         ended: when the aggregate was in the model.
         is_alone: whether no other's update was merged.
         all_announced: when all received updates had been announced, and the exchange had begun.
+        all_published: when the last update that this peer merged had been announced.
         last_owner: owner of the last chunk that arrived; empty if none did.
         late_rate: bytes per second received after ``all_announced``.
         seconds_allowed: seconds until the deadline; None if not known.
@@ -72,9 +72,17 @@ class PeerRound:
     report: RoundReport
     is_alone: bool = False
     all_announced: float = 0.0
+    all_published: float = 0.0
     last_owner: str = ""
     late_rate: float = 0.0
     seconds_allowed: float | None = None
+
+    @property
+    def phase_times(self) -> tuple[float, ...]:
+        """The starts of training, waiting for other trainers, exchange and averaging; the end."""
+        called, closed = self.exchange_started, self.averaging_started
+        began = called if self.training_started is None else self.training_started
+        return began, called, min(closed, max(called, self.all_published)), closed, self.ended
 
     @property
     def incomplete_owners(self) -> list[OwnerReport]:
@@ -93,6 +101,7 @@ class PeerSummary(PeerHistory):
         last_event: time of its last event.
         rounds: its rounds; of a repeated one, the last attempt.
         bytes_by_sender: bytes of chunks received, by sender.
+        neighbours: the peers to which it had an edge.
         connect_seconds: seconds that it took to open each edge.
         samples: its samples; the counts continue after restarts.
         arrivals: the received chunks of one round, for the plot of arrivals.
@@ -105,6 +114,7 @@ class PeerSummary(PeerHistory):
     last_event: float = 0.0
     rounds: dict[int, PeerRound] = field(default_factory=dict)
     bytes_by_sender: Counter[str] = field(default_factory=Counter)
+    neighbours: set[str] = field(default_factory=set)
     connect_seconds: DownsampledSeries[float] = field(default_factory=DownsampledSeries)
     samples: DownsampledSeries[Sample] = field(default_factory=DownsampledSeries)
     arrivals: list[tuple[float, ChunkReceived]] = field(default_factory=list)
@@ -149,11 +159,3 @@ class RunSummary(RunHistory[PeerSummary]):
             (number, {label: self.peers[label].rounds[number] for label in reports})
             for number, reports in self.reports()
         ]
-
-    def means(self, what: str) -> dict[int, float]:
-        """Return the peers' mean of a field of their reports, by round, where it is known."""
-        found = {
-            number: mean(getattr(report, what) for report in by_peer.values())
-            for number, by_peer in self.reports()
-        }
-        return {number: value for number, value in found.items() if value is not None}

@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING
 from p2pfl_torrent.report.plotting import (
     INK,
     MERGED,
-    OWN,
     PAPER,
+    PHASES,
     QUIET,
-    THIRD,
     WRONG,
     Box,
     Plot,
@@ -35,7 +34,6 @@ MAX_LABELS = 12  # most faults with a label
 MAX_PHASES = 4800  # most phases to draw one by one, in all rows together
 COLUMNS = 100  # if there are more phases, each row shows their shares in so many columns
 ROW_HEIGHT = 0.62  # height of a row, as a share of the distance between two rows
-PHASES = (("training", THIRD), ("exchange", MERGED), ("averaging", OWN))
 
 Phase = tuple[float, float, int]
 """Start and end, in seconds since the run began, and index in PHASES."""
@@ -64,7 +62,9 @@ def plot_timeline(run: RunSummary) -> Plot | None:
         label_rows(axes, [peer.label for peer in peers])
         axes.set_xlabel("seconds since the first peer joined")
         handles, _ = axes.get_legend_handles_labels()
-        add_legend(above or axes, 4, handles=handles, handletextpad=0.5 if narrow else 0.8)
+        add_legend(
+            above or axes, 3 if narrow else 5, handles=handles, handletextpad=0.5 if narrow else 0.8
+        )
 
     left_out = len(run.peers) - len(peers)
     notes = " Heights are shares of the time." if _is_crowded(peers) else ""
@@ -100,14 +100,7 @@ def _choose_peers(run: RunSummary) -> list[PeerSummary]:
 
 def _phases(peer: PeerSummary, run_began: float) -> Iterator[Phase]:
     for _, done in sorted(peer.rounds.items()):
-        start = done.training_started
-        marks = (
-            done.exchange_started if start is None else start,
-            done.exchange_started,
-            done.averaging_started,
-            done.ended,
-        )
-        for place, (start, end) in enumerate(pairwise(marks)):
+        for place, (start, end) in enumerate(pairwise(done.phase_times)):
             if end > start:
                 yield start - run_began, end - run_began, place
 

@@ -121,3 +121,9 @@ def test_the_time_limit_covers_all_configured_timeouts() -> None:
     a_round = federate.train_timeout + 2 * torrent.timeout
     assert max_demo_seconds(arguments, config) >= federate.join_timeout + 4 * a_round
     assert max_demo_seconds(parse_arguments(["demo", "--timeout", "3"]), config) == 3
+
+
+@pytest.mark.parametrize(("mode", "topology"), [("reduce", "full"), ("neighbour", "mesh of 3")])
+def test_a_mode_gets_its_usual_topology(mode: str, topology: str) -> None:
+    config = config_of("--mode", mode)
+    assert (config.federate.mode, topology_name(config)) == (mode, topology)

@@ -54,7 +54,7 @@ def test_ctrl_c_restores_the_terminal_in_each_phase(phase: str, tmp_path: Path) 
 def test_the_view_adapts_to_the_size_of_its_window(tmp_path: Path) -> None:
     run = a_run(tmp_path / "run", "exchanging")
     with Terminal(["p2pfl_torrent", "watch", run]) as terminal:
-        terminal.wait_for("who is connected to whom")
+        terminal.wait_for("connections: idle")
         for columns, lines in ((160, 50), (60, 15), (80, 24)):
             terminal.resize(columns, lines)
             screen = terminal.wait_for(

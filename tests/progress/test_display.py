@@ -47,12 +47,12 @@ def written(console: Console) -> str:
 def test_frames_replace_each_other_and_the_last_one_shows_the_peers(terminal: Console) -> None:
     with Display(a_swarm(), terminal) as display:
         display.refresh()
-        assert "who is connected to whom" in written(terminal)
+        assert "connections: idle" in written(terminal)
         before = len(written(terminal))
     last = written(terminal)[before:]
     assert last.count("\x1b[1A") == 22  # 23 lines
     assert "peer-6" in last
-    assert "who is connected to whom" not in last
+    assert "connections: idle" not in last
     assert last.endswith("\x1b[?25h")
 
 

@@ -97,7 +97,21 @@ def test_peers_that_were_late_or_alone_or_stopped_are_named() -> None:
     assert swarm.handle_event("peer-1", alone) == [
         "peer-1 was alone in round 2: no other update was merged"
     ]
-    assert swarm.handle_event("peer-2", Left("no space")) == ["peer-2 stopped: no space"]
+    stopped, *rounds = swarm.handle_event("peer-2", Left("no space"))
+    assert stopped == "peer-2 stopped: no space"
+    assert [line[:15] for line in rounds] == ["round 1 is over", "round 2 is over"]
+
+
+def test_a_round_begins_after_the_previous_one_is_over() -> None:
+    swarm, _ = joined(2)
+    apply_to_all(swarm, RoundStarted(1, "ab" * 32, 2))
+    lines = [
+        line[:15]
+        for label in swarm.peers
+        for event in (RoundStarted(2, "ab" * 32, 2), RoundFinished(report(1)))
+        for line in swarm.handle_event(label, event)
+    ]
+    assert lines == ["round 1 is over", "round 2 begins:"]
 
 
 def test_repeated_events_are_shown_again_but_duplicates_are_not() -> None:

@@ -42,16 +42,14 @@ def test_a_terminal_of_80_by_24_shows_all_panels() -> None:
         == "peer   state       rnd progress                down        up accuracy by round"
     )
     assert lines[6] == "peer-3 exchanging    2 ██████▒▒▒░░··  50%  3.8 MB/s  1.9 MB/s    0.935 █"
-    assert lines[11].startswith("chunks by owner, important first               who is connected")
+    assert lines[11].startswith("chunks by owner, important first               connections: idle")
     assert lines[14].startswith("peer-3 ████████████████················  50%")
-    assert lines[-2] == "round 2 begins: each peer trains on its own data"
+    assert lines[-1] == "round 2 begins: each peer trains on its own data"
 
 
 def test_a_wide_terminal_shows_more_columns_and_the_graph_beside_them() -> None:
     lines = drawn(live_frame(a_swarm(), 200, 60), 200)
-    assert lines[3].split()[-9:] == [
-        "loss", "accuracy", "by", "round", "who", "is", "connected", "to", "whom",
-    ]  # fmt: skip
+    assert lines[3].split()[-7:] == "loss accuracy by round connections: idle, busy".split()
     assert "5.0 MB" in lines[4]
 
 

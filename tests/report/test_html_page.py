@@ -15,7 +15,7 @@ from matplotlib.figure import Figure
 
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.fleetlog import FleetEvent
-from p2pfl_torrent.report.html_page import create_plots
+from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.plotting import NARROW, plot_style
 from tests.report.written_runs import Written, write_demo, write_run
@@ -127,3 +127,20 @@ def test_a_missing_run_or_an_invalid_output_directory_is_an_error(
     (tmp_path / "file").write_text("")
     assert main(["report", str(tmp_path / "run"), "--out", str(tmp_path / "file")]) == 1
     assert "give another --out" in capsys.readouterr().err
+
+
+def test_the_report_of_the_mode_reduce_is_about_averages(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(mode="reduce")))
+    captions = {plot.name: plot.caption for plot in create_plots(run)}
+    assert captions["completeness"] == "Every peer received the average of every chunk."
+    assert captions["connections"].startswith("The peers had 6 edges.")
+    assert "arrival" not in captions
+    page = html_page(run, [])
+    assert "Mode reduce: each chunk" in page
+    assert "<td>federate.mode</td><td>reduce</td><td>all</td>" in page
+
+
+def test_waiting_for_a_slow_trainer_is_not_counted_as_exchange(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(hurried=frozenset({(1, 2)}))))
+    _, _, published, closed, _ = run.peers["peer-1"].rounds[1].phase_times
+    assert closed - published == pytest.approx(0.2, abs=0.01)

@@ -70,6 +70,7 @@ class Written:
     faults: tuple[FleetEvent, ...] = ()
     gpu: int | None = None
     scored: bool = True
+    mode: str = ""
 
 
 def peer_id(number: int) -> PeerId:
@@ -107,7 +108,8 @@ def write_run(directory: Path, run: Written) -> Path:
 
 def _write_peer(log: RunLogWriter, run: Written, number: int, rng: random.Random) -> None:
     others = [other for other in range(1, run.peers + 1) if other != number]
-    log.write(Joined("ab" * 32, peer_id(number), 0, run.peers), BEGAN + number * 0.1)
+    about = run.mode, {"federate.mode": run.mode} if run.mode else {}
+    log.write(Joined("ab" * 32, peer_id(number), 0, run.peers, *about), BEGAN + number * 0.1)
     for other in others[:3]:
         seconds = rng.uniform(0.02, 0.4)
         log.write(EdgeChanged(peer_id(other), "open", seconds=seconds), BEGAN + 0.5)

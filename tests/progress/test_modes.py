@@ -1,0 +1,66 @@
+"""The live view is true in every mode."""
+
+from dataclasses import replace
+
+from p2pfl_torrent.progress.frame import live_frame
+from p2pfl_torrent.statistics import Joined, RoundFinished
+from tests.progress.swarms import IDS, a_swarm, drawn, report, snapshot
+
+
+def swarm_in(mode, chunks="..++####", **values):
+    swarm = a_swarm()
+    swarm.replication = type(swarm.replication)()
+    for index, label in enumerate(swarm.peers):
+        swarm.handle_event(label, Joined("f" * 64, IDS[index], 1, 6, mode))
+        usual = snapshot(index)
+        progress = tuple(replace(update, chunks=chunks) for update in usual.progress)
+        swarm.update_statistics(label, replace(usual, mode=mode, progress=progress, **values))
+    return swarm
+
+
+def view(swarm):
+    return drawn(live_frame(swarm, 80, 24), 80)
+
+
+def test_in_reduce_the_bar_shows_the_averages():
+    lines = view(swarm_in("reduce", "--##----", completeness=0.0))
+    assert "mode reduce" in lines[0]
+    assert lines[1].startswith("Leads average")
+    assert "·············   0%" in lines[4]
+    assert not any("chunks by owner" in line for line in lines)
+
+
+def test_a_finished_peer_is_at_100_percent():
+    assert "100%" in view(swarm_in("reduce", round=9, phase="seeding", completeness=0.0))[4]
+
+
+def test_chunks_that_nobody_wants_are_not_missing():
+    assert "100%" in view(swarm_in("fragment", "--##--##"))[12]
+
+
+def test_a_peer_waits_only_for_the_members_that_it_needs():
+    swarm = swarm_in("neighbour", "########", waiting_for=(IDS[5],))
+    assert view(swarm)[1].startswith("Some peers are still training")
+    swarm.update_statistics("peer-1", replace(snapshot(0), mode="neighbour"))
+    assert view(swarm)[1].startswith("Each peer fetches its neighbours' updates")
+
+
+def test_a_narrow_view_has_the_learning_curve():
+    swarm = swarm_in("swarm")
+    swarm.handle_event("peer-1", RoundFinished(report(2)))
+    assert "merged" not in view(swarm)[11]  # the others have not finished the second round
+    for label in swarm.peers:
+        swarm.handle_event(label, RoundFinished(report(2)))
+    assert "accuracy: merged, own (dotted)" in view(swarm)[11]
+
+
+def test_without_evaluate_the_curve_shows_the_training_loss():
+    swarm = swarm_in("reduce")
+    unscored = dict.fromkeys(("loss_before", "loss_after", "accuracy_before", "accuracy_after"))
+    for label in swarm.peers:
+        for round in (1, 2):
+            finished = report(round, metrics={"loss": 4 / round}, **unscored)
+            swarm.handle_event(label, RoundFinished(finished))
+    lines = view(swarm)
+    assert lines[11].startswith("loss in rounds 1-2: own")
+    assert lines[12].startswith("4.000")
