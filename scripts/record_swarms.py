@@ -148,6 +148,7 @@ async def run_swarm(
     reports: list[list[RoundReport]] = [[] for _ in range(count)]
     addresses: list[str] = []
     listens = trio.Event()
+    has_begun = [trio.Event() for _ in range(count)]
 
     def on_address(address: str) -> None:
         addresses.append(address)
@@ -172,6 +173,10 @@ async def run_swarm(
                 await trio.sleep(0.01)
             async with aclosing(peer.rounds()) as rounds:
                 async for round in rounds:
+                    # A killed peer can have all updates of its round, and would go ahead alone.
+                    has_begun[number - 1].set()
+                    for other in has_begun:
+                        await other.wait()
                     train(model, optimizer, number + round)
                     if number == 1 and before_exchange is not None:
                         await before_exchange(peer, round)
