@@ -109,7 +109,8 @@ class EventNarrator:
 
     def _active(self) -> list[PeerState]:
         """Return the peers that have joined and still run."""
-        return [peer for peer in self._run.peers.values() if peer.peer and not peer.has_ended]
+        joined = (peer for peer in self._run.peers.values() if peer.peer)
+        return [peer for peer in joined if not peer.has_ended and peer.peer not in self._dead]
 
     def _join(self, label: str) -> list[str]:
         if label in self._joined:

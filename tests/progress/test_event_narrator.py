@@ -166,3 +166,9 @@ def test_changes_that_secure_sums_rounded_to_zero_are_reported() -> None:
     swarm, _ = joined(3)
     lines = apply_to_all(swarm, RoundFinished(replace(report(1), rounded_to_zero=True)))
     assert sum("rounded to 0 in round 1: lower" in line for line in lines) == 3
+
+
+def test_a_dead_peer_does_not_hold_back_the_lines_of_later_rounds() -> None:
+    swarm, _ = joined(2)
+    swarm.handle_event("peer-1", MemberChanged(PeerId("id-1"), "dead"))
+    assert swarm.handle_event("peer-1", RoundFinished(report(1)))[-1].startswith("round 1 is over")
