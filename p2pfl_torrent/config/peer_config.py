@@ -252,9 +252,9 @@ class PeerConfig:
     # --- terms and layout, as other packages need them -----------------------------------------
 
     def topology_type(self) -> str:
-        """Return the type of the overlay. Members that average for each other need no mesh."""
-        is_mesh_unneeded = self.topology.type == "mesh" and MODES[self.federate.mode].has_committees
-        return "full" if is_mesh_unneeded or not self.topology.use else self.topology.type
+        """Return the type of the overlay. A mesh is full if the route needs direct links."""
+        is_full = self.topology.type == "mesh" and MODES[self.federate.mode].needs_direct_links
+        return "full" if is_full or not self.topology.use else self.topology.type
 
     def topology_terms(self) -> TopologyTerms:
         """Return the genesis's terms about the overlay."""
@@ -366,7 +366,9 @@ class PeerConfig:
                 critical_share=self.bittorrent.critical_share,
             ),
             compression=layout.compression.name,
-            fragment_share=federate.fragment_share if federate.mode == "fragment" else 1.0,
+            fragment_share=1.0
+            if MODES[federate.mode].fetches_whole_updates
+            else federate.fragment_share,
             collect_share=federate.collect_share if is_reduced else 0.0,
             aggregation=self._aggregation(),
             architecture=self.chunk.architecture,

@@ -153,7 +153,7 @@ def _route(config: PeerConfig) -> Iterator[Stage]:
         reads = (*_LATE_UPDATES.split(), "chunk.architecture")
     yield Stage(
         f"federate.mode: {name}",
-        needs={Need.DIRECT_LINKS: shares},
+        needs={Need.DIRECT_LINKS: mode.needs_direct_links},
         prevents={
             Need.COMMON_MODEL: not mode.has_common_model,
             Need.WHOLE_UPDATES: shares or not mode.fetches_whole_updates,

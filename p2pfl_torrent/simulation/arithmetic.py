@@ -17,6 +17,7 @@ import numpy.typing as npt
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
+from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.plan import Plan
@@ -26,7 +27,6 @@ from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
 
 EXACT = 1e-9  # the largest error of a value that only float64's rounding may cause
-CODED = 0.02  # of a chunk's norm, or that of its change: the error that a lossy codec may cause
 NOISE_RANGE = (0.7, 1.3)  # of the noise's measured deviation, over the promised one
 
 Vector = npt.NDArray[np.float64]
@@ -96,7 +96,7 @@ class Arithmetic:
         """Remember weights that a peer starts a round from."""
         self._states[state_hash] = state
 
-    # --- change ------------------------------------------------------------------------------
+    # --- overlap -----------------------------------------------------------------------------
 
     def model_given(self, peer: PeerId, model: Arrays) -> None:
         """Remember the weights that a program trains on from."""
@@ -143,9 +143,7 @@ class Arithmetic:
             kept = weights.kept["unsent"]
             before, after = kept.load_before(round), kept.by_round[round]
             error = error + _flat(self._all(after)) - (_flat(self._all(before)) if before else 0)
-        allowed = (
-            EXACT if compression.is_exact or compression.keeps_unsent else CODED * _norm(meant)
-        )
+        allowed = EXACT + (0.0 if compression.keeps_unsent else _error(self._layout) * _norm(meant))
         deviation = 0.0 if privacy is None else privacy.deviation * math.sqrt(error.size)
         low, high = NOISE_RANGE
         if not low * deviation <= _norm(error) <= high * deviation + allowed:
@@ -191,7 +189,7 @@ class Arithmetic:
         if self._layout.is_masked and privacy is not None:  # nobody sees a single update's noise
             deviation = privacy.deviation * math.sqrt(found.size / len(rows))
             return deviation / 2 <= error <= 2 * deviation
-        coded = 0.0 if self._layout.compression.is_exact else levels * CODED
+        coded = levels * _error(files)
         return error <= EXACT + coded * max(_norm(row - before) for row in rows)
 
     def _rows(
@@ -291,7 +289,7 @@ class Arithmetic:
         step = optimizer.learning_rate * m / (np.sqrt(v) + optimizer.tau)
         return {"": before + step, ":m": m, ":v": v}
 
-    # --- settle ------------------------------------------------------------------------------
+    # --- carry over --------------------------------------------------------------------------
 
     def keeps_what_has_not_counted(
         self, peer: PeerId, result: ExchangeResult, *, has_lied: bool
@@ -322,6 +320,12 @@ class Arithmetic:
         is_hidden = terms.privacy is not None or terms.secure_sums is not None
         is_control = first.tensor >= len(self._plan.model.tensors)
         return terms.mode == "reduce" and not is_hidden and not is_control
+
+
+def _error(layout: Layout) -> float:
+    """Return the error that a layout's codec may cause, as a share of the norm."""
+    codec = CODECS[layout.compression.codec]
+    return 0.0 if codec.is_exact else codec.largest_error
 
 
 def _flat(arrays: Iterable[npt.ArrayLike]) -> Vector:

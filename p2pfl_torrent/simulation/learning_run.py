@@ -19,9 +19,9 @@ from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_s
 from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.carry_over import carry_over
 from p2pfl_torrent.core.pipeline.context import Context
 from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
-from p2pfl_torrent.core.pipeline.settle import carry_over
 from p2pfl_torrent.core.pipeline.update_publisher import UpdatePublisher
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.bitfield import Bitfield

@@ -13,6 +13,7 @@ from p2pfl_torrent.config.stages import check_stages
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS, MIN_SUM_MEMBERS
 
 Settings = Mapping[str, Any]
@@ -21,7 +22,7 @@ Settings = Mapping[str, Any]
 _NOISE = {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
 _REDUCE = {"federate.mode": "reduce"}
 _ROUTES: Sequence[Settings] = (
-    *[{"federate.mode": mode} for mode in ("swarm", "swarm", "neighbour", "fragment", "reduce")],
+    *[{"federate.mode": mode} for mode in ("swarm", *MODES) if mode != "distributed"],
     _REDUCE,
     {**_REDUCE, "topology.type": "groups", "topology.group_size": 3},
     {**_REDUCE, "federate.secure_sums": True},
@@ -50,7 +51,7 @@ def configure(settings: Settings) -> PeerConfig:
     for path, value in settings.items():
         name, key = path.split(".")
         config = replace(config, **{name: replace(getattr(config, name), **{key: value})})
-    if config.federate.mode == "reduce" and config.topology.type != "groups":
+    if MODES[config.federate.mode].needs_direct_links and config.topology.type != "groups":
         config = replace(config, topology=replace(config.topology, type="full"))
     check_stages(config, make_aggregator(config.federate.aggregator))
     return config

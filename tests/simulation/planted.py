@@ -22,7 +22,7 @@ from p2pfl_torrent.core.membership.sync_scheduler import SyncScheduler
 from p2pfl_torrent.core.model import aggregation, averaging
 from p2pfl_torrent.core.model.codecs.int8 import Int8
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer
-from p2pfl_torrent.core.pipeline import jobs, overlapped_rounds, settle
+from p2pfl_torrent.core.pipeline import carry_over, jobs, overlapped_rounds
 from p2pfl_torrent.core.privacy import private_change
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
@@ -169,7 +169,7 @@ BUGS = (
         (Lifecycle, "_earlier_update"), lambda right: lambda self: None),
     Bug("catching up: updates in the fetched weights are merged again", "churn", 0,
         (Lifecycle, "begin"), _forget_takeover),
-    Bug("change: with overlap, the training during an exchange is dropped", "calm", 0,
+    Bug("overlap: the training during an exchange is dropped", "calm", 0,
         (overlapped_rounds, "apply_delayed_average"),
         lambda right: lambda spec, aggregate, start, trained: right(spec, aggregate, start, start),
         {"federate.overlap": True}),
@@ -189,11 +189,11 @@ BUGS = (
     Bug("step: the first moment is forgotten", "calm", 0, (ServerOptimizer, "step"),
         lambda right: lambda self, start, mean, m, *rest: right(self, start, mean, 0 * m, *rest),
         {"federate.aggregator": "fedadam"}),
-    Bug("settle: a change that has counted is kept", "calm", 0, (settle, "counted_chunks"),
+    Bug("carry over: a change that has counted is kept", "calm", 0, (carry_over, "counted_chunks"),
         lambda right: lambda context, round, close: (), REDUCE),
-    Bug("settle: a change that has not counted is dropped", "slow", 0, (settle, "_add_missed"),
+    Bug("carry over: a change that has not counted is dropped", "slow", 0, (carry_over, "_add_missed"),
         lambda right: lambda context, update, chunks, start, aggregate: aggregate, REDUCE),
-    Bug("settle: what topk left out is forgotten", "calm", 0, (settle.Unsent, "load_before"),
+    Bug("carry over: what topk left out is forgotten", "calm", 0, (carry_over.Unsent, "load_before"),
         lambda right: lambda self, round: None, {"chunk.compression": "topk"}),
     Bug("ending: a peer does not warn of another final model", "farewell", 14,
         (FinalHandover, "_warn_of_other_models"), lambda right: lambda self, is_restart: None),

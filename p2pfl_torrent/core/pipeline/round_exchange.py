@@ -11,10 +11,10 @@ from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.chunking import write_tensors
 from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.pipeline.carry_over import carry_over, counted_chunks
 from p2pfl_torrent.core.pipeline.context import Context
 from p2pfl_torrent.core.pipeline.owner_reports import owner_reports
 from p2pfl_torrent.core.pipeline.round_merger import MergedRound, RoundMerger
-from p2pfl_torrent.core.pipeline.settle import carry_over, counted_chunks
 from p2pfl_torrent.core.pipeline.update_publisher import UpdatePublisher
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -104,7 +104,7 @@ class RoundExchange:
         return self._exchanged(self._storage.checkpoint(self.round - 1))
 
     async def resume(self) -> dict[str, Array]:
-        """Return the weights to train from after a start: with what the last round missed."""
+        """Return the first weights to train, with this peer's changes that the average lacks."""
         aggregate, last = self.start_weights(), self.round - 1
         if not 1 <= last < self.life.total or not self._storage.has_checkpoint(last - 1):
             return aggregate
@@ -150,7 +150,7 @@ class RoundExchange:
 
     @contextmanager
     def exclusive_call(self) -> Iterator[None]:
-        """The time of a user's call, of which there is one at a time; UpdateError otherwise."""
+        """Raise UpdateError if another call of ``exchange`` is running."""
         if self._is_called:
             raise UpdateError(
                 f"exchange was called while the exchange of round {self.round} is under way: await "
@@ -230,7 +230,7 @@ class RoundExchange:
         round, start = self.round, self._storage.checkpoint(self.round - 1)
         taken = await self.life.close(merge)
         if taken is None:
-            return await self._settle(start, *closed[-1])
+            return await self._carry_over(start, *closed[-1])
         report = report_without_merging(
             round=round,
             next_round=taken.round,
@@ -244,9 +244,9 @@ class RoundExchange:
             attested=taken.attested,
             metrics=metrics,
         )
-        return await self._settle(start, None, report)
+        return await self._carry_over(start, None, report)
 
-    async def _settle(
+    async def _carry_over(
         self, start: Arrays, close: ev.CloseRound | None, report: RoundReport
     ) -> ExchangeResult:
         """Return a round's result, with what this peer learned in chunks that were not counted."""

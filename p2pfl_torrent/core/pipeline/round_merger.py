@@ -35,7 +35,7 @@ class MergedRound:
     Attributes:
         model_hash: of the new weights.
         start_hash: of the start weights that were used.
-        baseless: updates that change weights which are not here, so they were left out.
+        baseless: updates that were left out, because their base model is unavailable.
     """
 
     result: AggregateResult
@@ -66,7 +66,9 @@ class RoundMerger:
             chunk: [source for source in listed if source[1] not in baseless]
             for chunk, listed in plan.sources.items()
         }
-        start_hash, start = await self._start(close.round, base_hash, self._deciding(close))
+        start_hash, start = await self._start(
+            close.round, base_hash, self._manifests_that_choose_start(close)
+        )
         self._fetched.clear()
         merge = partial(replace(plan, sources=sources).merge, self._storage.read, start)
         result, new_hash = await self._storage.write_checkpoint(
@@ -89,7 +91,7 @@ class RoundMerger:
             updates.intersection_update(plan.recycled)
         return [self._registry[update].manifest for update in sorted(filter(None, updates))]
 
-    def _deciding(self, close: ev.CloseRound) -> list[Manifest]:
+    def _manifests_that_choose_start(self, close: ev.CloseRound) -> list[Manifest]:
         """The manifests whose most common start weights the merge needs; none if any will do."""
         averages = close.averages or {}
         if averages and self._layout.averages.compression.needs_base:

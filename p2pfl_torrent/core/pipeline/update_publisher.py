@@ -10,15 +10,15 @@ from p2pfl_torrent.core.model.chunk_files import UnsentWriter, decode_chunk_file
 from p2pfl_torrent.core.model.chunk_values import all_finite, has_diverged
 from p2pfl_torrent.core.model.compression import slice_format
 from p2pfl_torrent.core.model.tensors import Arrays, Role, TensorSpec, is_changed
+from p2pfl_torrent.core.pipeline.carry_over import OwnControls, Unsent
 from p2pfl_torrent.core.pipeline.context import Context, FileParts, LastDelivered
-from p2pfl_torrent.core.pipeline.settle import OwnControls, Unsent
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import Manifest, hash_blocks, make_manifest
 from p2pfl_torrent.core.user_events import WarningIssued
 
 _Encode = Callable[[int, UnsentWriter | None], FileParts]
-"""Makes one chunk's file, given the chunk's index and a taker of what the codec leaves out."""
+"""Makes one chunk's file, given its index and a callback that stores what the codec leaves out."""
 
 
 class UpdatePublisher:
@@ -187,7 +187,9 @@ class UpdatePublisher:
         stored first, and memory never holds the whole update a second time.
         """
         try:
-            sizes, hashes = await self._storage.write(partial(self._describe, round, encode))
+            sizes, hashes = await self._storage.write(
+                partial(self._hash_chunks_and_keep_unsent, round, encode)
+            )
         except CompressionError as error:
             raise UpdateError(f"{error} This update was not shared.") from error
         return make_manifest(
@@ -203,7 +205,9 @@ class UpdatePublisher:
             sign=self._context.sign,
         )
 
-    def _describe(self, round: int, encode: _Encode) -> tuple[list[int], list[bytes]]:
+    def _hash_chunks_and_keep_unsent(
+        self, round: int, encode: _Encode
+    ) -> tuple[list[int], list[bytes]]:
         """Return the sizes and block hashes of all files, and keep what the codec leaves out."""
         sizes, hashes = [], []
         with self._unsent.draft(round) as keep:

@@ -99,7 +99,7 @@ class Duties:
     Args:
         level: of the averages that it signs.
         weight: returns the weight of a chunk of an update.
-        is_linear: whether averages are weighted means, so that sums can check them.
+        is_linear: whether averages are exact, unmasked weighted means, which sums can check.
         secret: random bytes from which the seeds of checks are derived.
     """
 

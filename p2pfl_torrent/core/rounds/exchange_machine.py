@@ -59,8 +59,8 @@ class ExchangeMachine:
     ``Route`` decides which chunks are fetched and announced, and what a round's result is made of.
 
     Args:
-        topology: the topology of the genesis, with the graph of which that may contain only a hash.
-        rounds: those of the genesis, with the schedule that is configured now.
+        topology: the full topology; the genesis may hold only its graph's hash.
+        rounds: the genesis's terms of rounds, with the schedule that is configured now.
 
     Attributes:
         state: shared with the route. It also describes the attributes that are taken from it.

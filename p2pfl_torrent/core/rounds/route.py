@@ -29,7 +29,8 @@ class Route(ABC):
         has_common_model: whether all members have the same model after a round.
         fetches_whole_updates: whether a peer fetches all chunks of an update or none.
         uses_num_samples: whether an update counts by its number of samples.
-        has_committees: whether members average chunks for each other, in their own round only.
+        has_committees: whether members average chunks for each other; late updates never count.
+        needs_direct_links: whether a peer fetches from members that no neighbour fetches from.
         picker_settings: the fields of ``PickerPolicy`` that this route sets.
         handlers: of the events that only this route has.
         group_number: of this peer's group; None if the swarm has no groups.
@@ -39,6 +40,7 @@ class Route(ABC):
     fetches_whole_updates = True
     uses_num_samples = True
     has_committees = False
+    needs_direct_links = False
     picker_settings: ClassVar[Mapping[str, Any]] = {}
     decode_manifest: ClassVar[Callable[..., Manifest]] = staticmethod(decode_manifest)
     group_number: int | None = None

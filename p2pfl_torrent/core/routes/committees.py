@@ -42,7 +42,7 @@ NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
 
 
 def followers(local: PeerId, members: Iterable[PeerId], count: int) -> list[PeerId]:
-    """The members after one in a circle.
+    """Return the ``count`` members after ``local`` in the order of their ids, wrapping around.
 
     If all announced everything to all, that would grow with the square of their number.
     """
@@ -64,10 +64,11 @@ class CommitteeRoute(Route):
 
     Attributes:
         state: what this peer knows of the current round.
-        levels: that, and with groups what it knows of the totals. The last gives the result.
+        levels: ``state``, then with groups the state of the totals. The last gives the result.
     """
 
     has_committees = True
+    needs_direct_links = True
     # In order, so that some averages can spread while others are still collected.
     picker_settings = MappingProxyType({"in_order": True, "request_seconds": REQUEST_SECONDS})
     decode_manifest = staticmethod(decode_update_or_average)

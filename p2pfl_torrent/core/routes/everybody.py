@@ -48,7 +48,7 @@ class EverybodyRoute(Route):
     """Every peer fetches every update and averages them by their number of samples.
 
     That is FedAvg (McMahan et al., AISTATS 2017). Other routes on which a peer averages updates
-    itself override the first methods.
+    itself override ``chunks_fetched_by``, ``updates_per_round``, ``waits_for`` or ``weight``.
     """
 
     def __init__(self, exchange: ExchangeState) -> None:

@@ -75,6 +75,8 @@ class Codec(ABC):
     Attributes:
         name: as in ``chunk.compression``.
         is_exact: whether it keeps every value.
+        largest_error: if not, the norm of its error over that of normally distributed values,
+            at most. The simulation checks it.
         needs_base: whether it always encodes changes, also without ``chunk.delta``.
         keeps_unsent: whether an owner adds what was left out to its next update.
         for_averages: the codec of averages in the mode ``reduce``; None for this one.
@@ -83,6 +85,7 @@ class Codec(ABC):
 
     name: ClassVar[str]
     is_exact: ClassVar[bool] = False
+    largest_error: ClassVar[float] = 0.02
     needs_base: ClassVar[bool] = False
     keeps_unsent: ClassVar[bool] = False
     for_averages: ClassVar[str | None] = None
@@ -106,8 +109,8 @@ class Codec(ABC):
         """Return an array for each field; None if a value is, or would become, infinite or NaN.
 
         Args:
-            base: the slice to which readers add the values; None if they are no changes. The sum
-                must stay finite in the slice's dtype.
+            base: the slice to which readers add the values; None if they are weights, not changes.
+                The sum must stay finite in the slice's dtype.
         """
 
     @abstractmethod

@@ -67,14 +67,14 @@ class Int8(Codec):
         steps, scale = arrays[0], cast("Wide", arrays[1])
         if not (np.isfinite(scale) & (scale >= 0)).all():
             raise RemoteProtocolError("a scale that is negative, infinite or NaN")
-        wide = cast("Wide", _scaled_rows(form, steps).astype(scale.dtype))
+        wide = cast("Wide", _to_rows(form, steps).astype(scale.dtype))
         np.multiply(wide, scale[:, None], out=wide)
-        return cast("Wide", _unscaled(form, wide))
+        return cast("Wide", _from_rows(form, wide))
 
 
 def _to_steps(form: SliceFormat, wide: Wide) -> list[Array] | None:
     """Encode as int8 with a scale per row, so that the largest magnitude becomes 127."""
-    rows = cast("Wide", _scaled_rows(form, wide))
+    rows = cast("Wide", _to_rows(form, wide))
     largest = np.maximum(rows.max(axis=1), -rows.min(axis=1))
     if not np.isfinite(largest).all():
         return None
@@ -89,7 +89,7 @@ def _to_steps(form: SliceFormat, wide: Wide) -> list[Array] | None:
     divisor = np.where(scale > 0, scale, float_type(1))[:, None]
     steps = np.rint(rows / divisor)
     np.clip(steps, -INT8_STEPS, INT8_STEPS, out=steps)
-    return [_unscaled(form, steps.astype(np.int8)), scale]
+    return [_from_rows(form, steps.astype(np.int8)), scale]
 
 
 def _largest_scale(form: SliceFormat) -> float:
@@ -104,7 +104,7 @@ def _largest_scale(form: SliceFormat) -> float:
     return float(rounded if fits else np.nextafter(rounded, np.float32(0)))
 
 
-def _scaled_rows(form: SliceFormat, values: Array) -> Array:
+def _to_rows(form: SliceFormat, values: Array) -> Array:
     """Reshape a slice so that each row has one scale; a vector is padded with zeros."""
     (num_scales,) = form.fields[1].shape
     if len(form.shape) > 1 or num_scales == 1:
@@ -114,6 +114,6 @@ def _scaled_rows(form: SliceFormat, values: Array) -> Array:
     return rows
 
 
-def _unscaled(form: SliceFormat, rows: Array) -> Array:
-    """Undo ``_scaled_rows``."""
+def _from_rows(form: SliceFormat, rows: Array) -> Array:
+    """Undo ``_to_rows``."""
     return rows.reshape(-1)[: math.prod(form.shape)].reshape(form.shape)

@@ -1,4 +1,4 @@
-"""The stage settle: keeps what a peer has learned and the round has not delivered.
+"""The stage "carry over": keeps what a peer has learned and the round has not delivered.
 
 What a codec leaves out is added to the owner's next update (`Unsent`). In the mode ``reduce``, a
 chunk that missed its average is added to the owner's model (`carry_over`), because nobody merges it
