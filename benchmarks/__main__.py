@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import sys
+from types import ModuleType
+
+PACKAGES = ("benchmarks.speed", "benchmarks.faults", "benchmarks")
 
 BENCHMARKS = {
     "aggregate": "averaging updates on disk, beside plain numpy: GB per CPU-second, memory",
@@ -38,6 +41,12 @@ BENCHMARKS = {
 }
 
 
+def load(name: str) -> ModuleType:
+    """Import the benchmark with this name."""
+    places = (f"{package}.{name}" for package in PACKAGES)
+    return importlib.import_module(next(filter(importlib.util.find_spec, places)))
+
+
 def main(argv: list[str]) -> int:
     """Run the benchmark named by the first argument."""
     if not argv or argv[0] not in BENCHMARKS:
@@ -45,8 +54,7 @@ def main(argv: list[str]) -> int:
         for name, what in BENCHMARKS.items():
             print(f"  {name:15} {what}")
         return 0 if argv in (["--help"], ["-h"]) else 2
-    module = importlib.import_module(f"benchmarks.{argv[0]}")
-    return int(module.main(argv[1:]))
+    return int(load(argv[0]).main(argv[1:]))
 
 
 if __name__ == "__main__":

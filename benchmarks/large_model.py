@@ -20,7 +20,7 @@ from queue import Queue
 
 import torch
 
-from benchmarks.results_output import create_parser, format_table, write
+from benchmarks.harness.results_output import create_parser, format_table, write
 from p2pfl_torrent import Peer, PeerConfig
 
 PEERS, ROUNDS = 3, 4

@@ -23,7 +23,7 @@ from statistics import mean, stdev
 import numpy as np
 import numpy.typing as npt
 
-from benchmarks.results_output import PEERS, create_parser, format_table, write
+from benchmarks.harness.results_output import PEERS, create_parser, format_table, write
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount

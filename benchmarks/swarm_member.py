@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import trio
 
-from benchmarks.lead_death import chunks_led, die_in
+from benchmarks.harness.lead_death import chunks_led, die_in
 from benchmarks.systems.child import anonymous_bytes, cpu_seconds, print_json, read_anonymous
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec

@@ -24,9 +24,15 @@ if TYPE_CHECKING:
         register_aggregator,
     )
     from p2pfl_torrent.core.model.importance import register_importance
+    from p2pfl_torrent.core.peer_statistics import (
+        Ban,
+        NeighbourStatistics,
+        PeerStatistics,
+        UpdateProgress,
+    )
+    from p2pfl_torrent.core.round_report import OwnerReport, PrivacyLoss, RoundReport
     from p2pfl_torrent.core.user_events import (
         AverageRejected,
-        Ban,
         BlockRefused,
         ChunkReceived,
         DeadlineSet,
@@ -36,22 +42,16 @@ if TYPE_CHECKING:
         Left,
         ManifestSeen,
         MemberChanged,
-        NeighbourStatistics,
-        OwnerReport,
         PeerDiscovered,
         PeerDropped,
         PeerEvent,
-        PeerStatistics,
-        PrivacyLoss,
         ReachabilityChanged,
         RoundClosed,
         RoundFinished,
-        RoundReport,
         RoundStarted,
         StateProgress,
         StorageChanged,
         TrainingProgress,
-        UpdateProgress,
         UpdateRefused,
         WaitingForMembers,
         WarningIssued,
@@ -163,6 +163,10 @@ def __getattr__(name: str) -> Any:
         from p2pfl_torrent.integrations import lightning as home
     elif name == "CredentialError":
         from p2pfl_torrent.core.membership import credentials as home
+    elif name in ("Ban", "NeighbourStatistics", "PeerStatistics", "UpdateProgress"):
+        from p2pfl_torrent.core import peer_statistics as home
+    elif name in ("OwnerReport", "PrivacyLoss", "RoundReport"):
+        from p2pfl_torrent.core import round_report as home
     else:
         from p2pfl_torrent.core import user_events as home
     return getattr(home, name)

@@ -15,7 +15,9 @@ from prometheus_client.core import (
 )
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.core.user_events import PeerEvent, PeerStatistics, RoundFinished, RoundReport
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished
 
 PREFIX = "p2pfl_torrent"
 PHASES = ("joining", "training", "exchanging", "aggregating", "seeding", "stopped")

@@ -3,9 +3,15 @@
 They import these classes from here, so that they do not depend on other parts of the core.
 """
 
+from p2pfl_torrent.core.peer_statistics import (
+    Ban,
+    NeighbourStatistics,
+    PeerStatistics,
+    UpdateProgress,
+)
+from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import (
     AverageRejected,
-    Ban,
     BlockRefused,
     ChunkReceived,
     DeadlineSet,
@@ -15,21 +21,16 @@ from p2pfl_torrent.core.user_events import (
     Left,
     ManifestSeen,
     MemberChanged,
-    NeighbourStatistics,
-    OwnerReport,
     PeerDiscovered,
     PeerDropped,
     PeerEvent,
-    PeerStatistics,
     ReachabilityChanged,
     RoundClosed,
     RoundFinished,
-    RoundReport,
     RoundStarted,
     StateProgress,
     StorageChanged,
     TrainingProgress,
-    UpdateProgress,
     UpdateRefused,
     WaitingForMembers,
     WarningIssued,

@@ -16,17 +16,15 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from p2pfl_torrent.core import user_events
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import (
+from p2pfl_torrent.core.peer_statistics import (
     Ban,
     NeighbourStatistics,
-    OwnerReport,
-    PeerEvent,
     PeerStatistics,
-    PrivacyLoss,
-    RoundReport,
     UpdateProgress,
 )
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_report import OwnerReport, PrivacyLoss, RoundReport
+from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.fleetlog import FleetEvent, FleetFile, FleetPeer
 from p2pfl_torrent.runlog import (
     Sample,

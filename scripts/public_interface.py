@@ -26,7 +26,7 @@ if __name__ == "__main__":  # run as a file, Python only finds modules in the fo
     sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 import p2pfl_torrent
-from benchmarks.__main__ import BENCHMARKS
+from benchmarks.__main__ import BENCHMARKS, load
 from p2pfl_torrent import runlog, statistics
 from p2pfl_torrent.cli import arguments as product
 from p2pfl_torrent.config import list_keys
@@ -35,7 +35,9 @@ from p2pfl_torrent.learning.tensorboard import curve_points
 from p2pfl_torrent.metrics import PrometheusEndpoint
 from scripts.event_reference import EXAMPLES, attributes
 from testnet import arguments as testnet
-from testnet import description, fault_schema, profiles
+from testnet import profiles
+from testnet.faults import fault_schema
+from testnet.plans import description
 
 LIST = Path(__file__).resolve().parent.parent / "tests" / "compatibility" / "interface.json"
 REQUIRED = "required"
@@ -167,7 +169,7 @@ def _benchmark_parser(name: str) -> argparse.ArgumentParser:
         made.append(parser)
         raise SystemExit
 
-    module = importlib.import_module(f"benchmarks.{name}")
+    module = load(name)
     with mock.patch.object(argparse.ArgumentParser, "parse_args", parse_args), suppress(SystemExit):
         module.main([])
     return made[0]

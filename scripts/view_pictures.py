@@ -20,7 +20,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from p2pfl_torrent.cli.watch_command import create_view
+from p2pfl_torrent.cli.commands.watch_command import create_view
 from p2pfl_torrent.progress.frame import live_frame
 from p2pfl_torrent.progress.swarm_state import SwarmState
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 
 from p2pfl_torrent.core.errors import quoted
-from testnet import description
-from testnet.description import Fleet
-from testnet.run_directory import NAME
+from testnet.plans import description
+from testnet.plans.description import Fleet
+from testnet.runs.run_directory import NAME
 from testnet.testnet_errors import DescriptionError
 
 

@@ -19,11 +19,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from testnet import machine, process_tags, sites
+from testnet import machine, sites
 from testnet.link_namespaces import process_run_name, remove_stale
 from testnet.network import namespaces
 from testnet.network.command import run_command
 from testnet.network.namespaces import setup_script
+from testnet.processes import process_tags
 from testnet.sites import DEVICE, Site
 from testnet.testnet_errors import Unavailable
 

@@ -17,20 +17,12 @@ from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.follower import RunFollower
 from p2pfl_torrent.statistics import RoundStarted
-from testnet import (
-    clocks,
-    fault_checks,
-    forkserver,
-    limited_disks,
-    node_commands,
-    process_tags,
-    ray_cluster,
-    run_directory,
-)
+from testnet import node_commands, ray_cluster
 from testnet.backends import BOOTSTRAP, Backend, ProcessStatus, docker_labels
 from testnet.backends.factory import open_backend
-from testnet.daemonize import STARTED
-from testnet.fleet_faults import ALIVE, FaultApplier, read_records
+from testnet.faults import clocks, fault_checks, limited_disks
+from testnet.faults.fleet_faults import ALIVE, FaultApplier, read_records
+from testnet.faults.timeline import ActionScheduler, TimedAction
 from testnet.network.measure import (
     TOLERANCE,
     LinkMeasurement,
@@ -40,13 +32,15 @@ from testnet.network.measure import (
     require,
     table,
 )
-from testnet.plan import Plan
-from testnet.resource_limits import LimitCheck, LimitEnforcer
-from testnet.run_directory import RunDir
-from testnet.signal_mask import ignore_interrupts
-from testnet.summary import RunOutcome, failure_reason, print_results, run_summary
+from testnet.plans.plan import Plan
+from testnet.processes import forkserver, process_tags
+from testnet.processes.daemonize import STARTED
+from testnet.processes.resource_limits import LimitCheck, LimitEnforcer
+from testnet.processes.signal_mask import ignore_interrupts
+from testnet.runs import run_directory
+from testnet.runs.run_directory import RunDir
+from testnet.runs.summary import RunOutcome, failure_reason, print_results, run_summary
 from testnet.testnet_errors import TestnetError
-from testnet.timeline import ActionScheduler, TimedAction
 
 AT_ONCE = 4  # nodes started in parallel; more would only overload the machine
 BOOTSTRAP_TIMEOUT = (

@@ -17,11 +17,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from testnet import process_tags, run_addresses
 from testnet.backends.netns import DEVICE, NetnsBackend
 from testnet.network.command import batch
-from testnet.plan import Limits, PeerPlan, Plan
-from testnet.plan import LinkShape as LinkRates
+from testnet.plans import run_addresses
+from testnet.plans.plan import Limits, PeerPlan, Plan
+from testnet.plans.plan import LinkShape as LinkRates
+from testnet.processes import process_tags
 from testnet.testnet_errors import TestnetError as NetworkError
 
 __all__ = ["LinkRates", "NetworkError", "NetworkNamespace", "link_bytes", "shaped_namespaces"]

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import msgspec
 
-from testnet.cgroups import hierarchies
 from testnet.engine import connect
-from testnet.gpu import Gpu, MigSlice
 from testnet.network.command import run_command
 from testnet.network.namespaces import unshare_command
+from testnet.plans.gpu import Gpu, MigSlice
+from testnet.processes.cgroups import hierarchies
 from testnet.sites import DEVICE, PUBLIC, Site, SiteKind
 from testnet.testnet_errors import TestnetError, Unavailable
 

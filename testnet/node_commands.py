@@ -5,10 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import error_message
-from testnet import clocks, gpu, sites
+from testnet import sites
 from testnet.backends import BOOTSTRAP, Backend, ProcessSpec
-from testnet.plan import PeerPlan, Plan
-from testnet.run_directory import RunDir
+from testnet.faults import clocks
+from testnet.plans import gpu
+from testnet.plans.plan import PeerPlan, Plan
+from testnet.runs.run_directory import RunDir
 
 MODULE = "p2pfl_torrent"
 HEAD = 1 << 16  # bytes of a log within which its process prints its address

@@ -10,8 +10,8 @@ from typing import Any
 from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import quoted
 from testnet import sites
-from testnet.fleet_schema import FleetTable, read_toml, suggestion
-from testnet.plan import LinkShape
+from testnet.plans.fleet_schema import FleetTable, read_toml, suggestion
+from testnet.plans.plan import LinkShape
 from testnet.testnet_errors import DescriptionError
 
 FILE = Path(__file__).with_name("data") / "profiles.toml"

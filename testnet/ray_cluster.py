@@ -28,9 +28,9 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.extras import install_command
-from testnet import process_tags
 from testnet.network.command import run_command
-from testnet.signal_mask import keep_signal_handlers
+from testnet.processes import process_tags
+from testnet.processes.signal_mask import keep_signal_handlers
 from testnet.testnet_errors import BackendError, Unavailable, first_line
 
 CLUSTER_NODE = "ray"

@@ -23,7 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from testnet.forkserver import PRELOADED, ForkExit
+from testnet.processes.forkserver import PRELOADED, ForkExit
 
 ROOT = Path(__file__).resolve().parent.parent
 

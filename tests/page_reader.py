@@ -45,7 +45,7 @@ INTERRUPTED = 130
 SECONDS = 200.0
 """Time limit for each block; the machine may be busy."""
 
-PRELOADED = ["p2pfl_torrent.peer", "p2pfl_torrent.cli.join_command", "sklearn.datasets"]
+PRELOADED = ["p2pfl_torrent.peer", "p2pfl_torrent.cli.commands.join_command", "sklearn.datasets"]
 """Programs are forked from one process that has imported these, which takes five seconds."""
 
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from benchmarks.attacks.attack_table import ATTACKS
-from tests.peer.test_hostile_updates import BOUNDED, FILES, FIRST_SIGNED, MANIFESTS
+from tests.peer.round.test_hostile_updates import BOUNDED, FILES, FIRST_SIGNED, MANIFESTS
 
 PAGE = Path(__file__).parent.parent / "docs" / "explanation" / "threat-model.md"
 TRIED = PAGE.read_text("utf-8").partition("\n## Attacks that the tests run\n")[2]

@@ -17,19 +17,19 @@ ROWS = dict(ROW.findall(PAGE))
 PACKAGE = "p2pfl_torrent."
 WIRE = (
     "core.genesis", "core.membership.admission", "core.membership.credentials",
-    "core.membership.member_messages", "core.membership.member_table",
-    "core.membership.statements", "core.model.tensors", "core.rounds.inbox",
-    "core.secure_sums.secret_sharing", "core.secure_sums.sum_group",
-    "core.secure_sums.sum_messages", "protocols.sum_protocol",
-    "core.routes.committees", "core.transfer.average_manifest",
-    "core.transfer.manifest", "core.transfer.manifest_requests", "core.transfer.messages",
-    "core.transfer.reputation", "core.transfer.update_aliases", "exchange.edges",
-    "exchange.exchange_driver", "exchange.membership_driver", "overlay.dialing",
-    "overlay.gossip", "overlay.gossip_packets", "overlay.limits", "overlay.name_lookup",
-    "overlay.receive_budget", "protocols.admission_protocol", "protocols.member_protocol",
-    "protocols.state_protocol", "overlay.autonat", "overlay.hole_punching",
-    "overlay.libp2p_messages", "overlay.observed_address",
-    "overlay.http_proxy", "overlay.lan_discovery", "overlay.websocket", "peer.lan_search",
+    "core.membership.member_messages", "core.membership.member_table", "core.membership.statements",
+    "core.model.tensors", "core.rounds.inbox", "core.secure_sums.secret_sharing",
+    "core.secure_sums.sum_group", "core.secure_sums.sum_messages", "protocols.sum_protocol",
+    "core.routes.committees", "core.transfer.average_manifest", "core.transfer.manifest",
+    "core.transfer.manifest_requests", "core.transfer.messages", "core.transfer.reputation",
+    "core.transfer.update_aliases", "exchange.edges", "exchange.exchange_driver",
+    "exchange.membership_driver", "overlay.connection.dialing", "overlay.pubsub.gossip",
+    "overlay.pubsub.gossip_packets", "overlay.limits", "overlay.connection.name_lookup",
+    "overlay.connection.receive_budget", "protocols.admission_protocol",
+    "protocols.member_protocol", "protocols.state_protocol", "overlay.reach.autonat",
+    "overlay.reach.hole_punching", "overlay.libp2p_messages", "overlay.reach.observed_address",
+    "overlay.connection.http_proxy", "overlay.reach.lan_discovery", "overlay.connection.websocket",
+    "peer.joining.lan_search",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
 
@@ -64,8 +64,8 @@ def test_all_bounds_of_a_module_are_documented(module: str) -> None:
     "limits",
     [
         "overlay.limits.HostLimits",
-        "overlay.gossip.GossipLimits",
-        "overlay.relay_server.RelayLimits",
+        "overlay.pubsub.gossip.GossipLimits",
+        "overlay.reach.relay_server.RelayLimits",
     ],
 )
 def test_all_limits_of_a_host_are_documented(limits: str) -> None:

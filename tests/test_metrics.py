@@ -10,7 +10,8 @@ from contextlib import closing
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pfl_torrent.core.user_events import PeerStatistics, RoundFinished
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.user_events import RoundFinished
 from p2pfl_torrent.metrics import MetricsError, PrometheusEndpoint
 from scripts.event_reference import EXAMPLES
 from tests.test_runlog import snapshot

@@ -20,7 +20,7 @@ from benchmarks.__main__ import BENCHMARKS
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli.arguments import parse_arguments
 from testnet.arguments import parse as parse_testnet
-from testnet.description import load
+from testnet.plans.description import load
 from tests.page_reader import ROOT, Block, Reader, blocks, commands, matches
 
 PAGES = {

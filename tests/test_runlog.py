@@ -10,7 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl_torrent.core.peer_statistics import NeighbourStatistics, PeerStatistics, UpdateProgress
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import (
     AverageRejected,
     BlockRefused,
@@ -22,21 +24,16 @@ from p2pfl_torrent.core.user_events import (
     Left,
     ManifestSeen,
     MemberChanged,
-    NeighbourStatistics,
-    OwnerReport,
     PeerDiscovered,
     PeerDropped,
     PeerEvent,
-    PeerStatistics,
     ReachabilityChanged,
     RoundClosed,
     RoundFinished,
-    RoundReport,
     RoundStarted,
     StateProgress,
     StorageChanged,
     TrainingProgress,
-    UpdateProgress,
     UpdateRefused,
     WaitingForMembers,
     WarningIssued,

@@ -22,8 +22,8 @@ from statistics import median
 from typing import Any
 
 from benchmarks.attacks.attack_table import ATTACKS
-from benchmarks.child_process import ProcessFailed, ProcessGroup
-from benchmarks.results_output import create_parser, format_table, write
+from benchmarks.harness.child_process import ProcessFailed, ProcessGroup
+from benchmarks.harness.results_output import create_parser, format_table, write
 
 KILOBYTES = 1000
 CONTROLS = 3  # measurements without an attack

@@ -1,7 +1,7 @@
 """The attacks of non-members on a running peer, as listed in docs/explanation/threat-model.md.
 
 Each name there is a key here, and a test. What members may do is in
-tests/peer/test_hostile_updates.
+tests/peer/round/test_hostile_updates.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from benchmarks.attacks.stock_attacks import DISCONNECTED, GOSSIP, Attack, Targe
 from p2pfl_torrent.core.membership.member_messages import PROTOCOL_ID as MEMBERS
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
-from p2pfl_torrent.overlay.send_queue import DATA, HEADER, PING, SYN, WINDOW_UPDATE
+from p2pfl_torrent.overlay.connection.send_queue import DATA, HEADER, PING, SYN, WINDOW_UPDATE
 from p2pfl_torrent.protocols.state_protocol import PROTOCOL_ID as STATE
 from p2pfl_torrent.protocols.state_protocol import GetState
 

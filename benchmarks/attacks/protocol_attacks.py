@@ -39,10 +39,10 @@ from p2pfl_torrent.core.transfer.manifest import SIGNING_CONTEXT as MANIFEST_CON
 from p2pfl_torrent.core.transfer.manifest import VERSION, ManifestHeader, claimed_update
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
-from p2pfl_torrent.overlay.dialing import DialError
-from p2pfl_torrent.overlay.gossip import open_gossip
+from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.pubsub.gossip import open_gossip
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken
 from p2pfl_torrent.peer.adapters import StreamAdapter
 from p2pfl_torrent.protocols.chunk_protocol import ChunkChannel

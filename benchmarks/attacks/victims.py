@@ -24,7 +24,8 @@ from benchmarks.swarm_member import next_line, peak_memory
 from benchmarks.systems.child import cpu_seconds, print_json
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
-from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped, RoundReport
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped
 from p2pfl_torrent.peer.event_feed import Subscription
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node

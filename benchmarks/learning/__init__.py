@@ -19,10 +19,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.results_output import create_parser, write
 from benchmarks.learning.experiment_run import Condition, RunResult, run
 from benchmarks.learning.experiments import EXPERIMENTS, Experiment
 from benchmarks.learning.tables import draw, summary, table
-from benchmarks.results_output import create_parser, write
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.learning.datasets import DATA_VARIABLE, prepare_dataset
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.child_process import ChildProcess, ProcessFailed, ProcessGroup
+from benchmarks.harness.child_process import ChildProcess, ProcessFailed, ProcessGroup
 from benchmarks.swarm_member import MemberSpec, noise_model, noise_weights
 from benchmarks.systems.child import DIALLED, SystemTask, digest_of
 from benchmarks.systems.system_table import System

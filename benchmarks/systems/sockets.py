@@ -16,9 +16,9 @@ from typing import TypeAlias
 
 import trio
 
+from benchmarks.harness.tls import NAME, client_context, server_context
 from benchmarks.swarm_member import next_line
 from benchmarks.systems.child import SystemTask, cpu_seconds, digest_of, print_json, read_task
-from benchmarks.tls import NAME, client_context, server_context
 
 PIECE = 1 << 20
 

@@ -1,10 +1,10 @@
 """Starts processes of this project, reads their output, ends them, and says why they failed.
 
 The demo, the benchmarks and the testnet all start their processes with ``ChildProcess``. Two kinds
-of peers are not children of the program that needs them, but of ``testnet.forkserver``:
+of peers are not children of the program that needs them, but of ``testnet.processes.forkserver``:
 
 - The nodes of a testnet must go on if their launcher is killed, and any later command must find
-  them and learn their exit codes. ``testnet.process_tags`` finds them by tags.
+  them and learn their exit codes. ``testnet.processes.process_tags`` finds them by tags.
 - Benchmarks that restart peers all the time cannot import torch at each start. Their peers are
   forks of the server, which has imported it.
 """

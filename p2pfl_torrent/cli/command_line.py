@@ -17,33 +17,33 @@ from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 def _load_command(name: str) -> Callable[[Namespace], int]:
     """Import a command's module and return its function; the others are not imported."""
     if name == "bootstrap":
-        from p2pfl_torrent.cli.bootstrap_command import run
+        from p2pfl_torrent.cli.commands.bootstrap_command import run
     elif name == "join":
-        from p2pfl_torrent.cli.join_command import run
+        from p2pfl_torrent.cli.commands.join_command import run
     elif name == "run":
-        from p2pfl_torrent.cli.run_command import run
+        from p2pfl_torrent.cli.commands.run_command import run
     elif name == "simulate":
-        from p2pfl_torrent.cli.simulate_command import run
+        from p2pfl_torrent.cli.commands.simulate_command import run
     elif name == "watch":
-        from p2pfl_torrent.cli.watch_command import run
+        from p2pfl_torrent.cli.commands.watch_command import run
     elif name in ("id", "keys"):
-        from p2pfl_torrent.cli.invite_command import show_id as run
+        from p2pfl_torrent.cli.commands.invite_command import show_id as run
     elif name == "invite":
-        from p2pfl_torrent.cli.invite_command import run
+        from p2pfl_torrent.cli.commands.invite_command import run
     elif name == "init":
-        from p2pfl_torrent.cli.init_command import run
+        from p2pfl_torrent.cli.commands.init_command import run
     elif name == "topology":
-        from p2pfl_torrent.cli.topology_command import run
+        from p2pfl_torrent.cli.commands.topology_command import run
     elif name == "doctor":
-        from p2pfl_torrent.cli.doctor_command import run
+        from p2pfl_torrent.cli.commands.doctor_command import run
     elif name == "completion":
         return _print_completion
     elif name == "export":
-        from p2pfl_torrent.cli.export_command import run
+        from p2pfl_torrent.cli.commands.export_command import run
     elif name == "report":
-        from p2pfl_torrent.cli.report_command import run
+        from p2pfl_torrent.cli.commands.report_command import run
     else:
-        from p2pfl_torrent.cli.demo_command import run
+        from p2pfl_torrent.cli.commands.demo_command import run
     return run
 
 

@@ -6,7 +6,8 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from p2pfl_torrent.core.user_events import Left, PeerEvent, PeerStatistics
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.user_events import Left, PeerEvent
 from p2pfl_torrent.progress.display import Display
 
 INTERVAL = 0.25  # seconds between two updates of a live view

@@ -17,8 +17,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from p2pfl_torrent.cli.commands.topology_command import build_overlay
 from p2pfl_torrent.cli.exchange_estimate import estimate_exchange
-from p2pfl_torrent.cli.topology_command import build_overlay
 from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
@@ -230,8 +230,8 @@ def _check_bootstrap(config: PeerConfig) -> Iterator[CheckResult]:
     if not (config.network.bootstrap or config.network.relay_nodes):
         return
     try:
+        from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
         from p2pfl_torrent.peer.reachability import why_unreachable
-        from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
 
         listed = parse_bootstrap(config.network.bootstrap)
         relays = parse_bootstrap(config.network.relay_nodes)

@@ -12,14 +12,8 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Generic, TypeVar
 
-from p2pfl_torrent.core.user_events import (
-    Joined,
-    OwnerReport,
-    PeerEvent,
-    RoundFinished,
-    RoundReport,
-    RoundStarted,
-)
+from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
+from p2pfl_torrent.core.user_events import Joined, PeerEvent, RoundFinished, RoundStarted
 from p2pfl_torrent.fleetlog import FleetEvent, FleetPeer
 
 

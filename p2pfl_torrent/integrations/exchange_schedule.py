@@ -10,11 +10,11 @@ from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.user_events import RoundReport
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer import DistributedPeer, Peer
-from p2pfl_torrent.peer.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 PEER_OPTIONS = ("evaluate", "calibration", "on_address", "show_progress")
 

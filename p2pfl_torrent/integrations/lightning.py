@@ -13,7 +13,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.peer import DistributedPeer, Peer
-from p2pfl_torrent.peer.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 
 class LightningCallback(Callback):

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, RoundReport
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished
 
 
 class TensorBoardError(P2PFLError):

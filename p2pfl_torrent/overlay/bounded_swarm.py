@@ -24,15 +24,15 @@ from libp2p.peer.id import ID
 from libp2p.peer.peerstore import PeerStore
 from libp2p.transport.upgrader import TransportUpgrader
 
-from p2pfl_torrent.overlay.ciphers import noise_transports
+from p2pfl_torrent.overlay.connection.ciphers import noise_transports
+from p2pfl_torrent.overlay.connection.muxer import YamuxNegotiator
+from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector
+from p2pfl_torrent.overlay.connection.tcp_transport import BoundedTcp, ExactTcpStream
+from p2pfl_torrent.overlay.connection.websocket_transport import unwrap_websocket
+from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.limits import HostLimits, TokenBuckets
-from p2pfl_torrent.overlay.muxer import YamuxNegotiator
-from p2pfl_torrent.overlay.negotiation import BoundedSelector
 from p2pfl_torrent.overlay.route import Route
-from p2pfl_torrent.overlay.tcp_transport import BoundedTcp, ExactTcpStream
-from p2pfl_torrent.overlay.websocket_transport import unwrap_websocket
-from p2pfl_torrent.overlay.yamux import YamuxConn
 
 if TYPE_CHECKING:
     from libp2p.abc import IMuxedConn, INetConn

@@ -28,24 +28,24 @@ from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.access_policy import AccessPolicy, AllowAll
 from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm, route_of
-from p2pfl_torrent.overlay.connection_listener import ConnectionListener, PeerCallback
-from p2pfl_torrent.overlay.connector import Connector
-from p2pfl_torrent.overlay.dialing import (
+from p2pfl_torrent.overlay.connection.connector import Connector
+from p2pfl_torrent.overlay.connection.dialing import (
     Dialer,
     DialError,
 )
-from p2pfl_torrent.overlay.identify import answer_identify
-from p2pfl_torrent.overlay.identity import Identity, is_peer_id
-from p2pfl_torrent.overlay.isolation import isolate_library
-from p2pfl_torrent.overlay.limits import HostLimits
-from p2pfl_torrent.overlay.listening import HostError, bind_all, expand_wildcard
-from p2pfl_torrent.overlay.negotiation import (
+from p2pfl_torrent.overlay.connection.listening import HostError, bind_all, expand_wildcard
+from p2pfl_torrent.overlay.connection.negotiation import (
     NEGOTIATION_ERRORS,
     BoundedCommunicator,
     select_protocol,
 )
+from p2pfl_torrent.overlay.connection.socket_bridge import bridge, socket_pair
+from p2pfl_torrent.overlay.connection_listener import ConnectionListener, PeerCallback
+from p2pfl_torrent.overlay.identify import answer_identify
+from p2pfl_torrent.overlay.identity import Identity, is_peer_id
+from p2pfl_torrent.overlay.isolation import isolate_library
+from p2pfl_torrent.overlay.limits import HostLimits
 from p2pfl_torrent.overlay.route import Route
-from p2pfl_torrent.overlay.socket_bridge import bridge, socket_pair
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken, StreamPipe
 
 if TYPE_CHECKING:

@@ -15,15 +15,15 @@ from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.overlay.connection.receive_buffer import BodySizeFunction
+from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
 from p2pfl_torrent.overlay.limits import STALL_TIMEOUT
-from p2pfl_torrent.overlay.receive_buffer import BodySizeFunction
-from p2pfl_torrent.overlay.yamux_stream import YamuxStream
 
 if TYPE_CHECKING:
     from libp2p.network.stream.net_stream import NetStream
 
+    from p2pfl_torrent.overlay.connection.yamux import YamuxConn
     from p2pfl_torrent.overlay.route import Route
-    from p2pfl_torrent.overlay.yamux import YamuxConn
 
 CLOSE_TIMEOUT = 5.0
 LIBP2P_ERRORS = (

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, cast
 import trio
 from libp2p.peer.id import ID
 
+from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.host import Host
-from p2pfl_torrent.overlay.yamux import YamuxConn
 
 if TYPE_CHECKING:
     from libp2p.network.connection.swarm_connection import SwarmConn

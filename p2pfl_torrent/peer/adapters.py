@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError, MessageStream
-from p2pfl_torrent.overlay.dialing import DialError
+from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken
 from p2pfl_torrent.protocols.chunk_protocol import PROTOCOL_ID, ChunkChannel

@@ -35,9 +35,9 @@ from p2pfl_torrent.core.membership.credentials import (
 )
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError, NotAdmittedError
-from p2pfl_torrent.overlay.gossip import Gossip
 from p2pfl_torrent.overlay.host import Host, StreamHandler
 from p2pfl_torrent.overlay.identity import verify
+from p2pfl_torrent.overlay.pubsub.gossip import Gossip
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.adapters import STREAM_TIMEOUT, StreamAdapter
 from p2pfl_torrent.protocols.admission_protocol import (

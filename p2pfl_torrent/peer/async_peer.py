@@ -11,16 +11,17 @@ from typing import Any
 import trio
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.core.user_events import PeerStatistics, RoundReport
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
-from p2pfl_torrent.peer.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
+from p2pfl_torrent.peer.round.local_model import Evaluate, LocalModel
 
 
 class AsyncPeer:

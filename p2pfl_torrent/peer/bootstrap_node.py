@@ -16,19 +16,19 @@ from p2pfl_torrent.core.membership.admission import EMPTY_REVOCATIONS_DIGEST, Sh
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.addresses import is_loopback, with_peer_id
-from p2pfl_torrent.overlay.autonat import serve_autonat
-from p2pfl_torrent.overlay.dialing import is_dialable
+from p2pfl_torrent.overlay.connection.dialing import is_dialable
+from p2pfl_torrent.overlay.connection.websocket_transport import with_tls
 from p2pfl_torrent.overlay.host import Host, HostError, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
-from p2pfl_torrent.overlay.relay_server import RelayLimits, serve_relay
+from p2pfl_torrent.overlay.reach.autonat import serve_autonat
+from p2pfl_torrent.overlay.reach.relay_server import RelayLimits, serve_relay
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
-from p2pfl_torrent.overlay.websocket_transport import with_tls
 from p2pfl_torrent.peer.admission_controller import (
     admission_handler,
     exchange_revocations,
     send_admission_request,
 )
-from p2pfl_torrent.peer.swarm_discovery import members_handler
+from p2pfl_torrent.peer.joining.swarm_discovery import members_handler
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.admission_protocol import (
     AdmissionRequest,

@@ -33,12 +33,16 @@ from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.importance_scorer import GradientHistory, GradientSource, ImportanceScorer
+from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
+from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
 from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
-from p2pfl_torrent.peer.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
-from p2pfl_torrent.peer.swarm_setup import SwarmSetup
+from p2pfl_torrent.peer.round.importance_scorer import (
+    GradientHistory,
+    GradientSource,
+    ImportanceScorer,
+)
 from p2pfl_torrent.store import (
     Checkpoints,
     DamagedError,

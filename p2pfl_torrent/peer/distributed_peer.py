@@ -10,13 +10,14 @@ from typing import Any, TypeVar
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.user_events import PeerStatistics, RoundReport
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
 from p2pfl_torrent.peer.first_rank import FirstRankPeer, check_config, rank_tasks
-from p2pfl_torrent.peer.local_model import Evaluate
+from p2pfl_torrent.peer.round.local_model import Evaluate
 from p2pfl_torrent.peer.site_ranks import SiteRanks
 
 T = TypeVar("T")

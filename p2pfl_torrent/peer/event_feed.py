@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Iterator
 
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
-from p2pfl_torrent.peer.event_logging import log_event
-from p2pfl_torrent.peer.user_warnings import UserWarnings
+from p2pfl_torrent.peer.outputs.event_logging import log_event
+from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 
 DEFAULT_BACKLOG = 10_000  # events that a slow subscriber may lag behind: at most some 20 MB
 

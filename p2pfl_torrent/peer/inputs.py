@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from p2pfl_torrent.core.errors import UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_float, as_int
-from p2pfl_torrent.peer.event_logging import log
+from p2pfl_torrent.peer.outputs.event_logging import log
 
 
 def sample_count(num_samples: object) -> int:

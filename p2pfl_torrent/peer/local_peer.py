@@ -13,17 +13,17 @@ from pathlib import Path
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.addresses import group_by_peer, with_peer_id
-from p2pfl_torrent.overlay.autonat import serve_autonat
-from p2pfl_torrent.overlay.gossip import Gossip, open_gossip
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.overlay.lan_discovery import open_lan_discovery
-from p2pfl_torrent.overlay.nat_traversal import NatTraversal, open_nat_traversal
+from p2pfl_torrent.overlay.pubsub.gossip import Gossip, open_gossip
+from p2pfl_torrent.overlay.reach.autonat import serve_autonat
+from p2pfl_torrent.overlay.reach.lan_discovery import open_lan_discovery
+from p2pfl_torrent.overlay.reach.nat_traversal import NatTraversal, open_nat_traversal
 from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.lan_search import LanSearch
+from p2pfl_torrent.peer.joining.lan_search import LanSearch
+from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.peer.router_port import open_router_port
-from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.store import StoreError, check_format, locked
 
 ALL_INTERFACES = "/ip4/0.0.0.0/tcp/0"

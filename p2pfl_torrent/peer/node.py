@@ -11,22 +11,24 @@ from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import with_metrics
-from p2pfl_torrent.core.user_events import Left, PeerStatistics, RoundReport, TrainingProgress
+from p2pfl_torrent.core.user_events import Left, TrainingProgress
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
-from p2pfl_torrent.overlay.gossip import GossipCounters
 from p2pfl_torrent.overlay.host import Host
-from p2pfl_torrent.peer.connectivity import describe_unreachable
+from p2pfl_torrent.overlay.pubsub.gossip import GossipCounters
 from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.importance_scorer import GradientSource, choose_method
+from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
+from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
+from p2pfl_torrent.peer.joining.swarm_setup import make_setup
 from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.peer.swarm_discovery import SwarmInfo
+from p2pfl_torrent.peer.network.connectivity import describe_unreachable
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.round.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
-from p2pfl_torrent.peer.swarm_search import SwarmSearch
-from p2pfl_torrent.peer.swarm_setup import make_setup
-from p2pfl_torrent.peer.user_warnings import warn_user
 
 
 class Node:

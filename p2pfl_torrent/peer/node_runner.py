@@ -9,10 +9,10 @@ from typing import TypeVar
 import trio
 from exceptiongroup import BaseExceptionGroup
 
+from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.local_peer import open_local_peer
 from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.run_outputs import export_metrics, record_run
-from p2pfl_torrent.peer.swarm_discovery import SwarmInfo
+from p2pfl_torrent.peer.outputs.run_outputs import export_metrics, record_run
 
 T = TypeVar("T")
 

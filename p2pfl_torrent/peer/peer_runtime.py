@@ -13,13 +13,14 @@ from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import Claim
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.core.user_events import TAKEN, PeerEvent, RoundStarted
-from p2pfl_torrent.peer.state_fetcher import StateFetcher
-from p2pfl_torrent.peer.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.swarm_setup import StartWeights
+from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
+from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
+from p2pfl_torrent.peer.joining.swarm_setup import StartWeights
+from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 
 

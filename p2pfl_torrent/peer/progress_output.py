@@ -9,7 +9,9 @@ from contextlib import contextmanager, suppress
 
 import trio
 
-from p2pfl_torrent.core.user_events import PeerStatistics, RoundFinished, RoundReport
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import RoundFinished
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.progress.peer_progress import PeerProgress
 from p2pfl_torrent.progress.status_line import open_status_line

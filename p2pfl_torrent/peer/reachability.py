@@ -5,10 +5,10 @@ from __future__ import annotations
 import trio
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.overlay.dialing import DialError
+from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.overlay.relay_reservations import limit_of_relay
+from p2pfl_torrent.overlay.reach.relay_reservations import limit_of_relay
 
 
 def why_unreachable(peer: PeerId, address: str, timeout: float, *, is_relay: bool = False) -> str:

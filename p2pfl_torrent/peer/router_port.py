@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from p2pfl_torrent.overlay.addresses import endpoint_of, is_loopback, tcp_address
-from p2pfl_torrent.overlay.port_mapping import PortMapping, PortMappingError
+from p2pfl_torrent.overlay.reach.port_mapping import PortMapping, PortMappingError
 
 log = logging.getLogger(__name__)
 

@@ -14,21 +14,15 @@ from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.membership.member_messages import Welcome
 from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.context import FETCH_SHARE, Context
 from p2pfl_torrent.core.pipeline.overlapped_rounds import choose_rounds
 from p2pfl_torrent.core.pipeline.plan import make_plan
 from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RoundExchange
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.user_events import (
-    Joined,
-    PeerDropped,
-    PeerStatistics,
-    RoundFinished,
-    RoundReport,
-    WarningIssued,
-)
-from p2pfl_torrent.peer.base_models import BaseModels
+from p2pfl_torrent.core.user_events import Joined, PeerDropped, RoundFinished, WarningIssued
 from p2pfl_torrent.peer.components import (
     make_exchange_machine,
     make_lifecycle,
@@ -37,20 +31,21 @@ from p2pfl_torrent.peer.components import (
     open_store,
     restore_updates,
 )
-from p2pfl_torrent.peer.importance_scorer import GradientSource
-from p2pfl_torrent.peer.joint_decisions import JointDecisions
+from p2pfl_torrent.peer.joining.start_weights import check_start_weights
+from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
+from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo, read_welcome
+from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
+from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
-from p2pfl_torrent.peer.peer_storage import PeerStorage
-from p2pfl_torrent.peer.privacy_accountant import PrivacyAccountant
-from p2pfl_torrent.peer.round_warnings import round_warnings
-from p2pfl_torrent.peer.secure_sums import SecureSums
-from p2pfl_torrent.peer.snapshot import changed_settings, take_statistics
-from p2pfl_torrent.peer.start_weights import check_start_weights
-from p2pfl_torrent.peer.state_fetcher import StateFetcher
-from p2pfl_torrent.peer.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.swarm_discovery import SwarmInfo, read_welcome
-from p2pfl_torrent.peer.swarm_search import SwarmSearch
+from p2pfl_torrent.peer.round.base_models import BaseModels
+from p2pfl_torrent.peer.round.importance_scorer import GradientSource
+from p2pfl_torrent.peer.round.joint_decisions import JointDecisions
+from p2pfl_torrent.peer.round.peer_storage import PeerStorage
+from p2pfl_torrent.peer.round.privacy_accountant import PrivacyAccountant
+from p2pfl_torrent.peer.round.secure_sums import SecureSums
 from p2pfl_torrent.store import Checkpoints, StoreError, delete_swarm
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from p2pfl_torrent.core import user_events as events
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.fleetlog import (
     FAULTS,
     FLEET_EVENTS_FILE,
@@ -108,7 +109,7 @@ class _PeerLogReader:
     def __init__(self, peer: PeerSummary) -> None:
         self._peer = peer
         self._unfinished: defaultdict[int, _UnfinishedRound] = defaultdict(_UnfinishedRound)
-        self._plotted_report: events.RoundReport | None = None
+        self._plotted_report: RoundReport | None = None
 
     def handle_event(self, t: float, event: events.PeerEvent) -> None:
         """Process an event."""
@@ -157,7 +158,7 @@ class _PeerLogReader:
             unfinished.announced, unfinished.late_bytes = t, 0
             unfinished.published[event.owner] = t
 
-    def _finish(self, t: float, report: events.RoundReport) -> None:
+    def _finish(self, t: float, report: RoundReport) -> None:
         number, peer = report.round, self._peer
         known = peer.rounds.get(number)
         if known is not None and known.report.seconds == report.seconds:
@@ -188,6 +189,6 @@ class _PeerLogReader:
             del self._unfinished[early]  # has only late chunks of a finished round
 
 
-def _is_better_to_plot(report: events.RoundReport, than: events.RoundReport | None) -> bool:
+def _is_better_to_plot(report: RoundReport, than: RoundReport | None) -> bool:
     """Whether to plot this round's arrivals: prefer incomplete rounds, then later ones."""
     return than is None or report.completeness <= than.completeness

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from p2pfl_torrent.core.user_events import ChunkReceived, OwnerReport, RoundReport
+from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
+from p2pfl_torrent.core.user_events import ChunkReceived
 from p2pfl_torrent.fleetlog import FleetEvent, FleetFile
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, RunHistory
 from p2pfl_torrent.runlog import Sample

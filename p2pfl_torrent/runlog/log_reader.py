@@ -9,7 +9,7 @@ from typing import TypeVar
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
-from p2pfl_torrent.core.user_events import PeerStatistics
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.runlog.log_format import (
     EVENTS,
     SAMPLES,

@@ -15,6 +15,8 @@ from typing import IO, Any
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import (
     EdgeChanged,
     Joined,
@@ -22,10 +24,8 @@ from p2pfl_torrent.core.user_events import (
     MemberChanged,
     PeerDropped,
     PeerEvent,
-    PeerStatistics,
     ReachabilityChanged,
     RoundFinished,
-    RoundReport,
 )
 from p2pfl_torrent.runlog.log_format import (
     CONNECTIONS,

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Protocol
 
-from p2pfl_torrent.core.user_events import PeerEvent, PeerStatistics
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.runlog.log_format import RunLogError
 from p2pfl_torrent.runlog.log_writer import RunLogWriter
 from p2pfl_torrent.runlog.resource_samples import Sampler

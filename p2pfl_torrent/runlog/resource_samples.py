@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl_torrent.core.user_events import PeerStatistics
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
 
 SAMPLE_INTERVAL = 1.0  # seconds between samples; a round on a fast link takes only a few
 SAMPLES_PER_INTERVAL = (

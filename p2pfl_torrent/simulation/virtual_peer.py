@@ -26,12 +26,13 @@ from p2pfl_torrent.core.pipeline.context import FETCH_SHARE, Context
 from p2pfl_torrent.core.pipeline.overlapped_rounds import choose_rounds
 from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RecordRound, RoundExchange
 from p2pfl_torrent.core.pipeline.round_merger import MergedRound
+from p2pfl_torrent.core.round_report import TAKEN, RoundReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Claim
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.core.user_events import TAKEN, PeerEvent, RoundReport
+from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.simulation.coroutines import run_task, start_task
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariant_checker import InvariantChecker

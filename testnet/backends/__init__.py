@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
 
-from testnet.plan import Limits, LinkShape, Plan
+from testnet.plans.plan import Limits, LinkShape, Plan
 
 BOOTSTRAP = "bootstrap"
 """Name of the bootstrap node, which is not among the peers of the plan."""

@@ -24,7 +24,7 @@ from testnet.backends import containers as made
 from testnet.backends.container_queue import ContainerQueue
 from testnet.network import partitions, veth
 from testnet.network.command import batch, run_command
-from testnet.plan import LinkShape, Plan
+from testnet.plans.plan import LinkShape, Plan
 from testnet.testnet_errors import BackendError, Unavailable
 
 DEVICE = "eth0"

@@ -12,11 +12,11 @@ import signal
 import sys
 from pathlib import Path
 
-from testnet import process_tags
 from testnet.backends import containers as made
 from testnet.network import queue
 from testnet.network.command import run_command
-from testnet.plan import LinkShape, Plan
+from testnet.plans.plan import LinkShape, Plan
+from testnet.processes import process_tags
 from testnet.testnet_errors import BackendError
 
 QUEUE_NODE = "queue"

@@ -21,8 +21,8 @@ from testnet.backends import (
     ProcessSpec,
     ProcessStatus,
 )
-from testnet.cgroups import PERIOD, cpu_quota
-from testnet.plan import Limits, Plan
+from testnet.plans.plan import Limits, Plan
+from testnet.processes.cgroups import PERIOD, cpu_quota
 
 RUN_LABEL = "org.p2pfl.testnet"
 NODE_LABEL = "org.p2pfl.testnet.place"

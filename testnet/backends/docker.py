@@ -19,7 +19,7 @@ from testnet.backends.container_links import ContainerLinks
 from testnet.backends.docker_labels import for_each_parallel, ignore_if_done
 from testnet.engine import connect, engine_errors
 from testnet.image import find
-from testnet.plan import GpuShare, Limits, LinkShape, Plan
+from testnet.plans.plan import GpuShare, Limits, LinkShape, Plan
 from testnet.testnet_errors import BackendError, Unavailable
 
 CONGESTION = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")

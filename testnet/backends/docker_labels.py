@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from testnet import process_tags
 from testnet.backends.container_queue import remove_rules
 from testnet.backends.containers import RUN_LABEL
 from testnet.engine import connect, engine_errors
+from testnet.processes import process_tags
 
 AT_ONCE = 8  # containers that are started, stopped or removed in parallel
 GONE = 404

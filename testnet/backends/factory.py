@@ -7,7 +7,7 @@ from pathlib import Path
 
 from p2pfl_torrent.core.extras import EXTRAS, install_command
 from testnet.backends import Backend
-from testnet.plan import Plan
+from testnet.plans.plan import Plan
 from testnet.testnet_errors import Unavailable
 
 

@@ -14,14 +14,15 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from testnet import process_tags, sites
+from testnet import sites
 from testnet.backends import BOOTSTRAP, PROBE, ProcessStatus
 from testnet.backends.plain_processes import ProcessBackend
 from testnet.network import namespaces, partitions, queue
 from testnet.network import veth as wires
 from testnet.network.command import batch, run_command
 from testnet.network.namespaces import namespace_file, setup_script
-from testnet.plan import LinkShape
+from testnet.plans.plan import LinkShape
+from testnet.processes import process_tags
 from testnet.testnet_errors import BackendError, Unavailable
 
 SWITCH = "switch"

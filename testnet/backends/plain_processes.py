@@ -15,11 +15,11 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from testnet import forkserver, process_tags
 from testnet.backends import BOOTSTRAP, PROBE, ProcessSpec, ProcessState, ProcessStatus
-from testnet.cgroups import Cgroups, hierarchies
 from testnet.network.command import run_command
-from testnet.plan import Limits, LinkShape, Plan
+from testnet.plans.plan import Limits, LinkShape, Plan
+from testnet.processes import forkserver, process_tags
+from testnet.processes.cgroups import Cgroups, hierarchies
 from testnet.testnet_errors import BackendError, Unavailable
 
 COMMAND = "command"

@@ -14,11 +14,12 @@ from pathlib import Path
 from signal import SIGCONT, SIGSTOP, SIGTERM
 from typing import Any
 
-from testnet import gpu, ray_cluster
+from testnet import ray_cluster
 from testnet.backends import BOOTSTRAP, ProcessSpec, ProcessStatus
 from testnet.backends.ray_node import NodeActor
-from testnet.cgroups import Cgroups, hierarchies
-from testnet.plan import Limits, LinkShape, Plan
+from testnet.plans import gpu
+from testnet.plans.plan import Limits, LinkShape, Plan
+from testnet.processes.cgroups import Cgroups, hierarchies
 from testnet.testnet_errors import BackendError, Unavailable, first_line
 
 READY_SECONDS = 60.0  # for the first actor to get resources and start its worker

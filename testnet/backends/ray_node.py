@@ -15,13 +15,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import ChildProcess, ProcessFailedError
-from testnet import process_tags
 from testnet.backends import ProcessSpec, ProcessStatus
-from testnet.cgroups import Cgroups, hierarchies
 from testnet.network.command import run_command
-from testnet.plan import Limits
+from testnet.plans.plan import Limits
+from testnet.plans.run_addresses import LOOPBACK
+from testnet.processes import process_tags
+from testnet.processes.cgroups import Cgroups, hierarchies
 from testnet.ray_cluster import import_ray
-from testnet.run_addresses import LOOPBACK
 from testnet.testnet_errors import BackendError, TestnetError, Unavailable
 
 KILLED_SECONDS = 30.0  # for a killed process to disappear on a busy machine

@@ -5,11 +5,13 @@ from __future__ import annotations
 from argparse import Namespace
 
 from p2pfl_torrent.fleetlog import ENDED_EVENT, runs_root
-from testnet import limited_disks, process_tags, run_directory
 from testnet.backends import docker_labels
 from testnet.backends.factory import open_backend
+from testnet.faults import limited_disks
 from testnet.launcher import describe_remains
-from testnet.run_directory import RunDir, RunError
+from testnet.processes import process_tags
+from testnet.runs import run_directory
+from testnet.runs.run_directory import RunDir, RunError
 from testnet.testnet_errors import TestnetError, Unavailable
 
 PATIENCE = 60.0  # seconds for a launcher to remove its run before it is killed

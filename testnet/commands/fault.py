@@ -8,17 +8,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from testnet import run_directory, timeline
 from testnet.backends.factory import open_backend
-from testnet.fault_effects import active_faults
-from testnet.fleet_faults import FaultApplier, FaultRecord, read_records
-from testnet.plan import Plan
-from testnet.resource_limits import LimitEnforcer
-from testnet.run_directory import RunDir, RunError
-from testnet.run_status import is_active
-from testnet.signal_mask import ignore_interrupts
+from testnet.faults import timeline
+from testnet.faults.fault_effects import active_faults
+from testnet.faults.fleet_faults import FaultApplier, FaultRecord, read_records
+from testnet.faults.timeline import Action, ActionScheduler, TimedAction
+from testnet.plans.plan import Plan
+from testnet.processes.resource_limits import LimitEnforcer
+from testnet.processes.signal_mask import ignore_interrupts
+from testnet.runs import run_directory
+from testnet.runs.run_directory import RunDir, RunError
+from testnet.runs.run_status import is_active
 from testnet.testnet_errors import DescriptionError, TestnetError
-from testnet.timeline import Action, ActionScheduler, TimedAction
 
 CLEAR = "clear"
 DEFAULT_END_SECONDS = 86_400.0  # seconds after which a random fault ends, if `--for` is missing

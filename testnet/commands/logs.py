@@ -9,9 +9,9 @@ from datetime import datetime, timezone
 
 from p2pfl_torrent.fleetlog import FleetEvent, FleetEventTail
 from p2pfl_torrent.runlog import LineTail
-from testnet import run_directory
 from testnet.backends import BOOTSTRAP
-from testnet.run_directory import RunDir, RunError
+from testnet.runs import run_directory
+from testnet.runs.run_directory import RunDir, RunError
 
 INTERVAL = 0.25  # seconds between two checks for new lines
 

@@ -7,7 +7,9 @@ from dataclasses import replace
 
 from p2pfl_torrent.cli.command_output import STDOUT, check_writable, write_json
 from p2pfl_torrent.progress.display import create_console
-from testnet import fault_checks, from_arguments, gpu, machine, plan_table, planning
+from testnet import from_arguments, machine
+from testnet.faults import fault_checks
+from testnet.plans import gpu, plan_table, planning
 
 
 def run(arguments: Namespace) -> int:

@@ -13,9 +13,9 @@ from p2pfl_torrent.progress.display import Display, create_console
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.follower import RunFollower
 from p2pfl_torrent.progress.frame import final_frame
-from testnet import run_directory
-from testnet.run_directory import RunDir
-from testnet.run_status import read_run_status
+from testnet.runs import run_directory
+from testnet.runs.run_directory import RunDir
+from testnet.runs.run_status import read_run_status
 
 
 def run(arguments: Namespace) -> int:

@@ -16,13 +16,15 @@ from p2pfl_torrent.cli.demo_swarm import topology_name
 from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.fleetlog import runs_root
 from p2pfl_torrent.progress.display import create_console
-from testnet import fault_checks, from_arguments, machine, planning
-from testnet.daemonize import LOG, start_in_background
-from testnet.description import Fleet, swarm_config
+from testnet import from_arguments, machine
 from testnet.entry import interrupt
+from testnet.faults import fault_checks
 from testnet.launcher import FleetJob, LauncherError, run_fleet
-from testnet.plan import Plan
-from testnet.run_directory import RunDir, root_id
+from testnet.plans import planning
+from testnet.plans.description import Fleet, swarm_config
+from testnet.plans.plan import Plan
+from testnet.processes.daemonize import LOG, start_in_background
+from testnet.runs.run_directory import RunDir, root_id
 
 # Back ends whose peers read the data from the same files as this process.
 SHARED_FILES = ("process", "netns", "ray")

@@ -15,7 +15,7 @@ from rich.table import Table
 
 from testnet.backends import PROBE, Backend, ProcessSpec
 from testnet.network import probe
-from testnet.plan import LinkShape, PeerPlan, Plan
+from testnet.plans.plan import LinkShape, PeerPlan, Plan
 from testnet.testnet_errors import TestnetError
 
 MODULE = "testnet.network.probe"

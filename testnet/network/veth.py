@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from testnet.backends import BOOTSTRAP, PROBE
 from testnet.network.command import batch, run_command
-from testnet.plan import LinkShape, Plan, Shaping
+from testnet.plans.plan import LinkShape, Plan, Shaping
 from testnet.testnet_errors import BackendError
 
 QUEUE_SECONDS = (

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from testnet.plan import Limits, PeerPlan
+from testnet.plans.plan import Limits, PeerPlan
 from testnet.render import fleet_objects
 from testnet.render.fleet_objects import (
     CONFIG,

@@ -11,12 +11,12 @@ import yaml
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.overlay.identity import Identity, key_file
-from testnet import gpu, planning
-from testnet.description import Fleet, swarm_config
 from testnet.machine import Machine
 from testnet.network import veth
-from testnet.plan import GpuShare, LinkShape, PeerPlan, Plan
-from testnet.run_addresses import PORT
+from testnet.plans import gpu, planning
+from testnet.plans.description import Fleet, swarm_config
+from testnet.plans.plan import GpuShare, LinkShape, PeerPlan, Plan
+from testnet.plans.run_addresses import PORT
 
 USER = 10001  # the image's user; see testnet/Dockerfile
 STATE, CONFIG = "/state", "/config"

@@ -10,7 +10,8 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from testnet.plan import LinkShape, PeerPlan
+from testnet.plans.plan import LinkShape, PeerPlan
+from testnet.plans.run_addresses import PORT
 from testnet.render import fleet_objects
 from testnet.render.fleet_objects import (
     CONFIG,
@@ -20,7 +21,6 @@ from testnet.render.fleet_objects import (
     USER,
     RenderedFleet,
 )
-from testnet.run_addresses import PORT
 
 RETRIES = 3  # restarts of a peer that fails. Kubernetes starts a new pod each time, with an empty
 # state directory.

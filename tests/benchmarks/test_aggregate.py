@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks import aggregate
+from benchmarks.speed import aggregate
 
 
 @pytest.mark.parametrize("name", ["fedavg", "fedadam"])

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks import average
-from benchmarks.compare import Results
+from benchmarks.speed import average
+from benchmarks.speed.compare import Results
 from benchmarks.systems.child import OPEN, SystemTask, cpu_seconds_with_children
 from benchmarks.systems.environments import Environment, PreparationError, prepare
 from benchmarks.systems.mean import is_mean

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.churn import rounds_of_returning
+from benchmarks.faults.churn import rounds_of_returning
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted
 from tests.progress.swarms import report

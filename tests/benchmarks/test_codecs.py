@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from benchmarks import codecs
+from benchmarks.speed import codecs
 
 
 def test_every_compression_is_measured(tmp_path: Path) -> None:

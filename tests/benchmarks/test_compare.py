@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import compare
+from benchmarks.speed import compare
 from benchmarks.systems.child import DIALLED, OPEN, SystemTask, digest_of
 from benchmarks.systems.environments import Environment, PreparationError, prepare
 from benchmarks.systems.measurement import RoundTiming, Workload, lap

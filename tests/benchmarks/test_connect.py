@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.connect import figures
+from benchmarks.speed.connect import figures
 
 
 def answer(at: float, **links: float) -> dict[str, object]:

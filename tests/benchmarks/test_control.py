@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from libp2p.pubsub.pb import rpc_pb2
 
-from benchmarks.control import ByteCounter, purpose_of
+from benchmarks.speed.control import ByteCounter, purpose_of
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 

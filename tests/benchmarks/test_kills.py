@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks import kills
-from benchmarks.kills import findings
+from benchmarks.faults import kills
+from benchmarks.faults.kills import findings
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ChunkReceived, PeerEvent, RoundFinished, RoundStarted
 from tests.test_runlog import report

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.links import LinkSampler, SwarmTrial
-from benchmarks.links_bound import Goodput, average_bound, bound
+from benchmarks.harness.links_bound import Goodput, average_bound, bound
+from benchmarks.speed.links import LinkSampler, SwarmTrial
 from testnet.link_namespaces import LinkRates, NetworkNamespace
 
 FULL = {place: {0, 1, 2} - {place} for place in range(3)}

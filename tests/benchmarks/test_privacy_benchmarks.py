@@ -9,7 +9,8 @@ from random import Random
 import numpy as np
 import pytest
 
-from benchmarks import noise, secure_sums
+from benchmarks import noise
+from benchmarks.speed import secure_sums
 
 
 @pytest.mark.slow

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from benchmarks.exchange import specs
-from benchmarks.rounds import figures, summary
+from benchmarks.speed.exchange import specs
+from benchmarks.speed.rounds import figures, summary
 from benchmarks.swarm_member import noise_model
 
 

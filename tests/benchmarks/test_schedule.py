@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.links_bound import Goodput
-from benchmarks.schedule import FairLinks, run
+from benchmarks.harness.links_bound import Goodput
+from benchmarks.speed.schedule import FairLinks, run
 from p2pfl_torrent.core.peers import PeerId
 from testnet.link_namespaces import LinkRates
 

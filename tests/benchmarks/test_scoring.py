@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import scoring
+from benchmarks.speed import scoring
 
 
 # On the CPU, torch warns that it has no batched rule for the backward pass of attention.

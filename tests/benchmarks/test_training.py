@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import training
+from benchmarks.harness.training_loop import PaddedModel
+from benchmarks.harness.training_node import ArrivalWindow
+from benchmarks.speed import training
 from benchmarks.swarm_member import noise_model
-from benchmarks.training_loop import PaddedModel
-from benchmarks.training_node import ArrivalWindow
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen
-from p2pfl_torrent.peer.local_model import LocalModel
+from p2pfl_torrent.peer.round.local_model import LocalModel
 
 HERE, THERE = PeerId("here"), PeerId("there")
 

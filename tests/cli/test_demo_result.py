@@ -14,7 +14,8 @@ from p2pfl_torrent.cli.demo_result import (
     print_results,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished, RoundReport
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished
 from p2pfl_torrent.progress.peer_state import PeerState
 
 REPORT = RoundReport(

@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.arguments import parse_arguments
-from p2pfl_torrent.cli.join_command import load_config
+from p2pfl_torrent.cli.commands.join_command import load_config
 from p2pfl_torrent.cli.training_task import (
     FRACTION_VARIABLE,
     THREADS_VARIABLE,

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfl_torrent.cli import main, watch_command
+from p2pfl_torrent.cli import main
+from p2pfl_torrent.cli.commands import watch_command
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import Joined, Left, RoundStarted
 from p2pfl_torrent.fleetlog import (

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl_torrent.config import PeerConfig, read_text
 from p2pfl_torrent.core.errors import ConfigError
-from testnet import description
+from testnet.plans import description
 
 YAML = "swarm:\n  name: Klinik Süd\nbittorrent:\n  timeout: 90\n"
 TOML = 'name = "süd-1"\n[devices]\nsmartphone_low = 2\n'.replace("ü", "u")

@@ -33,7 +33,7 @@ from p2pfl_torrent.exchange.exchange_driver import (
     ExchangeDriver,
 )
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError, MessageStream, UpdateStore
-from p2pfl_torrent.peer.snapshot import take_statistics
+from p2pfl_torrent.peer.outputs.snapshot import take_statistics
 from tests.core.swarm_world import World, exchanging
 
 HELLO = m.Hello(b"s" * 32, 1, False, b"")

@@ -58,16 +58,16 @@ from p2pfl_torrent.core.transfer.manifest import (
     decode_manifest,
     decode_manifest_gossip,
 )
-from p2pfl_torrent.overlay.dialing import DialError, parse_peer_address
-from p2pfl_torrent.overlay.encryptor import SessionBroken, SharedBuffers
-from p2pfl_torrent.overlay.gossip_packets import GossipPacketError, decode_packet
+from p2pfl_torrent.overlay.connection.dialing import DialError, parse_peer_address
+from p2pfl_torrent.overlay.connection.encryptor import SessionBroken, SharedBuffers
+from p2pfl_torrent.overlay.connection.negotiation import NEGOTIATION_ERRORS, BoundedCommunicator
+from p2pfl_torrent.overlay.connection.noise import NoiseSession
+from p2pfl_torrent.overlay.connection.send_queue import DATA, FIN, HEADER, PING, SYN, WINDOW_UPDATE
+from p2pfl_torrent.overlay.connection.websocket_transport import WebSocketAddress
+from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id
-from p2pfl_torrent.overlay.lan_discovery import decode_announcement, encode_announcement
-from p2pfl_torrent.overlay.negotiation import NEGOTIATION_ERRORS, BoundedCommunicator
-from p2pfl_torrent.overlay.noise import NoiseSession
-from p2pfl_torrent.overlay.send_queue import DATA, FIN, HEADER, PING, SYN, WINDOW_UPDATE
-from p2pfl_torrent.overlay.websocket_transport import WebSocketAddress
-from p2pfl_torrent.overlay.yamux import YamuxConn
+from p2pfl_torrent.overlay.pubsub.gossip_packets import GossipPacketError, decode_packet
+from p2pfl_torrent.overlay.reach.lan_discovery import decode_announcement, encode_announcement
 from p2pfl_torrent.protocols import member_protocol, state_protocol
 from tests.fuzz import admission, reachability, secure_sums
 

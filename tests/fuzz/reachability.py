@@ -10,9 +10,8 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 
-from p2pfl_torrent.overlay import autonat_messages
 from p2pfl_torrent.overlay.addresses import dial_order, endpoint_of
-from p2pfl_torrent.overlay.dialing import DialError, is_dialable, parse_circuit_address
+from p2pfl_torrent.overlay.connection.dialing import DialError, is_dialable, parse_circuit_address
 from p2pfl_torrent.overlay.identity import peer_id_from_bytes
 from p2pfl_torrent.overlay.libp2p_messages import (
     MalformedMessageError,
@@ -20,6 +19,7 @@ from p2pfl_torrent.overlay.libp2p_messages import (
     decode_message,
     encode_addresses,
 )
+from p2pfl_torrent.overlay.reach import autonat_messages
 
 PEER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
 RELAY = "12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import trio
 
-from p2pfl_torrent.overlay.gossip import Gossip, GossipLimits, open_gossip
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.limits import HostLimits
+from p2pfl_torrent.overlay.pubsub.gossip import Gossip, GossipLimits, open_gossip
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream
 
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]

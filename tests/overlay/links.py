@@ -12,10 +12,10 @@ from libp2p.crypto.x25519 import create_new_key_pair as create_new_x25519_key_pa
 from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.peer.id import ID
 
-from p2pfl_torrent.overlay.encryptor import SharedBuffers
-from p2pfl_torrent.overlay.noise import NoiseSession, NoiseTransport
-from p2pfl_torrent.overlay.tcp_transport import ExactTcpStream
-from p2pfl_torrent.overlay.yamux import StreamFilter, YamuxConn
+from p2pfl_torrent.overlay.connection.encryptor import SharedBuffers
+from p2pfl_torrent.overlay.connection.noise import NoiseSession, NoiseTransport
+from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
+from p2pfl_torrent.overlay.connection.yamux import StreamFilter, YamuxConn
 
 if TYPE_CHECKING:
     from libp2p.abc import ISecureConn

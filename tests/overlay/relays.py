@@ -11,12 +11,12 @@ from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.overlay.circuits import request_from_relay
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.libp2p_messages import read_message, write_message
-from p2pfl_torrent.overlay.nat_traversal import NatTraversal, open_nat_traversal
-from p2pfl_torrent.overlay.relay_server import STOP, RelayLimits, RelayServer, serve_relay
+from p2pfl_torrent.overlay.reach.circuits import request_from_relay
+from p2pfl_torrent.overlay.reach.nat_traversal import NatTraversal, open_nat_traversal
+from p2pfl_torrent.overlay.reach.relay_server import STOP, RelayLimits, RelayServer, serve_relay
 from p2pfl_torrent.overlay.stream import Stream
 from tests.overlay.hosts import ECHO, PATIENCE, a_host, echo, until
 

@@ -12,8 +12,8 @@ import pytest
 
 from benchmarks.attacks.attack_table import ATTACKS as CATALOGUE
 from benchmarks.attacks.stock_attacks import ATTACKS, CRASHES, Target
-from p2pfl_torrent.overlay.gossip import Gossip, GossipLimits, open_gossip
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.pubsub.gossip import Gossip, GossipLimits, open_gossip
 from p2pfl_torrent.overlay.stream import Stream
 from tests.overlay.hosts import a_gossiping_pair, a_pair, ask_echo, until
 

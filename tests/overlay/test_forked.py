@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[2]
 KILLED_WITH_A_WORKER = """
 import os, signal
 import trio
-from p2pfl_torrent.overlay.tcp_transport import ExactTcpStream, Listener
+from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream, Listener
 
 async def main():
     listener = await Listener.bind("127.0.0.1", 0)

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from p2pfl_torrent.core.errors import LocalProtocolError
-from p2pfl_torrent.overlay.gossip import MAX_MESSAGE_DATA, Gossip, GossipLimits, open_gossip
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.pubsub.gossip import MAX_MESSAGE_DATA, Gossip, GossipLimits, open_gossip
 from tests.overlay.hosts import ECHO, PATIENCE, a_gossiping_pair, a_host, a_pair, ask_echo, until
 
 TOPIC = "swarm"

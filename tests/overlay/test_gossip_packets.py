@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from libp2p.pubsub.pb import rpc_pb2
 
-from p2pfl_torrent.overlay.gossip_packets import MAX_IDS, MAX_RPC, decode_packet
+from p2pfl_torrent.overlay.pubsub.gossip_packets import MAX_IDS, MAX_RPC, decode_packet
 
 TOPIC = "topic"
 MAX_IDS_ELSEWHERE = 5_000  # ids that js-libp2p and go-libp2p put into an IHAVE

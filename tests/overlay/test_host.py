@@ -15,11 +15,11 @@ from multiaddr import Multiaddr
 from multiaddr.protocols import P_P2P
 
 from p2pfl_torrent import __version__
-from p2pfl_torrent.overlay.dialing import DialError
+from p2pfl_torrent.overlay.connection.dialing import DialError
+from p2pfl_torrent.overlay.connection.negotiation import BoundedCommunicator
 from p2pfl_torrent.overlay.host import Host, HostError, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.limits import HostLimits
-from p2pfl_torrent.overlay.negotiation import BoundedCommunicator
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken
 from tests.overlay.hosts import ECHO, LOOPBACK, PATIENCE, a_host, a_pair, ask_echo, echo, until
 

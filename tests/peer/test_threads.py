@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from p2pfl_torrent.peer.local_model import LocalModel
 from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.round.local_model import LocalModel
 from p2pfl_torrent.store import Checkpoints, Store
-from tests.peer.test_restart import one_round, restarted
+from tests.peer.faults.test_restart import one_round, restarted
 
 Threads = dict[str, set[int]]
 

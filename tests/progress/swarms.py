@@ -7,19 +7,10 @@ from dataclasses import replace
 
 from rich.console import Console, RenderableType
 
+from p2pfl_torrent.core.peer_statistics import NeighbourStatistics, PeerStatistics, UpdateProgress
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import (
-    MERGED,
-    Joined,
-    NeighbourStatistics,
-    OwnerReport,
-    PeerStatistics,
-    RoundFinished,
-    RoundReport,
-    RoundStarted,
-    TrainingProgress,
-    UpdateProgress,
-)
+from p2pfl_torrent.core.round_report import MERGED, OwnerReport, RoundReport
+from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted, TrainingProgress
 from p2pfl_torrent.progress.swarm_state import SwarmState
 
 IDS = [PeerId(f"12D3KooW{letter * 44}") for letter in "ABCDEF"]

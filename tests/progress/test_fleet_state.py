@@ -6,15 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl_torrent.core.peer_statistics import NeighbourStatistics, PeerStatistics
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import (
-    Joined,
-    Left,
-    NeighbourStatistics,
-    PeerStatistics,
-    RoundFinished,
-    RoundStarted,
-)
+from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished, RoundStarted
 from p2pfl_torrent.fleetlog import FleetEvent, FleetPeer
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.frame import live_frame

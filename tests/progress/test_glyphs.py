@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl_torrent.core.user_events import UpdateProgress
+from p2pfl_torrent.core.peer_statistics import UpdateProgress
 from p2pfl_torrent.progress.glyphs import ASCII, UNICODE
 from tests.progress.swarms import IDS
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.core.user_events import Left, PrivacyLoss, RoundFinished
+from p2pfl_torrent.core.round_report import PrivacyLoss
+from p2pfl_torrent.core.user_events import Left, RoundFinished
 from p2pfl_torrent.fleetlog import FAULTS, FleetEvent, NoRunError
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import create_plots

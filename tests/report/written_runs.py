@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import (
     ChunkReceived,
     DeadlineSet,
@@ -17,10 +18,8 @@ from p2pfl_torrent.core.user_events import (
     Joined,
     Left,
     ManifestSeen,
-    OwnerReport,
     RoundClosed,
     RoundFinished,
-    RoundReport,
     RoundStarted,
 )
 from p2pfl_torrent.fleetlog import (

@@ -12,7 +12,7 @@ from statistics import mode
 
 import pytest
 
-from p2pfl_torrent.cli import simulate_command
+from p2pfl_torrent.cli.commands import simulate_command
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.round_clock import RoundClock

@@ -13,15 +13,16 @@ from contextlib import AsyncExitStack
 
 import trio
 
-from p2pfl_torrent.overlay import circuits, hole_punching, tcp_transport
 from p2pfl_torrent.overlay.addresses import group_by_peer
-from p2pfl_torrent.overlay.autonat import serve_autonat
+from p2pfl_torrent.overlay.connection import tcp_transport
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.libp2p_messages import MESSAGE_TIMEOUT
-from p2pfl_torrent.overlay.nat_traversal import NatTraversal, open_nat_traversal
-from p2pfl_torrent.overlay.relay_server import serve_relay
-from p2pfl_torrent.peer.swarm_discovery import parse_bootstrap
+from p2pfl_torrent.overlay.reach import circuits, hole_punching
+from p2pfl_torrent.overlay.reach.autonat import serve_autonat
+from p2pfl_torrent.overlay.reach.nat_traversal import NatTraversal, open_nat_traversal
+from p2pfl_torrent.overlay.reach.relay_server import serve_relay
+from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
 from tests.overlay.hosts import ECHO, ask_echo, echo
 
 PATIENCE = 60.0
@@ -109,7 +110,7 @@ async def until(condition: Callable[[], object]) -> None:
 def widen_timers() -> None:
     """Keep a busy machine from ending a circuit or an attempt before a test has checked it.
 
-    ``tests/overlay/test_relay_timers.py`` runs the real timers on virtual time.
+    ``tests/overlay/reach/test_relay_timers.py`` runs the real timers on virtual time.
     """
     circuits.UNUSED_TIMEOUT = circuits.RELAY_SILENCE = circuits.MAX_RELAY_SILENCE = PATIENCE
     hole_punching.OBSERVE_TIMEOUT = MESSAGE_TIMEOUT / 2  # the other side waits for the offer

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.cli.child_processes import ChildProcess
-from tests.peer.test_hidden_members import (
+from tests.peer.network.test_hidden_members import (
     MODEL_BYTES,
     bootstrap_nodes,
     hidden_member,

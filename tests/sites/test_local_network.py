@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.cli.child_processes import ChildProcess
-from p2pfl_torrent.overlay.port_mapping import LEASE_SECONDS
+from p2pfl_torrent.overlay.reach.port_mapping import LEASE_SECONDS
 from testnet.laboratory import Laboratory, laboratory
 from tests.sites.programs import (
     NEEDS_LABORATORY,

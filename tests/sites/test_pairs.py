@@ -1,7 +1,7 @@
 """Hosts behind two kinds of sites reach each other: directly if their routers allow it.
 
-Whole peers are in the other files here. ``tests/peer/test_hidden_members.py`` stops a relay during
-a round, and ``tests/overlay/test_relay_server.py`` checks its limits.
+Whole peers are in the other files here. ``tests/peer/network/test_hidden_members.py`` stops a relay
+during a round, and ``tests/overlay/reach/test_relay_server.py`` checks its limits.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 from p2pfl_torrent.cli.child_processes import ChildProcess
-from p2pfl_torrent.overlay.tcp_transport import KEEPALIVE_IDLE
+from p2pfl_torrent.overlay.connection.tcp_transport import KEEPALIVE_IDLE
 from testnet import sites
 from testnet.laboratory import FORWARDED_PORT, laboratory
 from tests.sites.programs import NEEDS_LABORATORY, Programs, call

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from testnet.backends import ProcessSpec
 from testnet.network.measure import SLACK, TOLERANCE, LinkMeasurement
-from testnet.plan import Limits, LinkShape, PeerPlan, Plan, Shaping
+from testnet.plans.plan import Limits, LinkShape, PeerPlan, Plan, Shaping
 
 # A virtual machine whose host is busy loses a quarter of a link's rate, for minutes at a time. So
 # tests bound a measurement tightly only from above, and read the exact rates from the kernel.

@@ -12,10 +12,10 @@ from typing import Any
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.progress.display import create_console
 from testnet.backends import plain_processes
-from testnet.cgroups import hierarchies
 from testnet.launcher import FleetJob, run_fleet
 from testnet.network import measure
-from testnet.plan import Limits, LinkShape
+from testnet.plans.plan import Limits, LinkShape
+from testnet.processes.cgroups import hierarchies
 from testnet.testnet_errors import TestnetError, Unavailable
 from tests.testnet.fleets import WIDE_TOLERANCE
 from tests.testnet.plans import a_plan

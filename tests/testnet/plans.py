@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from testnet.plan import Limits, LinkShape, PeerPlan, Plan
+from testnet.plans.plan import Limits, LinkShape, PeerPlan, Plan
 
 
 def a_plan(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from testnet.backends import BOOTSTRAP, ProcessSpec, ProcessStatus
-from testnet.plan import Limits, LinkShape, Plan
+from testnet.plans.plan import Limits, LinkShape, Plan
 from testnet.testnet_errors import BackendError
 
 

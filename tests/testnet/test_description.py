@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import testnet
 from p2pfl_torrent.core.quantities import (
     NUMBER,
     RATE,
@@ -19,13 +20,14 @@ from p2pfl_torrent.core.quantities import (
     QuantityKind,
     parse_quantity,
 )
-from testnet import description, units
-from testnet.description import Fleet, apportion_peers, from_mapping
-from testnet.fault_schema import FaultTable
-from testnet.plan import LinkShape
+from testnet import units
+from testnet.faults.fault_schema import FaultTable
+from testnet.plans import description
+from testnet.plans.description import Fleet, apportion_peers, from_mapping
+from testnet.plans.plan import LinkShape
 from testnet.testnet_errors import DescriptionError
 
-FLEETS = Path(description.__file__).with_name("fleets")
+FLEETS = Path(testnet.__file__).with_name("fleets")
 PHONE = {"devices": {"smartphone_high": 2}}
 
 

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl_torrent.cli import training_task
-from testnet import gpu
-from testnet.gpu import (
+from testnet.plans import gpu
+from testnet.plans.gpu import (
     WHOLE,
     Gpu,
     MigSlice,
@@ -16,7 +16,7 @@ from testnet.gpu import (
     first_fit_decreasing,
     simulated_gpus,
 )
-from testnet.plan import GpuShare
+from testnet.plans.plan import GpuShare
 
 WANTED = st.lists(st.integers(1, WHOLE), min_size=1, max_size=30)
 GPUS = st.lists(st.integers(2 * 10**9, 100 * 10**9), min_size=1, max_size=6).map(

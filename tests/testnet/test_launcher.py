@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE
-from testnet import process_tags, run_directory
 from testnet.backends.netns import NetnsBackend
-from testnet.cgroups import hierarchies
 from testnet.entry import main
-from testnet.run_directory import RunDir
+from testnet.processes import process_tags
+from testnet.processes.cgroups import hierarchies
+from testnet.runs import run_directory
+from testnet.runs.run_directory import RunDir
 from testnet.testnet_errors import TestnetError, Unavailable
 from tests.testnet.launching import LIMITS, a_job
 from tests.testnet.traces import traces

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from testnet import process_tags
 from testnet.backends.netns import NetnsBackend
 from testnet.link_namespaces import (
     LinkRates,
@@ -19,6 +18,7 @@ from testnet.link_namespaces import (
     remove_stale,
     shaped_namespaces,
 )
+from testnet.processes import process_tags
 from testnet.testnet_errors import Unavailable
 from tests.testnet import fleets
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from testnet.gpu import MigSlice
 from testnet.machine import inspect_machine, read_gpus, read_subnets
+from testnet.plans.gpu import MigSlice
 
 TABLE = "0, NVIDIA H100 80GB HBM3, 81559\n1, NVIDIA A100, 40960\n"
 LISTING = """\

@@ -10,11 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from testnet import run_addresses, sites
-from testnet.description import BACKENDS, Fleet, from_mapping, swarm_config
-from testnet.gpu import simulated_gpus
-from testnet.plan import Plan
-from testnet.planning import plan
+from testnet import sites
+from testnet.plans import run_addresses
+from testnet.plans.description import BACKENDS, Fleet, from_mapping, swarm_config
+from testnet.plans.gpu import simulated_gpus
+from testnet.plans.plan import Plan
+from testnet.plans.planning import plan
 from testnet.testnet_errors import DescriptionError, Unavailable
 from tests.testnet.machines import a_machine
 

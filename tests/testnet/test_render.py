@@ -14,16 +14,17 @@ from typing import Any
 import pytest
 import yaml
 
+import testnet
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.overlay.identity import Identity
-from testnet import description
-from testnet.description import from_mapping
 from testnet.entry import main
-from testnet.plan import LinkShape
+from testnet.plans import description
+from testnet.plans.description import from_mapping
+from testnet.plans.plan import LinkShape
 from testnet.render import compose, fleet_objects, kubernetes
 from testnet.render.fleet_objects import RenderedFleet
 
-FLEETS = Path(description.__file__).with_name("fleets")
+FLEETS = Path(testnet.__file__).with_name("fleets")
 SCHEMA = Path(__file__).with_name("schemas") / "compose-spec.json"
 VERSIONS = ("1.30", "1.34")  # of Kubernetes: an old and a new one
 

@@ -21,14 +21,14 @@ from p2pfl_torrent.fleetlog import (
     launcher_pid,
     runs_root,
 )
-from testnet import run_directory
 from testnet.entry import main
-from testnet.run_directory import RunDir, RunError
+from testnet.runs import run_directory
+from testnet.runs.run_directory import RunDir, RunError
 from tests.testnet.plans import a_plan
 
 HOLDS = """
 import sys
-from testnet import run_directory
+from testnet.runs import run_directory
 with run_directory.created(sys.argv[1], lambda run: None) as run:
     run.write(run.plan, b"{}")
     print(flush=True)
@@ -37,7 +37,7 @@ with run_directory.created(sys.argv[1], lambda run: None) as run:
 STUBBORN = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n{HOLDS}"
 ENDS = """
 import sys
-from testnet import run_directory
+from testnet.runs import run_directory
 with run_directory.created(sys.argv[1], lambda run: None) as run:
     run.write(run.plan, b"{}")
 with run_directory.lock_run(run, ending=True):

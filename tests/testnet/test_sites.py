@@ -14,12 +14,13 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE
-from testnet import process_tags, sites
+from testnet import sites
 from testnet.backends import BOOTSTRAP
 from testnet.backends.netns import NetnsBackend
 from testnet.entry import main
 from testnet.laboratory import FORWARDED_PORT, Laboratory, laboratory, why_no_laboratory
-from testnet.plan import LinkShape
+from testnet.plans.plan import LinkShape
+from testnet.processes import process_tags
 from tests.testnet import fleets
 from tests.testnet.waiting import eventually
 

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from testnet import process_tags
+from testnet.processes import process_tags
 
 RULES = (("iptables-save",), ("nft", "list", "ruleset"))
 CGROUPS = Path("/sys/fs/cgroup")

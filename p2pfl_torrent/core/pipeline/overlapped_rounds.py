@@ -12,7 +12,7 @@ import numpy as np
 from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RoundExchange
-from p2pfl_torrent.core.user_events import UNDERWAY, RoundReport, report_without_merging
+from p2pfl_torrent.core.round_report import UNDERWAY, RoundReport, report_without_merging
 
 StartTask = Callable[[Callable[[], Awaitable[None]]], Callable[[], Awaitable[None]]]
 """Runs a coroutine function in the background, and returns one that waits for its end."""

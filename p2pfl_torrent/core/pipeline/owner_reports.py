@@ -7,9 +7,10 @@ from collections.abc import Container, Iterable
 from p2pfl_torrent.core.model.chunk_values import RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_report import OwnerReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.core.user_events import OwnerReport, UpdateRefused
+from p2pfl_torrent.core.user_events import UpdateRefused
 
 
 def owner_reports(

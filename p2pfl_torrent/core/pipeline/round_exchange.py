@@ -16,15 +16,10 @@ from p2pfl_torrent.core.pipeline.context import Context
 from p2pfl_torrent.core.pipeline.owner_reports import owner_reports
 from p2pfl_torrent.core.pipeline.round_merger import MergedRound, RoundMerger
 from p2pfl_torrent.core.pipeline.update_publisher import UpdatePublisher
+from p2pfl_torrent.core.round_report import SOLO, TAKEN, RoundReport, report_without_merging
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.core.user_events import (
-    SOLO,
-    TAKEN,
-    ImportanceSwitched,
-    RoundReport,
-    report_without_merging,
-)
+from p2pfl_torrent.core.user_events import ImportanceSwitched
 
 RecordRound = Callable[[RoundReport, ev.CloseRound | None, MergedRound | None], Awaitable[None]]
 """Records a round as finished, when its checkpoint is stored. A solo round has only a report."""

@@ -13,9 +13,10 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from p2pfl_torrent.core.peer_statistics import Ban
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.transfer_effects import Drop, ReportEvent, TransferEffect
-from p2pfl_torrent.core.user_events import Ban, PeerDropped
+from p2pfl_torrent.core.user_events import PeerDropped
 
 PROTOCOL_VIOLATION = 1.0  # a message that no correct peer sends
 ALTERED_BLOCK = 4.0  # cannot be an accident on an authenticated connection

@@ -24,7 +24,7 @@ from testnet.network.measure import (
     require,
     table,
 )
-from testnet.plan import LinkShape
+from testnet.plans.plan import LinkShape
 from testnet.testnet_errors import TestnetError, Unavailable
 from tests.testnet import fleets
 

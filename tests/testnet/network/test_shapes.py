@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from testnet.network import partitions, veth
-from testnet.plan import LinkShape
+from testnet.plans.plan import LinkShape
 
 
 def test_a_rate_can_be_set_and_changed() -> None:

@@ -1,0 +1,1 @@
+"""Benchmarks in which peers are killed or frozen, or run for long."""

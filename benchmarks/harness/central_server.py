@@ -1,0 +1,174 @@
+"""A central server on the same links, with our own transport, to compare the swarm with.
+
+    python -m benchmarks.harness.central_server TASK
+
+runs the server or a client. Every client sends its update to the server. In the mode ``spread`` the
+server passes each update on to all others as soon as it has it, as the swarm does. In the mode
+``fedavg`` it waits for all updates and sends everybody the average, which is how a central server
+is normally used, and takes only a fraction of the bytes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import trio
+
+from benchmarks.harness.child_process import ProcessGroup
+from benchmarks.swarm_member import next_line
+from benchmarks.systems.central import average, receive, send
+from benchmarks.systems.child import print_json
+from p2pfl_torrent.overlay.host import open_host
+from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.stream import Stream
+from testnet.link_namespaces import NetworkNamespace
+
+PROTOCOL = "/p2pfl-torrent/benchmark/star/1.0.0"
+PATIENCE = 60.0  # seconds to connect
+MODES = ("spread", "fedavg")
+
+
+@dataclass(frozen=True, slots=True)
+class StarTask:
+    """What one process does.
+
+    Attributes:
+        place: 0 for the server, which has an update too.
+        peers: including the server.
+        size: bytes of an update, a multiple of 4.
+        listen: the server's address; "" for clients.
+    """
+
+    mode: str
+    place: int
+    peers: int
+    size: int
+    listen: str = ""
+
+    @property
+    def update(self) -> bytearray:
+        """Return random noise."""
+        rng = np.random.default_rng(self.place)
+        return bytearray(rng.standard_normal(self.size // 4, dtype=np.float32).tobytes())
+
+    @property
+    def expected(self) -> int:
+        """Return how many transfers each client receives."""
+        return self.peers - 1 if self.mode == "spread" else 1
+
+
+class StarServer:
+    """Collects all updates, and sends each client what it needs."""
+
+    def __init__(self, task: StarTask) -> None:
+        self._task = task
+        self._updates: dict[int, bytearray] = {}
+        self._queues = {
+            index: trio.open_memory_channel[memoryview](task.peers)
+            for index in range(1, task.peers)
+        }
+
+    def take(self, index: int, update: bytearray) -> None:
+        """Store an update, and send what it makes available."""
+        self._updates[index] = update
+        if self._task.mode == "spread":
+            self._to_all_but(index, memoryview(update))
+        elif len(self._updates) == self._task.peers:
+            mean = average(list(self._updates.values()))
+            self._to_all_but(0, mean.data.cast("B"))
+
+    def _to_all_but(self, index: int, data: memoryview) -> None:
+        for other, (to_client, _) in self._queues.items():
+            if other != index:
+                to_client.send_nowait(data)
+
+    async def serve(self, stream: Stream) -> None:
+        """Serve one client until it has received everything."""
+        index = (await stream.read_exactly(1))[0]
+
+        async def take() -> None:
+            self.take(index, await receive(stream, self._task.size))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take)
+            for _ in range(self._task.expected):
+                data = await self._queues[index][1].receive()
+                await send(stream, data, _digest(data))
+
+
+def _digest(data: memoryview | bytearray) -> bytes:
+    return hashlib.sha256(data).digest()
+
+
+async def _client(task: StarTask, stream: Stream) -> None:
+    update = task.update
+
+    async def give() -> None:
+        await send(stream, memoryview(update), _digest(update))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(give)
+        for _ in range(task.expected):
+            await receive(stream, task.size)
+
+
+async def main(task: StarTask) -> None:
+    """Run the server, or a client that sends and receives once."""
+    listen = (f"/ip4/{task.listen}/tcp/0",) if task.listen else ()
+    async with open_host(Identity.ephemeral(), listen) as host:
+        if task.listen:
+            server = StarServer(task)
+            host.set_handler(PROTOCOL, server.serve)
+            print_json(address=host.addrs()[0])
+            await next_line()
+            server.take(0, task.update)
+            await next_line()
+            return
+        address = (await next_line()).strip()
+        peer = address.rpartition("/")[2]
+        await host.connect(peer, [address], PATIENCE)
+        stream = await host.open_stream(peer, PROTOCOL, PATIENCE)
+        await stream.write(bytes([task.place]), PATIENCE)
+        print_json(ready=True)
+        await next_line()
+        await _client(task, stream)
+        print_json(ended=time.monotonic())
+        await next_line()
+
+
+def measure(mode: str, namespaces: Sequence[NetworkNamespace], size: int) -> float:
+    """Return the seconds until the last client has everything.
+
+    The first namespace has the server.
+    """
+    with ProcessGroup() as processes:
+        fleet = []
+        for number, namespace in enumerate(namespaces):
+            listen = namespace.address if not number else ""
+            task = StarTask(mode, number, len(namespaces), size // 4 * 4, listen)
+            fleet.append(
+                processes.start(
+                    f"star {number}", "harness.central_server", task, within=namespace.enter_command
+                )
+            )
+        server, *clients = fleet
+        address = server.wait_for("address")["address"]
+        for client in clients:
+            client.send_line(address)
+        for client in clients:
+            client.wait_for("ready")
+        began = time.monotonic()
+        for process in fleet:
+            process.send_line("go")
+        return max(float(client.wait_for("ended")["ended"]) for client in clients) - began
+
+
+if __name__ == "__main__":
+    trio.run(main, StarTask(**json.loads(sys.argv[1])))
+    sys.exit(0)

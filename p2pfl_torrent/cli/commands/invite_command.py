@@ -1,0 +1,76 @@
+"""``p2pfl-torrent id`` and ``invite``: PeerIds, and invitations into a closed swarm."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Sequence
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pfl_torrent.cli.command_output import STDOUT, write_json, write_text
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2pfl_torrent.peer.authority import Invitee
+
+
+def show_id(arguments: Namespace) -> int:
+    """Print the PeerId of a state directory, creating its key if needed."""
+    from p2pfl_torrent.peer.peer_identity import identity_of
+
+    try:
+        peer_id = identity_of(Path(arguments.directory))
+    except OSError as error:
+        raise ConfigError(
+            f"{arguments.directory} cannot be created ({error.strerror}): give another directory."
+        ) from error
+    write_json(arguments.json, {"peer_id": peer_id})
+    if arguments.json != STDOUT:
+        print(peer_id)
+    return 0
+
+
+def run(arguments: Namespace) -> int:
+    """Invite a peer, revoke its invitation, or list the peers that this key has invited."""
+    from p2pfl_torrent.peer.authority import (  # imports libp2p, which is slow
+        Authority,
+        publish_revocation,
+    )
+    from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
+
+    config = PeerConfig.load(arguments.config)
+    authority = Authority(config, Path(arguments.authority))
+    if arguments.peer is None:
+        return _print_invitees(authority.invitees(), arguments.json)
+    if not arguments.revoke:
+        text = authority.invite(arguments.peer, arguments.days)
+        write_json(arguments.json, {"peer_id": arguments.peer, "invitation": text})
+        if arguments.output is not None:
+            write_text(arguments.output, text + "\n")
+        elif arguments.json != STDOUT:
+            print(text)
+        return 0
+    addresses = arguments.bootstrap or config.network.bootstrap
+    if not addresses:
+        raise ConfigError(
+            "There is no peer to send the revocation to: give the address that a running peer "
+            "printed with --bootstrap."
+        )
+    bootstrap = parse_bootstrap(addresses)  # may fail, so before the revocation is stored
+    reached = publish_revocation(authority.revoke(arguments.peer), bootstrap)
+    write_json(arguments.json, {"peer_id": arguments.peer, "told": reached})
+    if arguments.json != STDOUT:
+        print(f"{arguments.peer} is revoked. The revocation was sent to {', '.join(reached)}")
+    return 0
+
+
+def _print_invitees(invitees: Sequence[Invitee], target: str | None) -> int:
+    write_json(target, invitees)
+    if target != STDOUT:
+        for invitee in invitees:
+            until = datetime.fromtimestamp(invitee.until, timezone.utc)
+            dated = f" until {until:%Y-%m-%d %H:%M} UTC" if invitee.until else ""
+            print(f"{invitee.peer} {invitee.state}{dated}")
+    return 0

@@ -1,0 +1,147 @@
+"""A snapshot of a peer's state, for views and metrics."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pfl_torrent.core.peers import PeerId
+
+MAX_BANS = 16  # in a snapshot; non-members can cause thousands
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateProgress:
+    """How much of one update has been received.
+
+    Attributes:
+        owner: the peer that trained it.
+        round: the round in which it was trained.
+        chunks: one character per chunk: "#" complete, "+" partial, "." missing, "-" not wanted.
+        available: for each chunk, the number of neighbours that have announced it.
+        bytes_verified: payload bytes received.
+        bytes_total: payload bytes of the whole update.
+        ranks: for each chunk, its importance within this update, 0 for the least; may be
+            empty.
+    """
+
+    owner: PeerId
+    round: int
+    chunks: str
+    available: tuple[int, ...]
+    bytes_verified: int
+    bytes_total: int
+    ranks: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class NeighbourStatistics:
+    """The connection to one neighbour.
+
+    Attributes:
+        peer: the neighbour.
+        connected: whether a chunk stream is open, in either direction.
+        alive: whether it counts as a live member.
+        round: the round that it last announced.
+        rate_down, rate_up: bytes per second over the last two seconds.
+        bytes_down, bytes_up: payload so far.
+        requests_open: blocks requested from it that have not arrived.
+        uploads_queued: blocks that it requested and has not received.
+        round_trip: smoothed, in seconds; None until it has been measured.
+    """
+
+    peer: PeerId
+    connected: bool
+    alive: bool
+    round: int
+    rate_down: float
+    rate_up: float
+    bytes_down: int
+    bytes_up: int
+    requests_open: int
+    uploads_queued: int
+    round_trip: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Ban:
+    """A peer that is banned for breaking the protocol.
+
+    Attributes:
+        peer: the banned peer.
+        seconds_left: until the ban ends.
+        penalty: weighted sum of its violations, which decreases over time; 1 for a single
+            violation.
+    """
+
+    peer: PeerId
+    seconds_left: float
+    penalty: float
+
+
+@dataclass(frozen=True, slots=True)
+class PeerStatistics:
+    """An immutable snapshot of a peer, cheap to take at any time.
+
+    Attributes:
+        peer: this peer's id.
+        swarm: the swarm's id in hex.
+        round: the current round; total_rounds + 1 when all are done.
+        total_rounds: number of rounds in the run.
+        phase: "joining", "training", "exchanging", "aggregating", "seeding" or "stopped".
+        deadline_in: seconds until the round's current deadline; None if none is set.
+        members: live members, this peer included.
+        dead: members that were declared dead.
+        topology: the overlay's type.
+        neighbours: those with an open connection.
+        progress: updates of the current round and late ones, in canonical order of the owners.
+        completeness: verified bytes over announced bytes of the others' updates, 0-1.
+        bytes_down, bytes_up: payload so far, over all connections.
+        bytes_duplicate: payload that had already been received.
+        bytes_control_down, bytes_control_up: all other bytes on chunk streams.
+        requests_sent: blocks requested.
+        blocks_refused: blocks that did not match their owner's hash.
+        banned: peers banned for breaking the protocol, the worst first; at most 16.
+        bytes_relayed_down, bytes_relayed_up: all bytes so far that went through relays, with their
+            encryption and control messages.
+        unreachable: members that this peer cannot dial, and that cannot dial it, for lack of a
+            relay.
+        mode: the swarm's ``federate.mode``; empty in logs of older versions.
+        waiting_for: members whose updates the round needs, and that have not published them.
+        bytes_verified, bytes_announced: the two parts of ``completeness``. In the mode ``reduce``
+            they count the round's averages, before compression.
+    """
+
+    peer: PeerId
+    swarm: str
+    round: int
+    total_rounds: int
+    phase: str
+    deadline_in: float | None
+    members: tuple[PeerId, ...]
+    dead: tuple[PeerId, ...]
+    topology: str
+    neighbours: tuple[NeighbourStatistics, ...]
+    progress: tuple[UpdateProgress, ...]
+    completeness: float
+    bytes_down: int
+    bytes_up: int
+    bytes_duplicate: int
+    bytes_control_down: int
+    bytes_control_up: int
+    requests_sent: int
+    blocks_refused: int
+    banned: tuple[Ban, ...] = ()
+    bytes_relayed_down: int = 0
+    bytes_relayed_up: int = 0
+    unreachable: tuple[PeerId, ...] = ()
+    mode: str = ""
+    waiting_for: tuple[PeerId, ...] = ()
+    bytes_verified: int = 0
+    bytes_announced: int = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether some members have not published their updates, and no other chunk is missing."""
+        is_missing = any("." in each.chunks or "+" in each.chunks for each in self.progress)
+        has_averages = self.mode == "reduce" and self.bytes_verified > 0
+        return bool(self.waiting_for) and not is_missing and not has_averages

@@ -1,0 +1,249 @@
+"""The report of a round, which ``exchange`` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from p2pfl_torrent.core.peers import PeerId
+
+MERGED = ("complete", "partial", "late", "dead")  # statuses of updates that were averaged
+SOLO = "solo"  # ``closed_by`` of a round with too few members
+TAKEN = "late"  # and of one whose result was downloaded from other members
+UNDERWAY = "underway"  # ``closed_by`` of a round that is exchanged while the next one is trained
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerReport:
+    """What happened to one owner's update in one round.
+
+    Attributes:
+        owner: the peer that trained the update.
+        trained_round: the round in which it was trained; lower than the report's round if it was
+            late.
+        num_samples: its weight before any discount.
+        weight: its weight in the average: num_samples times the staleness discount.
+        chunks: number of its chunks that were received in time and merged.
+        filled: number of missing chunks that were replaced by the owner's last received one.
+        total: number of chunks in an update.
+        status: "complete", "partial", "late" (merged in this round, but trained in an earlier one),
+            "missing" (not received, though its owner is live), "dead" (its owner died first),
+            "dropped" (older than max_staleness), "refused" (its values could not be averaged),
+            "another base" (a change of weights that this peer does not have), "absent" (its owner
+            did not take part in the round: it was disconnected, stopped without leaving, returned
+            too late, or had no data) or "left" (its owner left, and no other member has replaced
+            it).
+        critical: share of its critical chunks that had arrived when the round closed, 0-1. These
+            are the chunks that its owner ranked highest; ``bittorrent.critical_share`` sets how
+            many.
+    """
+
+    owner: PeerId
+    trained_round: int
+    num_samples: int
+    weight: float
+    chunks: int
+    filled: int
+    total: int
+    status: str
+    critical: float
+
+    @property
+    def merged(self) -> bool:
+        """Whether at least a part of the update went into the average."""
+        return self.status in MERGED
+
+    @property
+    def completeness(self) -> float:
+        """Share of its chunks that were received in time and merged, 0-1."""
+        return self.chunks / self.total if self.total else 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class PrivacyLoss:
+    """How much all updates that this peer has shared so far can reveal: differential privacy.
+
+    Attributes:
+        epsilon: bounds how well others can distinguish this site's updates from updates that change
+            nothing. This is the usual figure of federated learning.
+        record_epsilon: the same for any two data sets of this site, for example with and without
+            one person's records. It is larger, because their updates may point in opposite
+            directions.
+        delta: for which both hold; ``privacy.delta``.
+        updates: how many are counted, those from before a restart included.
+    """
+
+    epsilon: float
+    record_epsilon: float
+    delta: float
+    updates: int
+
+
+@dataclass(frozen=True, slots=True)
+class RoundReport:
+    """The result of one call of ``exchange``.
+
+    Attributes:
+        round: the round that was closed.
+        next_round: the round that starts from the current model; more than round + 1 after catching
+            up.
+        closed_by: "complete", "settled" (no neighbour has a chunk that is missing), "deadline" (the
+            deadline passed, or no missing chunk could arrive before it), "alone" (all other members
+            left during the round), "late" (this peer missed the round and caught up), "solo" (too
+            few members, so nothing was merged) or "underway" (with ``federate.overlap``: the update
+            was published, and the next call reports the round).
+        members: number of live members when the round closed, this peer included.
+        owners: one entry for each known update, this peer's included, and one of weight 0 for each
+            member whose update was not received; in canonical order of the owners.
+        completeness: verified bytes over announced bytes of the others' updates, 0-1; 0 if none of
+            them was merged.
+        bytes_payload: verified block bytes received for this round.
+        bytes_duplicate: block bytes received more than once.
+        bytes_uploaded: block bytes sent during this round.
+        seconds: from the call of ``exchange`` to the aggregate.
+        exchange_seconds: the part of ``seconds`` until the round closed.
+        aggregate_seconds: the part of ``seconds`` spent on averaging.
+        model_hash: hex model_hash of the aggregate; it covers the exchanged tensors.
+        importance_method: the method that ranked this peer's update. Empty if none did: in a solo
+            or late round, or if the update is from before a restart.
+        agreement: share of the others' updates of this round that were trained from the same
+            weights as this peer's; None if there were none.
+        extended: whether the deadline was extended to reach min_completion_ratio.
+        below_min_completion: whether min_completion_ratio was not reached in the end.
+        viable: whether the critical chunks of a quorum of members, this peer included, had arrived
+            when the round closed. Such a round is not extended.
+        doubtful: whether fewer updates could be compared than the aggregator's guarantee needs (for
+            Krum, twice ``federate.byzantine`` plus three).
+        untouched: number of chunks into which no update was merged, because none was received, all
+            were refused, or a robust aggregator had too few. They keep their values from the start
+            of the round or, if every peer has a model of its own, those that this peer trained.
+        late: whether this peer's update missed the round. It is merged in a later round with less
+            weight, or reported there as dropped.
+        attested: after catching up, whether a quorum confirmed the downloaded state; None
+            otherwise.
+        loss_before, accuracy_before, loss_after, accuracy_after: results of ``evaluate``, if given,
+            before and after merging.
+        metrics: the values that the caller passed to ``exchange``.
+        expected: number of members whose updates the round should have had: all that have not left,
+            and at least ``federate.client_num`` less the revoked ones. 0 if it is unknown: in a
+            solo or late round, or if a peer merges only its neighbours' updates.
+        never_joined: how many of the expected members never joined, so that ``owners`` cannot list
+            them.
+        privacy: the privacy loss so far; None without ``privacy.noise_multiplier``.
+        unconfirmed: in the mode ``reduce``, the number of chunks whose average no second member
+            has checked.
+        unsummed: with secure sums, the members that were missing from the sum of any chunk, as far
+            as this peer has seen. Comparing rounds with and without a member can reveal its
+            update. A peer also names itself if it received no list of owners for some chunk.
+        values_cut: with secure sums, how many of this peer's changes were cut to
+            ``federate.secure_range``.
+        rounded_to_zero: with secure sums, whether most of this peer's changes were rounded to 0,
+            because ``federate.secure_range`` is too large for them.
+        group: the number of this peer's group, if the swarm has groups; None otherwise. ``owners``
+            and ``expected`` are then about that group alone.
+        shared_metrics: the members' means of ``federate.shared_metrics``, weighted like the model.
+            A metric that no member has passed is missing.
+        best_round: the round that ended with the best ``federate.best_metric`` so far, 0 for the
+            start weights; None if none was scored. A round's model is scored in the next round.
+    """
+
+    round: int
+    next_round: int
+    closed_by: str
+    members: int
+    owners: tuple[OwnerReport, ...]
+    completeness: float
+    bytes_payload: int
+    bytes_duplicate: int
+    bytes_uploaded: int
+    seconds: float
+    exchange_seconds: float
+    aggregate_seconds: float
+    model_hash: str
+    agreement: float | None = None
+    extended: bool = False
+    below_min_completion: bool = False
+    viable: bool = False
+    doubtful: bool = False
+    importance_method: str = ""
+    untouched: int = 0
+    late: bool = False
+    attested: bool | None = None
+    loss_before: float | None = None
+    accuracy_before: float | None = None
+    loss_after: float | None = None
+    accuracy_after: float | None = None
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    expected: int = 0
+    never_joined: int = 0
+    privacy: PrivacyLoss | None = None
+    unconfirmed: int = 0
+    unsummed: tuple[PeerId, ...] = ()
+    values_cut: int = 0
+    rounded_to_zero: bool = False
+    group: int | None = None
+    shared_metrics: Mapping[str, float] = field(default_factory=dict)
+    best_round: int | None = None
+
+    @property
+    def counted(self) -> tuple[PeerId, ...]:
+        """Members whose updates of this round were merged, at least in part; this peer included."""
+        return tuple(own.owner for own in self._of_this_round() if own.merged)
+
+    @property
+    def lacking(self) -> tuple[PeerId, ...]:
+        """Members whose updates of this round were not merged, as far as ``owners`` lists them."""
+        return tuple(own.owner for own in self._of_this_round() if not own.merged)
+
+    def _of_this_round(self) -> list[OwnerReport]:
+        return [own for own in self.owners if own.trained_round == self.round]
+
+    @property
+    def alone(self) -> bool:
+        """Whether no update of another member was merged in this round."""
+        return self.solo or (bool(self.owners) and not self.completeness)
+
+    @property
+    def solo(self) -> bool:
+        """Whether there were too few members, so that nothing was merged."""
+        return self.closed_by == SOLO
+
+    @property
+    def underway(self) -> bool:
+        """Whether the round is still being exchanged, so that its result is unknown."""
+        return self.closed_by == UNDERWAY
+
+
+def report_without_merging(
+    *,
+    round: int,
+    next_round: int,
+    closed_by: str,
+    members: int,
+    seconds: float,
+    model_hash: str,
+    metrics: Mapping[str, float],
+    exchange_seconds: float = 0.0,
+    aggregate_seconds: float = 0.0,
+    late: bool = False,
+    attested: bool | None = None,
+) -> RoundReport:
+    """Create the report of a call that merged nothing: for a solo, missed or unfinished round."""
+    return RoundReport(
+        round=round,
+        next_round=next_round,
+        closed_by=closed_by,
+        members=members,
+        owners=(),
+        completeness=0.0,
+        bytes_payload=0,
+        bytes_duplicate=0,
+        bytes_uploaded=0,
+        seconds=seconds,
+        exchange_seconds=exchange_seconds,
+        aggregate_seconds=aggregate_seconds,
+        model_hash=model_hash,
+        late=late,
+        attested=attested,
+        metrics=dict(metrics),
+    )

@@ -1,0 +1,1 @@
+"""One connection, from the socket up: dialling, WebSockets, Noise and yamux."""

@@ -1,0 +1,206 @@
+"""One stream of a yamux connection: its windows, its state, and sending in frames."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import trio
+from libp2p.abc import IMuxedStream
+from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
+
+from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer
+from p2pfl_torrent.overlay.connection.send_queue import RST, WINDOW_UPDATE, Bytes
+from p2pfl_torrent.overlay.limits import (
+    INITIAL_WINDOW,
+    LARGE_WINDOW,
+    MIN_PROGRESS,
+    STALL_TIMEOUT,
+)
+
+if TYPE_CHECKING:
+    from p2pfl_torrent.overlay.connection.yamux import YamuxConn
+
+MAX_SEND_WINDOW = 1 << 32  # larger values have no use
+DEFAULT_READ = 64 << 10  # bytes that ``read`` returns at most if the caller names no number
+
+
+class YamuxStream(IMuxedStream):
+    """A multiplexed stream. Other packages use it through :class:`Stream`.
+
+    Attributes:
+        receive_buffer: the received data.
+        recv_window: bytes that the other side may still send.
+        closed: both sides are closed, or the stream was reset.
+        has_large_window: whether the receive window is a LARGE_WINDOW.
+        bytes_sent: bytes handed to the send queue so far.
+    """
+
+    def __init__(self, stream_id: int, conn: YamuxConn, *, is_initiator: bool) -> None:
+        self.stream_id = stream_id
+        self.conn = self.muxed_conn = conn
+        self.is_initiator = is_initiator
+        self.receive_buffer = ReceiveBuffer(
+            self._return_credit, conn.record_unread, conn.buffer_pool, conn.reservations
+        )
+        self.recv_window = INITIAL_WINDOW
+        self.send_window = INITIAL_WINDOW
+        self.bytes_sent = 0
+        self.send_closed = False
+        self.recv_closed = False
+        self.reset_received = False
+        self.has_large_window = False
+        self._is_window_fixed = False
+        self._credit_to_return = 0
+        self._changed = trio.Event()
+
+    @property
+    def closed(self) -> bool:
+        return self.send_closed and self.recv_closed
+
+    # Called by the connection
+
+    def add_send_credit(self, count: int) -> None:
+        """The other side allows ``count`` more bytes."""
+        self.send_window = min(MAX_SEND_WINDOW, self.send_window + count)
+        self._changed.set()
+
+    def on_fin(self) -> None:
+        """The other side has closed its writing side."""
+        self.recv_closed = True
+        self.receive_buffer.end_stream(MuxedStreamEOF("the other side closed the stream"))
+        if self.send_closed:
+            self.conn.discard_stream(self)
+
+    def close_with_error(self, reason: Exception) -> None:
+        """Close both sides. Data that was received can still be read."""
+        self.send_closed = self.recv_closed = True
+        self.receive_buffer.end_stream(reason)
+        self._changed.set()
+
+    def _return_credit(self, count: int) -> None:
+        """Return credit to the sender, once it is enough for a window update."""
+        self._credit_to_return += count
+        minimum = LARGE_WINDOW // 2 if self.has_large_window else INITIAL_WINDOW // 4
+        if self._credit_to_return < minimum or self.recv_closed:
+            return
+        granted, self._credit_to_return = self._credit_to_return, 0
+        # So much was received that the stream carries more than small requests.
+        if (
+            not (self.has_large_window or self._is_window_fixed)
+            and self.conn.reserve_large_window()
+        ):
+            self.has_large_window = True
+            granted += LARGE_WINDOW - INITIAL_WINDOW
+        self.recv_window += granted
+        self.conn.send_queue.send_window_update(self.stream_id, granted)
+
+    def fix_window(self, size: int) -> None:
+        """Set the receive window once and for all, before much was read."""
+        self._is_window_fixed = True
+        self._return_credit(size - INITIAL_WINDOW)
+
+    # Reading and writing
+
+    async def read(self, n: int | None = None) -> bytes:
+        """Return up to ``n`` bytes, and wait for the first.
+
+        Raises:
+            MuxedStreamEOF: the other side closed the stream, and everything was read.
+            MuxedStreamError: the stream or the connection broke.
+        """
+        return bytes(await self.receive_buffer.read_some(DEFAULT_READ if n is None or n < 0 else n))
+
+    async def write(self, data: bytes) -> None:
+        await self.write_parts(data)
+
+    async def write_parts(self, *parts: Bytes) -> None:
+        """Send the parts one after the other, without joining them in memory.
+
+        Raises:
+            MuxedStreamError: the stream or the connection broke, or the other side gave too little
+                credit within STALL_TIMEOUT. The session checks whether the connection accepts the
+                data.
+        """
+        mark, waited = self.bytes_sent, 0.0
+        remaining = [memoryview(part).cast("B") for part in parts]
+        bytes_left = sum(map(len, remaining))
+        while bytes_left:
+            if self.bytes_sent - mark >= MIN_PROGRESS:
+                mark, waited = self.bytes_sent, 0.0
+            waited += await self._wait_for_credit(STALL_TIMEOUT - waited)
+            size = min(bytes_left, self.send_window, self.conn.send_queue.frame_limit)
+            bytes_left -= size
+            self.send_window -= size
+            self.bytes_sent += size
+            await self.conn.send_queue.send_data(self, list(_take_front(remaining, size)), size)
+
+    def frame_cancelled(self, count: int) -> None:
+        """A frame of ``count`` bytes was cancelled before it was sent."""
+        self.bytes_sent -= count
+        self.add_send_credit(count)
+
+    async def _wait_for_credit(self, timeout: float) -> float:
+        """Wait for credit. Returns the seconds that took."""
+        began = trio.current_time()
+        while not (self.send_window or self.send_closed):
+            if self._changed.is_set():
+                self._changed = trio.Event()
+            with trio.move_on_at(began + timeout) as stall:
+                await self._changed.wait()
+            if stall.cancelled_caught:
+                await self.reset()
+                raise MuxedStreamError(f"the other side read too little for {STALL_TIMEOUT:g} s")
+        if self.send_closed:
+            raise self._closed_error()
+        return trio.current_time() - began
+
+    def _closed_error(self) -> MuxedStreamError:
+        if self.reset_received:
+            return MuxedStreamReset("the other side reset the stream")
+        return MuxedStreamError("the stream is closed")
+
+    # Closing
+
+    async def close(self) -> None:
+        """Close the writing side."""
+        if self.send_closed:
+            return
+        self.send_closed = True
+        self._changed.set()
+        self.conn.send_queue.send_fin(self.stream_id)
+        if self.recv_closed:
+            self.conn.discard_stream(self)
+        await trio.lowlevel.checkpoint()
+
+    async def reset(self) -> None:
+        """Close both sides."""
+        if self.stream_id not in self.conn.streams:
+            return
+        self.conn.send_queue.cancel_frames(self.stream_id)
+        self.conn.discard_stream(self)
+        self.receive_buffer.discard()
+        self.close_with_error(MuxedStreamReset("the stream was reset here"))
+        self.conn.send_queue.send_control(WINDOW_UPDATE, RST, self.stream_id)
+        await trio.lowlevel.checkpoint()
+
+    def set_deadline(self, ttl: int) -> None:
+        raise NotImplementedError("use a timeout for each read and write")
+
+    def get_remote_address(self) -> tuple[str, int] | None:
+        return self.conn.get_remote_address()
+
+    async def __aenter__(self) -> YamuxStream:
+        return self
+
+
+def _take_front(parts: list[memoryview], size: int) -> Iterator[memoryview]:
+    """Take ``size`` bytes from the front of ``parts``."""
+    while size:
+        part = parts[0][:size]
+        size -= len(part)
+        parts[0] = parts[0][len(part) :]
+        if not parts[0]:
+            del parts[0]
+        if part:
+            yield part

@@ -1,0 +1,1 @@
+"""Messages to all peers, by GossipSub."""

@@ -1,0 +1,155 @@
+"""Keeps reservations at relays, so that other peers can reach this one through them."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import trio
+from libp2p.peer.id import ID
+from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
+
+from p2pfl_torrent.core.peers import CIRCUIT
+from p2pfl_torrent.overlay.addresses import is_loopback
+from p2pfl_torrent.overlay.connection.dialing import DialError, is_dialable
+from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.libp2p_messages import decode_addresses
+from p2pfl_torrent.overlay.reach.circuits import describe_limit, request_from_relay
+
+log = logging.getLogger(__name__)
+
+NUM_RELAYS = 2  # so that one can fail without a pause
+MAX_ADDRESSES_PER_RELAY = 3  # in a member's record: as configured, and by IPv4 and IPv6
+CONNECT_TIMEOUT = 10.0  # seconds
+FIRST_RETRY, LAST_RETRY = 0.5, 30.0  # seconds between attempts at one relay; doubles each time
+MIN_RENEWAL, MAX_RENEWAL = 10.0, 1800.0
+"""Seconds until a reservation is renewed. The relay names a time by its clock, which may be off."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Reservation:
+    addrs: tuple[str, ...]
+    limit: str  # as ``describe_limit``
+
+
+async def limit_of_relay(host: Host, relay: str) -> str:
+    """Reserve once at a connected relay, and describe its limit; DialError if it refuses."""
+    stream, answer = await request_from_relay(
+        host, relay, pb.HopMessage(type=pb.HopMessage.RESERVE)
+    )
+    await stream.reset()
+    return describe_limit(answer.limit)
+
+
+class RelayReservations:
+    """Holds reservations at up to NUM_RELAYS relays.
+
+    Args:
+        relays: the candidates with their addresses. Those that answer first are used.
+        on_change: called when ``addrs`` or ``has_settled`` may have changed.
+
+    Attributes:
+        failures: for each relay whose last attempt failed, the reason.
+    """
+
+    def __init__(
+        self, host: Host, relays: Mapping[str, Sequence[str]], on_change: Callable[[], None]
+    ) -> None:
+        self.failures: dict[str, str] = {}
+        self._host = host
+        self._relays = relays
+        self._on_change = on_change
+        self._held: dict[str, _Reservation] = {}
+        self._attempting: set[str] = set()
+        self._tried: set[str] = set()
+        self._vacancy = trio.lowlevel.ParkingLot()
+
+    @property
+    def relays(self) -> tuple[str, ...]:
+        """The relays at which this peer has a reservation."""
+        return tuple(relay for relay in self._relays if relay in self._held)
+
+    @property
+    def addrs(self) -> tuple[str, ...]:
+        """This peer's circuit addresses."""
+        return tuple(address for relay in self.relays for address in self._held[relay].addrs)
+
+    @property
+    def limit(self) -> str:
+        """The limit of the relays, as ``describe_limit``; "" if one has none that matters."""
+        limits = [held.limit for held in self._held.values()]
+        return limits[0] if limits and all(limits) else ""
+
+    @property
+    def has_settled(self) -> bool:
+        """Whether the first attempts have ended, with a reservation or with no relay left."""
+        if self._attempting - self._tried:
+            return False
+        return bool(self._held) or len(self._tried) == len(self._relays)
+
+    async def run(self) -> None:
+        """Reserve and renew until cancelled."""
+        try:
+            async with trio.open_nursery() as nursery:
+                for relay in self._relays:
+                    nursery.start_soon(self._keep, relay)
+        finally:
+            self._tried.clear()
+
+    async def _keep(self, relay: str) -> None:
+        retry = FIRST_RETRY
+        while True:
+            while self._num_taken() >= NUM_RELAYS:
+                await self._vacancy.park()
+            began = trio.current_time()
+            try:
+                await self._host.connect(relay, self._relays[relay], CONNECT_TIMEOUT)
+                if self._num_taken() >= NUM_RELAYS:
+                    continue
+                self._attempting.add(relay)
+                await self._hold(relay)
+            except DialError as error:
+                log.debug("no reservation at %s: %s", relay, error)
+                self.failures[relay] = str(error)
+            finally:
+                self._held.pop(relay, None)
+                self._attempt_ended(relay)
+            if trio.current_time() - began > LAST_RETRY:
+                retry = FIRST_RETRY
+            await trio.sleep(retry)
+            retry = min(LAST_RETRY, 2 * retry)
+
+    def _num_taken(self) -> int:
+        """Relays that are being tried or can carry chunks. One limited relay does not count."""
+        limited = sum(bool(held.limit) for held in self._held.values())
+        return len(self._attempting) + len(self._held) - min(limited, 1)
+
+    def _attempt_ended(self, relay: str) -> None:
+        self._attempting.discard(relay)
+        self._tried.add(relay)
+        self._vacancy.unpark_all()
+        self._on_change()
+
+    async def _hold(self, relay: str) -> None:
+        """Reserve, and renew at half time, until the connection to the relay closes."""
+        request = pb.HopMessage(type=pb.HopMessage.RESERVE)
+        while self._host.network.best_connection(ID.from_base58(relay)):
+            stream, answer = await request_from_relay(self._host, relay, request)
+            await stream.reset()
+            addrs = self._circuit_addrs(relay, decode_addresses(answer.reservation.addrs))
+            self._held[relay] = _Reservation(addrs, describe_limit(answer.limit))
+            self.failures.pop(relay, None)
+            self._attempt_ended(relay)
+            half_time = (answer.reservation.expire - time.time()) / 2
+            with trio.move_on_after(min(MAX_RENEWAL, max(MIN_RENEWAL, half_time))):
+                await stream.connection.event_closed.wait()
+
+    def _circuit_addrs(self, relay: str, offered: Sequence[str]) -> tuple[str, ...]:
+        """Combine this peer's id with the relay's configured address and those it has offered."""
+        first, *others = self._relays[relay]
+        usable = [one for one in offered if not is_loopback(one) and is_dialable(relay, one)]
+        bare = dict.fromkeys(one.partition("/p2p/")[0] for one in (first, *usable, *others))
+        ending = f"/p2p/{relay}{CIRCUIT}/p2p/{self._host.peer_id}"
+        return tuple(address + ending for address in bare)[:MAX_ADDRESSES_PER_RELAY]

@@ -1,0 +1,1 @@
+"""Finds a peer's swarm, and gets the weights from which it starts."""

@@ -1,0 +1,469 @@
+"""Finds a peer's swarm through bootstrap nodes, and connects the members protocol to the host."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+from multiaddr import Multiaddr
+
+from p2pfl_torrent.config import explain_differences
+from p2pfl_torrent.core.errors import (
+    ConfigError,
+    GenesisMismatchError,
+    JoinError,
+    RemoteProtocolError,
+    quoted,
+)
+from p2pfl_torrent.core.genesis import (
+    Genesis,
+    Terms,
+    decode_genesis,
+    decode_terms,
+    encode_terms,
+)
+from p2pfl_torrent.core.membership.member_messages import (
+    MAX_REFUSAL,
+    Join,
+    MemberRequest,
+    MemberResponse,
+    Mismatch,
+    Refused,
+    SwarmRank,
+    Welcome,
+    has_other_schedule,
+    replaces,
+    swarm_rank,
+)
+from p2pfl_torrent.core.membership.member_table import MemberTable
+from p2pfl_torrent.core.membership.statements import LEFT
+from p2pfl_torrent.core.peers import CIRCUIT, PeerId
+from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED
+from p2pfl_torrent.exchange.interfaces import EdgeClosedError, NotAdmittedError
+from p2pfl_torrent.overlay.addresses import group_by_peer
+from p2pfl_torrent.overlay.connection.websocket_transport import with_tls
+from p2pfl_torrent.overlay.host import Host, StreamHandler
+from p2pfl_torrent.overlay.identity import verify
+from p2pfl_torrent.overlay.pubsub.gossip import Gossip
+from p2pfl_torrent.overlay.stream import Stream
+from p2pfl_torrent.peer.adapters import StreamAdapter, open_stream
+from p2pfl_torrent.peer.admission_controller import ask_refusal_reason
+from p2pfl_torrent.protocols.member_protocol import (
+    PROTOCOL_ID,
+    MemberRequestHandler,
+    RequestLimits,
+    request_members,
+    serve_members,
+)
+from p2pfl_torrent.store import load_addresses
+
+JOIN_TIMEOUT = 10.0  # seconds for one answer of a bootstrap node, dialling included
+GRACE_PERIOD = 1.0  # seconds in which the others may still answer after one knows the swarm
+HTTPS_PORT = 443
+RECORD_ATTEMPTS = 4  # to get the members of a swarm with another schedule; 7.5 s in all
+RETRY_PAUSE = 0.5  # seconds before the second attempt; doubles each time
+
+
+class BootstrapUnreachableError(JoinError):
+    """No bootstrap node answered."""
+
+
+@dataclass(frozen=True, slots=True)
+class SwarmInfo:
+    """A swarm that this peer can join, with its members' signed statements.
+
+    Attributes:
+        via: the peer that described the swarm; None if this peer knew it, or started it.
+        rank: if there are several swarms with the same terms, the one with the lowest rank
+            continues.
+    """
+
+    genesis: Genesis
+    statements: bytes
+    via: PeerId | None
+    rank: SwarmRank
+
+    @classmethod
+    def create(
+        cls,
+        genesis: Genesis,
+        member_table: MemberTable,
+        statements: bytes = b"",
+        via: PeerId | None = None,
+    ) -> SwarmInfo:
+        """Create a `SwarmInfo` and compute its rank."""
+        return cls(genesis, statements, via, swarm_rank(genesis, member_table))
+
+    @property
+    def has_started(self) -> bool:
+        """Whether enough members are ready for round 1, or a round has already been finished."""
+        return not self.rank[0]
+
+    def replaces(self, other: SwarmInfo) -> bool:
+        """Whether the members of the other swarm move to this one."""
+        return replaces(self.genesis, self.rank, other.genesis, other.rank)
+
+
+class HostMemberNetwork:
+    """Sends requests of the members protocol and gossips statements, over one host."""
+
+    def __init__(self, host: Host, gossip: Gossip, topic: str) -> None:
+        self._host = host
+        self._gossip = gossip
+        self._topic = topic
+
+    async def request(
+        self, peer: PeerId, addrs: Sequence[str], request: MemberRequest, timeout: float
+    ) -> MemberResponse:
+        """As ``MemberNetwork.request``."""
+        return await ask_peer(self._host, peer, addrs, request, timeout)
+
+    async def gossip(self, data: bytes) -> None:
+        """Publish a batch of signed statements."""
+        await self._gossip.publish(self._topic, data)
+
+
+async def ask_peer(
+    host: Host, peer: PeerId, addrs: Sequence[str], request: MemberRequest, timeout: float
+) -> MemberResponse:
+    """Send a request of the members protocol on its own stream, and return the answer.
+
+    Raises:
+        EdgeClosedError: the peer cannot be reached, or does not answer within ``timeout`` seconds.
+        RemoteProtocolError: the answer is malformed.
+    """
+    with trio.move_on_after(timeout):
+        stream = await open_stream(host, peer, addrs, PROTOCOL_ID)
+        try:
+            return await request_members(stream, request, timeout)
+        finally:
+            with trio.CancelScope(shield=True):
+                await stream.reset()
+    raise EdgeClosedError(f"no answer in {timeout:g} s")
+
+
+def parse_bootstrap(addrs: Sequence[str]) -> list[tuple[PeerId, str]]:
+    """Return (peer, address) of each bootstrap address; ConfigError if one has no peer id."""
+    result = []
+    for text in addrs:
+        try:
+            address = Multiaddr(text)
+            peer = address.get_peer_id()
+        except Exception as error:  # multiaddr and its codecs raise many types
+            hint = ""
+            if text.startswith("/dns"):
+                hint = ": host names have letters, digits, hyphens and dots"
+            raise ConfigError(
+                f"network.bootstrap: {quoted(text)} is not a multiaddress{hint}."
+            ) from error
+        if peer is None:
+            raise ConfigError(
+                f"network.bootstrap: {text} has no peer id: give the whole address that the other "
+                "peer printed, ending in /p2p/ and its id."
+            )
+        result.append((PeerId(peer), text))
+    return result
+
+
+def load_known_members(state_dir: Path) -> dict[PeerId, list[str]]:
+    """Load the members' addresses stored before a restart, without those that cannot be dialled."""
+    found: dict[PeerId, list[str]] = {}
+    for peer, addresses in load_addresses(state_dir).items():
+        for address in addresses:
+            try:
+                named = [node for node, _ in parse_bootstrap([address])]
+            except ConfigError:
+                continue  # a member may have announced a wrong address
+            if named == [peer]:
+                found.setdefault(PeerId(peer), []).append(address)
+    return found
+
+
+def sample_addresses(members: Mapping[PeerId, Sequence[str]], rng: random.Random) -> list[str]:
+    """Return the addresses of a random sample of members, enough to find the swarm again."""
+    chosen = rng.sample(sorted(members), min(MAX_ASKED, len(members)))
+    return [address for peer in chosen for address in members[peer]]
+
+
+def members_handler(host: Host, answer: MemberRequestHandler) -> StreamHandler:
+    """Return a handler of the members protocol. It disconnects peers that break the protocol."""
+    limits = RequestLimits()
+
+    async def serve(stream: Stream) -> None:
+        port = StreamAdapter(stream)
+        try:
+            await serve_members(port, answer, limits.for_peer(port.remote))
+        except RemoteProtocolError:
+            await host.disconnect(port.remote)
+
+    return serve
+
+
+def new_swarm(genesis: Genesis) -> SwarmInfo:
+    """Return a new swarm, which no other peer knows yet."""
+    return SwarmInfo.create(genesis, MemberTable(genesis.swarm_id, verify))
+
+
+async def find_swarm(
+    host: Host,
+    bootstrap: Sequence[str],
+    terms: Terms,
+    proposed: Genesis,
+    attempts: int,
+    *,
+    is_restart: bool = False,
+) -> SwarmInfo:
+    """Find the swarm with these terms. If no bootstrap node knows one, start it with ``proposed``.
+
+    All bootstrap nodes are asked before anything is proposed: otherwise a slow or restarting one
+    would lead to a second swarm. The genesis that is found may have another schedule; see
+    ``find_other_schedule``.
+
+    Args:
+        is_restart: ``proposed`` is this peer's swarm from before a restart. It needs no
+            confirmation. Another swarm is returned only if that has started, and no node knows
+            this one.
+
+    Raises:
+        ConfigError: an address is malformed.
+        GenesisMismatchError: the swarm with this name has other terms.
+        JoinError: no bootstrap node answered, all refused, or two such swarms have started.
+    """
+    if is_restart:
+        return await _find_known(host, bootstrap, terms, proposed)
+    return await _find_new(host, bootstrap, terms, proposed, attempts)
+
+
+async def _find_known(
+    host: Host, addresses: Sequence[str], terms: Terms, known: Genesis
+) -> SwarmInfo:
+    try:
+        found = await _find_new(host, addresses, terms, known, attempts=1, is_restart=True)
+    except BootstrapUnreachableError:
+        return new_swarm(known)
+    return found if found.genesis == known or found.has_started else new_swarm(known)
+
+
+async def _find_new(
+    host: Host,
+    bootstrap: Sequence[str],
+    terms: Terms,
+    proposed: Genesis,
+    attempts: int,
+    *,
+    is_restart: bool = False,
+) -> SwarmInfo:
+    listed = group_by_peer(parse_bootstrap(bootstrap))
+    # Sorted, so that peers which propose a swarm at the same time do so at the same bootstrap node.
+    nodes = sorted(node for node in listed.items() if node[0] != host.peer_id)
+    request = Join(encode_terms(terms), b"", b"")
+    failures: dict[str, str] = {}
+    reached: list[_BootstrapNode] = []
+    for attempt in range(attempts):
+        if attempt:
+            await trio.sleep(RETRY_PAUSE * 2 ** (attempt - 1))
+        answers = await _ask_with_any_schedule(host, nodes, request, failures)
+        found = _swarms_in(answers, terms, failures)
+        own = [swarm for swarm in found if is_restart and swarm.genesis == proposed]
+        if found:
+            return _lowest_ranked(own or found)
+        reached = list(answers)
+        if len(reached) == len(nodes):
+            break
+    may_be_first = host.peer_id in listed  # this peer is listed: others will find it
+    if nodes and not reached and not may_be_first:
+        raise BootstrapUnreachableError(_unreachable_message(failures, attempts))
+    return await _propose(host, reached, terms, proposed)
+
+
+def _unreachable_message(failures: Mapping[str, str], attempts: int) -> str:
+    reasons = "; ".join(
+        reason if address in reason else f"{address}: {reason}"
+        for address, reason in failures.items()
+    )
+    tries = "1 attempt" if attempts == 1 else f"{attempts} attempts"
+    return (
+        f"No bootstrap peer could be reached after {tries}: {reasons}. Check "
+        f"network.bootstrap, and that the peer there is running.{_tls_hint(failures)}"
+    )
+
+
+def _tls_hint(failures: Mapping[str, str]) -> str:
+    """Suggest TLS if a firewall may have ended a plain connection to the port for HTTPS."""
+    for address in failures:
+        if f"/tcp/{HTTPS_PORT}/p2p/" in address and CIRCUIT not in address:
+            return (
+                " This network may let only TLS through, or have a proxy (HTTPS_PROXY): if its "
+                f"staff agree, use {with_tls(address)}."
+            )
+    return ""
+
+
+_BootstrapNode = tuple[PeerId, tuple[str, ...]]
+"""A bootstrap node and its addresses. Messages name it by the first."""
+
+
+async def _propose(
+    host: Host, nodes: Sequence[_BootstrapNode], terms: Terms, proposed: Genesis
+) -> SwarmInfo:
+    """Propose a swarm to one bootstrap node after the other.
+
+    If a node has meanwhile adopted another peer's proposal, that swarm is proposed to the next
+    nodes.
+    """
+    found: list[SwarmInfo] = []
+    refusals: dict[str, str] = {}
+    for node in nodes:
+        genesis = found[0].genesis if found else proposed
+        request = Join(encode_terms(genesis.terms), genesis.encode(), b"")
+        answers = await _ask_with_any_schedule(host, [node], request, refusals)
+        found += _swarms_in(answers, terms, refusals)
+    if nodes and not found:
+        reasons = "; ".join(f"{address} refused: {reason}" for address, reason in refusals.items())
+        raise JoinError(reasons)
+    return _lowest_ranked(found) if found else new_swarm(proposed)
+
+
+async def find_other_schedule(
+    host: Host, swarm: SwarmInfo, terms: Terms, *, is_newcomer: bool
+) -> Terms | None:
+    """Ask members for their schedule. Returns their terms if none that answers has this peer's.
+
+    A genesis has the schedule with which the swarm began, and a bootstrap node knows no other.
+    """
+    via = [(swarm.via, (f"/p2p/{swarm.via}",))] if swarm.via and is_newcomer else []
+    request = Join(encode_terms(swarm.genesis.terms), b"", b"")
+    for attempt in range(RECORD_ATTEMPTS):  # members that have just started are not registered yet
+        if swarm.statements or not via:
+            break
+        await trio.sleep(RETRY_PAUSE * 2**attempt)
+        found = _swarms_in(await _ask_all(host, via, request, {}), terms, {})
+        swarm = next((each for each in found if each.genesis == swarm.genesis), swarm)
+    table = MemberTable(swarm.genesis.swarm_id, verify)
+    table.merge(swarm.statements)
+    nodes = [
+        (PeerId(record.peer), record.addrs)
+        for record in table
+        if record.status != LEFT and record.addrs and record.peer != host.peer_id
+    ]
+    if not swarm.statements:
+        nodes = list(via)
+    nodes.sort(key=lambda node: node[0] != swarm.via)
+    answers = await _ask_all(host, nodes[:MAX_ASKED], Join(encode_terms(terms), b"", b""), {})
+    if any(isinstance(answer, Welcome) for answer in answers.values()):
+        return None
+    mismatches = (answer for answer in answers.values() if isinstance(answer, Mismatch))
+    return next((decode_terms(m.terms) for m in mismatches if has_other_schedule(m, terms)), None)
+
+
+async def _ask_with_any_schedule(
+    host: Host, nodes: Sequence[_BootstrapNode], request: Join, failures: dict[str, str]
+) -> dict[_BootstrapNode, MemberResponse]:
+    """Ask all nodes. If one has a swarm with another schedule, ask it again for that swarm."""
+    answers = await _ask_all(host, nodes, request, failures)
+    terms = decode_terms(request.terms)
+    for node, answer in answers.items():
+        if isinstance(answer, Mismatch) and has_other_schedule(answer, terms):
+            again = await _ask_all(host, [node], Join(answer.terms, request.genesis, b""), {})
+            if isinstance(again.get(node), Welcome):
+                answers[node] = again[node]
+    return answers
+
+
+async def _ask_all(
+    host: Host, nodes: Sequence[_BootstrapNode], request: Join, failures: dict[str, str]
+) -> dict[_BootstrapNode, MemberResponse]:
+    """Ask all nodes. Once one knows the swarm, the others get ``GRACE_PERIOD`` more seconds."""
+    answers: dict[_BootstrapNode, MemberResponse] = {}
+    name = decode_terms(request.terms).name
+    async with trio.open_nursery() as nursery:
+
+        async def ask_one(node: _BootstrapNode) -> None:
+            peer, addresses = node
+            try:
+                answer = await ask_peer(host, peer, addresses, request, JOIN_TIMEOUT)
+            except NotAdmittedError as error:
+                answer = Refused(str(error)[:MAX_REFUSAL])
+            except (EdgeClosedError, RemoteProtocolError) as error:
+                refusal = await ask_refusal_reason(host, peer, name)
+                if refusal is None:
+                    failures[addresses[0]] = str(error)
+                    return
+                answer = Refused(refusal[:MAX_REFUSAL])
+            answers[node] = answer
+            if isinstance(answer, Welcome):
+                scope = nursery.cancel_scope
+                scope.deadline = min(scope.deadline, trio.current_time() + GRACE_PERIOD)
+
+        for node in nodes:
+            nursery.start_soon(ask_one, node)
+    return {node: answers[node] for node in nodes if node in answers}
+
+
+def _swarms_in(
+    answers: Mapping[_BootstrapNode, MemberResponse], terms: Terms, failures: dict[str, str]
+) -> list[SwarmInfo]:
+    """Return the swarms in the answers. Reasons of nodes that know none are added to ``failures``.
+
+    Raises:
+        GenesisMismatchError: there is no such swarm, but one with the same name and other terms.
+    """
+    found: list[SwarmInfo] = []
+    mismatch: GenesisMismatchError | None = None
+    for (peer, (address, *_)), answer in answers.items():
+        try:
+            if isinstance(answer, Welcome):
+                found.append(read_welcome(answer, peer, terms))
+            elif isinstance(answer, Mismatch):
+                mismatch = mismatch_error(terms, decode_terms(answer.terms), address)
+            elif isinstance(answer, Refused):
+                failures[address] = answer.reason
+            else:
+                raise RemoteProtocolError(f"{type(answer).__name__} as answer to a Join", peer)
+        except RemoteProtocolError as error:
+            failures[address] = str(error)
+    if mismatch is not None and not found:
+        raise mismatch
+    return found
+
+
+def mismatch_error(ours: Terms, theirs: Terms, where: str) -> GenesisMismatchError:
+    """Create the error for a swarm with the same name and other terms."""
+    return GenesisMismatchError(
+        f"The swarm {ours.name!r} at {where} has other terms: {explain_differences(ours, theirs)}. "
+        "Use the same configuration and model as its members, or another swarm.name for a swarm of "
+        "your own.",
+        theirs,
+    )
+
+
+def read_welcome(answer: Welcome, peer: PeerId, terms: Terms) -> SwarmInfo:
+    """Read the swarm that a peer described; RemoteProtocolError if its terms are incompatible."""
+    genesis = decode_genesis(answer.genesis)
+    if not terms.is_compatible(genesis.terms):
+        raise RemoteProtocolError("answered with a swarm that has other terms", peer)
+    member_table = MemberTable(genesis.swarm_id, verify)
+    member_table.merge(answer.statements)
+    return SwarmInfo.create(genesis, member_table, answer.statements, peer)
+
+
+def _lowest_ranked(found: Sequence[SwarmInfo]) -> SwarmInfo:
+    """Return the swarm with the lowest rank.
+
+    Raises:
+        JoinError: two of them have started.
+    """
+    swarms = {swarm.genesis.swarm_id: swarm for swarm in reversed(found)}
+    started = [swarm for swarm in swarms.values() if swarm.has_started]
+    if len(started) > 1:
+        named = " and ".join(
+            f"{swarm.genesis.swarm_id.hex()[:8]} at {swarm.via}" for swarm in started
+        )
+        raise JoinError(
+            f"Two swarms with the same terms are running, {named}, so this peer cannot know which "
+            "one to join: keep only the addresses of one of them in network.bootstrap."
+        )
+    return min(swarms.values(), key=lambda swarm: swarm.rank)

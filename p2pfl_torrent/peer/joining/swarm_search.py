@@ -1,0 +1,268 @@
+"""Chooses the swarm that a peer joins, and answers other peers that look for the same one.
+
+Peers that list each other in ``network.bootstrap`` may start at the same time, in any order. They
+must find each other although none of them is in a swarm yet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from p2pfl_torrent.config import PeerConfig, explain_differences
+from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
+from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis
+from p2pfl_torrent.core.membership.member_messages import (
+    Join,
+    MemberRequest,
+    MemberResponse,
+    Refused,
+    Welcome,
+    check_terms,
+)
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.plan import frozen_bits
+from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
+from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.peer.joining.lan_search import LanSearch
+from p2pfl_torrent.peer.joining.swarm_discovery import (
+    BootstrapUnreachableError,
+    SwarmInfo,
+    find_other_schedule,
+    find_swarm,
+    load_known_members,
+    members_handler,
+    mismatch_error,
+    new_swarm,
+    sample_addresses,
+)
+from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup, adapt_setup
+from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
+from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
+from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis
+
+OLD_RULES_WARNING = (
+    "An earlier version of p2pfl-torrent has begun this swarm, and it keeps that version's rules. "
+    "They treat the model's buffers, such as BatchNorm's running statistics, as weights, which can "
+    "ruin the model. Begin a new swarm, with another swarm.name and storage.state_dir at every "
+    "peer."
+)
+NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
+
+
+class SwarmSearch:
+    """Finds the swarm that a peer was in before a restart, one that others know, or starts one.
+
+    Attributes:
+        setup: what this peer derives from the swarm's terms.
+        known_members: the members' addresses from before a restart.
+    """
+
+    def __init__(self, config: PeerConfig, setup: SwarmSetup) -> None:
+        self.setup = setup
+        self.known_members: Mapping[PeerId, Sequence[str]] = {}
+        self._config = config
+        self._stored: Genesis | None = None  # in the state directory
+        self._has_rounds = False  # whether this peer has finished a round of that swarm
+
+    async def run(self, local: LocalPeer) -> SwarmInfo:
+        """Return the swarm to join.
+
+        Raises:
+            GenesisMismatchError: the swarm with this name has other terms.
+            JoinError: no other peer can be reached.
+            StoreError: the stored genesis is damaged, and no other peer knows the swarm; or this
+                peer has finished rounds with other terms.
+        """
+        damage: StoreError | None = None
+        try:
+            self._stored = load_genesis(local.state_dir)
+        except StoreError as error:
+            damage = error
+        previous = self._resume(local)
+        if previous is not None:
+            self.known_members = load_known_members(local.state_dir)
+        proposed = previous or self._propose(local)
+        found = new_swarm(proposed)
+        addresses = [
+            *self._config.network.bootstrap,
+            *sample_addresses(self.known_members, local.rng),
+        ]
+        if (addresses or local.lan) and self._config.bittorrent.enable:
+            attempts = self._config.topology.max_connection_attempts if addresses else 1
+            find = partial(
+                find_swarm_and_respond, local.host, addresses, attempts=attempts, lan=local.lan
+            )
+            try:
+                found = await find(self.setup.terms, proposed, is_restart=previous is not None)
+            except GenesisMismatchError as error:
+                theirs = error.theirs
+                if self._has_rounds or not isinstance(theirs, Terms) or not self._adapt_to(theirs):
+                    raise
+                proposed = self._propose(local)
+                found = await find(self.setup.terms, proposed, is_restart=False)
+        if damage is not None:
+            if found.genesis == proposed:  # no other peer knows which swarm it was
+                raise damage
+            detail = "the swarm's genesis; it was fetched again from another peer"
+            local.feed.emit(StorageChanged("damaged", detail))
+        if self.setup.uses_old_rules and self.setup.model.float_buffers:
+            local.feed.emit(WarningIssued("old rules", OLD_RULES_WARNING))
+        return found
+
+    async def prepare_to_join(self, local: LocalPeer, swarm: SwarmInfo) -> None:
+        """Check the swarm's schedule, and delete the files of another swarm without a result.
+
+        Raises:
+            GenesisMismatchError: this peer has finished no round, and the members have another
+                schedule.
+            StoreError: this peer has finished rounds in another swarm.
+        """
+        is_newcomer = swarm.genesis != self._stored
+        if is_newcomer and self._has_rounds:
+            raise StoreError(
+                f"{local.state_dir} holds the state of another swarm or an earlier run than the "
+                f"one that {swarm.via} has begun. If the peers there have lost their state, stop "
+                "them, delete their state directories except identity.key, and start this peer "
+                f"before them. To give up this peer's rounds instead, {NEW_DIRECTORY}."
+            )
+        if swarm.genesis.terms != self.setup.terms:
+            await self._compare_schedules(local, swarm, is_newcomer=is_newcomer)
+        if is_newcomer and self._stored is not None:
+            delete_swarm(local.state_dir)
+            self._stored = None
+
+    async def _compare_schedules(
+        self, local: LocalPeer, swarm: SwarmInfo, *, is_newcomer: bool
+    ) -> None:
+        ours = self.setup.terms
+        theirs = await find_other_schedule(local.host, swarm, ours, is_newcomer=is_newcomer)
+        if theirs is None:
+            return
+        if not self._has_rounds:
+            listed = (a for a in self._config.network.bootstrap if a.endswith(f"/{swarm.via}"))
+            raise mismatch_error(ours, theirs, next(listed, str(swarm.via)))
+        # Members of older versions answer with the first number of rounds, whatever they have.
+        theirs = theirs.with_schedule(replace(theirs.rounds, total=ours.rounds.total))
+        if theirs != ours:
+            message = (
+                f"Other members have other time-outs: {explain_differences(ours, theirs)}. Rounds "
+                "can then end with different models. Start all peers with the same values."
+            )
+            local.feed.emit(WarningIssued("time-outs", message))
+
+    def _resume(self, local: LocalPeer) -> Genesis | None:
+        """Return the stored genesis if it fits the configuration, apart from the schedule.
+
+        Raises:
+            StoreError: it does not fit, and this peer has finished a round.
+        """
+        if self._stored is None:
+            return None
+        self._has_rounds = has_finished_round(local.state_dir)
+        ours = self.setup.terms
+        upgraded = upgrade_genesis(self._stored, ours)
+        if not ours.is_compatible(upgraded.terms) and not self._adapt_to(upgraded.terms):
+            if not self._has_rounds:
+                return None
+            differences = explain_differences(ours, upgraded.terms.with_schedule(ours.rounds))
+            raise StoreError(
+                f"{local.state_dir} holds the state of another swarm or an earlier run, which had "
+                f"other terms: {differences}. To continue that run, use its values. For a new run, "
+                f"{NEW_DIRECTORY}."
+            )
+        if upgraded != self._stored:
+            upgrade_directory(local.state_dir, self._stored, upgraded)
+            self._stored = upgraded
+        return upgraded
+
+    def _propose(self, local: LocalPeer) -> Genesis:
+        """Return the genesis of a new swarm."""
+        initial_hash = self.setup.start.hash.hex()
+        frozen = frozen_bits(self.setup.terms, self.setup.layout, self.setup.model.frozen)
+        return Genesis(self.setup.terms, self._config.new_run_id(), local.id, initial_hash, frozen)
+
+    def _adapt_to(self, theirs: Terms) -> bool:
+        """Adopt the terms of an existing swarm; return False if they are incompatible."""
+        theirs = theirs.with_schedule(self.setup.terms.rounds)
+        adapted = adapt_setup(self._config, self.setup, theirs)
+        if adapted is None:
+            return False
+        self.setup = adapted
+        return True
+
+
+class JoinResponder:
+    """Answers requests of the members protocol for a peer that has not joined its swarm yet.
+
+    Args:
+        terms: as configured.
+        proposed: the swarm that this peer would start, or was in before a restart.
+        is_restart: whether it is the latter. Then no proposal of another peer replaces it.
+
+    Attributes:
+        announced: the genesis that this peer has sent to others; None if it has sent none.
+    """
+
+    def __init__(self, terms: Terms, proposed: Genesis, *, is_restart: bool) -> None:
+        self._terms = terms
+        self._proposed = proposed
+        self._is_restart = is_restart
+        self.announced: Genesis | None = proposed if is_restart else None
+
+    def answer(self, request: MemberRequest, sender: PeerId) -> MemberResponse:
+        """Answer a request.
+
+        Of several proposed swarms, the one with the lowest id is kept. So two peers that propose a
+        swarm to each other choose the same one.
+
+        Raises:
+            RemoteProtocolError: the request violates the protocol.
+        """
+        if not isinstance(request, Join):
+            return Refused("this peer is still looking for its swarm")
+        refusal = check_terms(request, self._terms, self._proposed)
+        if refusal is not None:
+            return refusal
+        if request.genesis and not self._is_restart:
+            theirs = decode_genesis(request.genesis)
+            if not self._terms.is_compatible(theirs.terms):
+                reason = "proposed a genesis whose terms are not those of its request"
+                raise RemoteProtocolError(reason, sender)
+            ours = self.announced or self._proposed
+            self.announced = min(ours, theirs, key=lambda genesis: genesis.swarm_id)
+        if self.announced is None:
+            return Refused("no peer has started that swarm yet")
+        return Welcome(self.announced.encode(), b"")
+
+
+async def find_swarm_and_respond(
+    host: Host,
+    addresses: Sequence[str],
+    terms: Terms,
+    proposed: Genesis,
+    *,
+    attempts: int,
+    is_restart: bool,
+    lan: LanSearch | None = None,
+) -> SwarmInfo:
+    """Find the swarm through these addresses, and answer other peers that look for it meanwhile.
+
+    Args and raises: as ``find_swarm``. The peers that ``lan`` finds are asked as well. If there are
+    no other addresses and none of them answers, this peer starts the swarm.
+    """
+    responder = JoinResponder(terms, proposed, is_restart=is_restart)
+    host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
+    asked = [*addresses, *(await lan.first_addresses() if lan else ())]
+    try:
+        found = await find_swarm(host, asked, terms, proposed, attempts, is_restart=is_restart)
+    except BootstrapUnreachableError as error:
+        if addresses and responder.announced is None:  # no other peer has reached this one, either
+            raise JoinError(str(error)) from None
+        return new_swarm(responder.announced or proposed)
+    if responder.announced is None or is_restart:
+        return found
+    return min(found, new_swarm(responder.announced), key=lambda swarm: swarm.rank)

@@ -1,0 +1,189 @@
+"""Announces a member's new addresses, moves its edges off relays, and closes unused connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+
+import trio
+
+from p2pfl_torrent.core.membership.statements import LEFT
+from p2pfl_torrent.core.peers import CIRCUIT, PeerId, is_hidden
+from p2pfl_torrent.core.user_events import (
+    EdgeChanged,
+    PeerEvent,
+    ReachabilityChanged,
+    WarningIssued,
+)
+from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.overlay.addresses import group_by_peer
+from p2pfl_torrent.overlay.reach.relay_server import HOP, serve_relay
+from p2pfl_torrent.overlay.unused_connections import ConnectionTrimmer
+from p2pfl_torrent.peer.adapters import HostDialer
+from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
+from p2pfl_torrent.peer.local_peer import LocalPeer
+
+CHECK_INTERVAL = 0.5  # seconds between two looks at the edges
+TRIM_INTERVAL = 5.0  # seconds between two looks for unused connections
+UNREACHABLE_AFTER = 5.0  # seconds without a connection to a hidden member before that is reported
+
+NO_RELAY = (
+    "neither side can dial the other: name a bootstrap node that relays (network.bootstrap), or "
+    "open a port at one of them"
+)
+
+
+class Connectivity:
+    """Keeps this peer's record and edges in step with how it can be reached, in one swarm.
+
+    Args:
+        dialer: opens the exchange's streams.
+
+    Attributes:
+        unreachable: the members that this peer cannot dial and that cannot dial it, for lack of a
+            relay.
+    """
+
+    def __init__(
+        self,
+        local: LocalPeer,
+        exchange: ExchangeDriver,
+        membership: MembershipDriver,
+        dialer: HostDialer,
+        report: Callable[[PeerEvent], None],
+    ) -> None:
+        network = local.config.network
+        self.unreachable: set[PeerId] = set()
+        self._local = local
+        self._traversal = local.traversal
+        self._exchange = exchange
+        self._membership = membership
+        self._dialer = dialer
+        self._report = report
+        self._bootstrap_nodes = group_by_peer(parse_bootstrap(network.bootstrap))
+        self._nodes = self._bootstrap_nodes | group_by_peer(parse_bootstrap(network.relay_nodes))
+        self._reported = ReachabilityChanged("untested")
+        self._missing_since: dict[PeerId, float] = {}
+
+    async def run(self) -> None:
+        """Follow the changes, and relay for the members if that is configured, until cancelled."""
+        self._traversal.on_change = self._announce
+        self._traversal.circuits.introduce = self._introduce
+        if self._local.config.network.relay:
+            addrs = self._local.addrs if self._local.config.network.announce else ()
+            serve_relay(self._local.host, self._are_members, addrs=addrs)
+        try:
+            self._announce()
+            while True:
+                await trio.sleep(CHECK_INTERVAL)
+                self._move_to_direct_connections()
+                self._report_unreachable(trio.current_time())
+        finally:
+            self._traversal.on_change = self._traversal.circuits.introduce = None
+            self._local.host.remove_handler(HOP)
+
+    async def close_unused(self) -> None:
+        """Close unused connections to members that are no neighbours, until cancelled."""
+        if self._local.config.network.relay:
+            return  # hidden members keep such connections in order to be dialled
+        trimmer = ConnectionTrimmer(self._local.host)
+        while True:
+            await trio.sleep(TRIM_INTERVAL)
+            needed = {*self._exchange.neighbours, *self._nodes, *self._traversal.relays}
+            await trimmer.trim(self._exchange.machine.live.keys() - needed)
+
+    def via(self, peer: PeerId) -> str:
+        """The address of the relay that carries this peer's stream to a neighbour, if any."""
+        relay = self._dialer.relays.get(peer)
+        return "" if relay is None else self._address_of(relay)
+
+    def _address_of(self, relay: str) -> str:
+        return self._nodes.get(PeerId(relay), (f"/p2p/{relay}",))[0]
+
+    def _announce(self) -> None:
+        traversal = self._traversal
+        self._membership.moved(traversal.addrs)
+        relays = tuple(map(self._address_of, traversal.relays))
+        event = ReachabilityChanged(traversal.status, traversal.verdict.address, relays)
+        has_news = event.status in ("open", "hidden") or relays
+        if traversal.has_result and has_news and event != self._reported:
+            self._reported = event
+            self._report(event)
+        if traversal.has_result and self._local.config.network.relay_nodes:
+            for relay, why in traversal.relay_failures.items():
+                text = (
+                    f"network.relay_nodes: {self._address_of(relay)} does not relay for this peer: "
+                    f"{why}. Members that cannot be dialled cannot reach it until a relay works: "
+                    "check that relay, or remove the key to use the bootstrap node."
+                )
+                self._report(WarningIssued(f"relay {relay}", text))
+
+    async def _introduce(self, relay: str) -> None:
+        """Send the members' records to a bootstrap node, which relays only for those it knows."""
+        addrs = self._bootstrap_nodes.get(PeerId(relay))
+        if addrs is not None:
+            await self._membership.introduce(PeerId(relay), addrs)
+
+    def _are_members(self, *peers: str) -> bool:
+        table = self._membership.machine.member_table
+        records = [table.get(PeerId(peer)) for peer in peers]
+        return all(
+            record and record.status != LEFT and self._local.admission.is_allowed(record.peer)
+            for record in records
+        )
+
+    def _move_to_direct_connections(self) -> None:
+        """End the streams in circuits that have been replaced. Their tasks open new ones."""
+        for peer in self._dialer.relays:
+            route, edge = self._local.host.route_to(peer), self._exchange.edges.get(peer)
+            if route is not None and not route.relay and edge and edge.download is not None:
+                edge.download.scope.cancel()
+
+    def _report_unreachable(self, now: float) -> None:
+        """Report, once for each outage, the hidden members that this peer needs and lacks."""
+        machine = self._membership.machine
+        needed = set(self._exchange.neighbours)
+        if not any(edge.open for edge in self._exchange.edges.values()):
+            needed |= machine.joining() | {member.peer for member in machine.roster()}
+        missing = [
+            peer
+            for peer in sorted(needed - {self._local.id})
+            if is_hidden(machine.addrs(peer)) and self._local.host.route_to(peer) is None
+        ]
+        self._missing_since = {peer: self._missing_since.get(peer, now) for peer in missing}
+        for peer, since in self._missing_since.items():
+            if now >= since + UNREACHABLE_AFTER:
+                self._missing_since[peer] = float("inf")
+                self._report(EdgeChanged(peer, "unreachable", self._explain(peer)))
+        self.unreachable = {
+            peer
+            for peer in self.unreachable - machine.left()
+            if (_lacks_relay(machine.addrs(peer)) or self._traversal.relay_limit)
+            and self._local.host.route_to(peer) is None
+        }
+
+    def _explain(self, peer: PeerId) -> str:
+        if limit := self._traversal.relay_limit:
+            self.unreachable.add(peer)
+            text = (
+                f"The relay {limit}, and this peer has no connection to {peer}. Start the relay "
+                "without limits, or let a bootstrap node relay instead of network.relay_nodes."
+            )
+            self._report(WarningIssued("relay limit", text))
+            return f"the relay {limit}"
+        if not _lacks_relay(self._membership.machine.addrs(peer)):
+            return self._dialer.failures.get(peer) or "neither it nor its relays answer"
+        if not _lacks_relay(self._traversal.addrs):
+            return "it accepts no connections, has no relay, and has not dialled this peer"
+        self.unreachable.add(peer)
+        return NO_RELAY
+
+
+def describe_unreachable(members: Collection[PeerId]) -> str:
+    """Explain in a sentence why this peer is alone, although these members are there."""
+    who = f"{min(members)} is" if len(members) == 1 else f"{len(members)} other members are"
+    return f"{who} there, but {NO_RELAY}."
+
+
+def _lacks_relay(addrs: Sequence[str]) -> bool:
+    return any(address.startswith(CIRCUIT) for address in addrs)

@@ -1,0 +1,96 @@
+"""Tracks the live members of a swarm, and chooses this peer's neighbours among them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import trio
+
+from p2pfl_torrent.core.membership.membership_effects import Member
+from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, neighbours, overlay_seed
+from p2pfl_torrent.core.peers import PeerId, is_hidden
+from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.network.gossip_topics import GossipTopics
+from p2pfl_torrent.store import StoreError, save_addresses
+
+
+class Neighbourhood:
+    """Gives the exchange, the membership driver and the gossip topics the same neighbours.
+
+    Args:
+        seed: of the swarm, so that all members compute the same overlay.
+
+    Attributes:
+        members: the live members in roster order, this peer included.
+    """
+
+    def __init__(
+        self,
+        local: LocalPeer,
+        seed: int,
+        exchange: ExchangeDriver,
+        membership: MembershipDriver,
+        topics: GossipTopics,
+    ) -> None:
+        self.members: Mapping[PeerId, Member] = {}
+        self._local = local
+        self._topology = local.config.topology_terms()
+        self._seed = seed
+        self._exchange = exchange
+        self._membership = membership
+        self._topics = topics
+        self._roster_changed = trio.Event()
+
+    def others(self) -> list[PeerId]:
+        """Return the other live members, those with an open stream first."""
+        edges = self._exchange.edges
+        others = [peer for peer in self.members if peer != self._local.id]
+        return sorted(others, key=lambda peer: (peer not in edges, peer))
+
+    def update_roster(self, roster: tuple[Member, ...]) -> None:
+        """Set the live members. ``run`` chooses neighbours among them soon after."""
+        self.members = {member.peer: member for member in roster}
+        self._roster_changed.set()
+
+    async def run(self) -> None:
+        """Choose neighbours after roster changes, until cancelled.
+
+        Changes within ``REDRAW_INTERVAL`` seconds are handled together.
+        """
+        while True:
+            await self._roster_changed.wait()
+            self._roster_changed = trio.Event()
+            self.choose_neighbours()
+            await self._save_addresses()
+            await trio.sleep(REDRAW_INTERVAL)
+
+    def choose_neighbours(self) -> None:
+        """Compute the overlay of the current round, and use this peer's neighbours in it."""
+        if self._local.id not in self.members:
+            return
+        seed = overlay_seed(self._seed, self._topology, self._exchange.machine.round)
+        hidden = {peer for peer, member in self.members.items() if is_hidden(member.addrs)}
+        if not self._exchange.machine.route.has_common_model:
+            hidden.clear()  # the overlay decides what is averaged: networks must not change that
+        overlay = neighbours(list(self.members), self._topology, seed, hidden)
+        addrs = {peer: self.members[peer].addrs for peer in overlay.get(self._local.id, ())}
+        self._exchange.set_neighbours(addrs)
+        self._membership.watch(addrs)
+        self._topics.set_neighbours(addrs)
+
+    async def _save_addresses(self) -> None:
+        """Store the members' addresses, so that this peer finds them after a restart."""
+        if not self._local.config.storage.state_dir:
+            return
+        records = self._membership.machine.member_table
+        addresses = {
+            record.peer: record.addrs
+            for record in records
+            if record.addrs and record.peer != self._local.id
+        }
+        try:
+            await trio.to_thread.run_sync(save_addresses, self._local.state_dir, addresses)
+        except StoreError:
+            pass  # such as a full disk: the addresses stored before may still be right

@@ -1,0 +1,100 @@
+"""Serves the protocols of one swarm to other peers."""
+
+from __future__ import annotations
+
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.stream import Stream
+from p2pfl_torrent.peer.adapters import StreamAdapter
+from p2pfl_torrent.peer.network.neighbourhood import Neighbourhood
+from p2pfl_torrent.protocols import chunk_protocol, member_protocol, state_protocol
+from p2pfl_torrent.protocols.member_protocol import RequestLimit
+from p2pfl_torrent.protocols.state_protocol import RateLimit, StateSource
+
+
+class ProtocolServer:
+    """Answers streams of the chunk, member and state protocols.
+
+    Args:
+        swarm_id: checked in requests for checkpoints.
+        max_control: limits the size of control frames of the chunk protocol.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        swarm_id: bytes,
+        max_control: int,
+        exchange: ExchangeDriver,
+        membership: MembershipDriver,
+        neighbourhood: Neighbourhood,
+        checkpoints: StateSource,
+    ) -> None:
+        self._host = host
+        self._swarm_id = swarm_id
+        self._max_control = max_control
+        self._exchange = exchange
+        self._membership = membership
+        self._neighbourhood = neighbourhood
+        self._checkpoints = checkpoints
+        self._checkpoint_rate = RateLimit()
+        self._member_limits: dict[PeerId, RequestLimit] = {}  # a swarm has a limited size
+        self._stranger_limit = RequestLimit()
+        self._handlers = {
+            chunk_protocol.PROTOCOL_ID: self._serve_chunks,
+            member_protocol.PROTOCOL_ID: self._serve_members,
+            state_protocol.PROTOCOL_ID: self._serve_state,
+        }
+
+    def start(self) -> None:
+        """Accept streams from now on."""
+        for protocol, handler in self._handlers.items():
+            self._host.set_handler(protocol, handler)
+
+    def stop(self) -> None:
+        """Accept no more streams."""
+        for protocol in self._handlers:
+            self._host.remove_handler(protocol)
+
+    async def _serve_chunks(self, stream: Stream) -> None:
+        channel = chunk_protocol.ChunkChannel(StreamAdapter(stream), self._max_control)
+        await self._exchange.serve(channel)
+
+    async def _serve_members(self, stream: Stream) -> None:
+        # Members are answered even if this peer has banned them: their statements concern everyone.
+        peer = PeerId(stream.remote)
+        is_member = peer in self._neighbourhood.members
+        if not is_member and self._exchange.banned_for(peer):
+            await stream.reset()
+            return
+        limit = self._stranger_limit
+        if is_member:
+            limit = self._member_limits.setdefault(peer, RequestLimit())
+        try:
+            await member_protocol.serve_members(
+                StreamAdapter(stream), self._membership.answer, limit
+            )
+        except RemoteProtocolError as error:
+            self._exchange.ban_for_violation(error.with_peer(peer))
+
+    async def _serve_state(self, stream: Stream) -> None:
+        peer = PeerId(stream.remote)
+        if self._exchange.banned_for(peer):
+            await stream.reset()
+            return
+        try:
+            await state_protocol.serve_state(
+                StreamAdapter(stream),
+                self._swarm_id,
+                self._checkpoints,
+                self._checkpoint_rate,
+                self._exchange.machine.contained_updates,
+            )
+        except EdgeClosedError:
+            pass  # the other peer has closed the stream
+        except RemoteProtocolError as error:
+            self._exchange.ban_for_violation(error.with_peer(peer))

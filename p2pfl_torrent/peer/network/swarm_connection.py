@@ -1,0 +1,203 @@
+"""Connects this peer to the other members of one swarm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import trio
+
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.membership.member_messages import Welcome
+from p2pfl_torrent.core.membership.membership_effects import Member
+from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.transfer.average_manifest import max_average_bytes
+from p2pfl_torrent.core.transfer.messages import MAX_CONTROL_FRAME, REFUSE_SWARM, Hello, Refuse
+from p2pfl_torrent.core.user_events import EdgeChanged, MemberChanged, PeerEvent
+from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.exchange.interfaces import ByteStream
+from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.peer.adapters import HostDialer, open_stream
+from p2pfl_torrent.peer.joining.swarm_discovery import HostMemberNetwork
+from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.network.connectivity import Connectivity
+from p2pfl_torrent.peer.network.gossip_topics import GossipTopics
+from p2pfl_torrent.peer.network.neighbourhood import Neighbourhood
+from p2pfl_torrent.peer.network.protocol_server import ProtocolServer
+from p2pfl_torrent.peer.outputs.event_rate_limiter import EventRateLimiter
+from p2pfl_torrent.protocols import state_protocol
+from p2pfl_torrent.protocols.state_protocol import StateSource
+from p2pfl_torrent.store import Store
+
+
+class SwarmConnection:
+    """Runs the exchange and the membership protocol of one swarm, and passes events between them.
+
+    It implements ``PeerCallbacks`` for the exchange driver, and ``AdmissionListener``.
+
+    Args:
+        nursery: runs all tasks. Cancel it to stop.
+        on_other_swarm, on_shared_identity: as for `MembershipDriver`.
+    """
+
+    def __init__(
+        self,
+        local: LocalPeer,
+        genesis: Genesis,
+        layout: Layout,
+        store: Store,
+        exchange: ExchangeMachine,
+        membership: Membership,
+        nursery: trio.Nursery,
+        *,
+        on_other_swarm: Callable[[Welcome, PeerId], None],
+        on_shared_identity: Callable[[Sequence[str]], None],
+    ) -> None:
+        self._local = local
+        self._genesis = genesis
+        self._nursery = nursery
+        self._event_limiter = EventRateLimiter()
+        self._max_control_bytes = max(MAX_CONTROL_FRAME, max_average_bytes(layout))
+        self._topics = GossipTopics(local.gossip, genesis.swarm_id, local.id)
+        dialer = HostDialer(local.host, self._max_control_bytes)
+        self.exchange = ExchangeDriver(exchange, store, dialer, self, local.rng)
+        self.membership = MembershipDriver(
+            membership,
+            genesis,
+            HostMemberNetwork(local.host, local.gossip, self._topics.members),
+            terms=genesis.terms.with_schedule(exchange.terms),
+            on_change=self._report_member_change,
+            on_roster=self._update_roster,
+            on_fault=self._ban,
+            on_other_swarm=on_other_swarm,
+            on_shared_identity=on_shared_identity,
+        )
+        self.neighbourhood = Neighbourhood(
+            local, genesis.terms.seed, self.exchange, self.membership, self._topics
+        )
+        self.connectivity = Connectivity(
+            local, self.exchange, self.membership, dialer, local.feed.emit
+        )
+        self._server: ProtocolServer | None = None
+
+    async def start(self, checkpoints: StateSource) -> None:
+        """Start all tasks, and serve other peers from now on."""
+        self._server = ProtocolServer(
+            self._local.host,
+            self._genesis.swarm_id,
+            self._max_control_bytes,
+            self.exchange,
+            self.membership,
+            self.neighbourhood,
+            checkpoints,
+        )
+        self._server.start()
+        self._local.gossip.set_peer_filters(
+            is_member=lambda peer: peer in self.neighbourhood.members,
+            is_banned=lambda peer: self.exchange.banned_for(PeerId(peer)) > 0,
+        )
+        self._nursery.start_soon(self._local.admission.run, self)
+        self._nursery.start_soon(self.neighbourhood.run)
+        self._nursery.start_soon(self.connectivity.run)
+        self._nursery.start_soon(self.connectivity.close_unused)
+        self._nursery.start_soon(self._topics.run_publisher)
+        self._nursery.start_soon(self._topics.run_subscriptions, self.exchange, self.membership)
+        await self._nursery.start(self.exchange.run)  # type: ignore[arg-type]  # trio's protocol
+        await self._nursery.start(self.membership.run)  # type: ignore[arg-type]  # likewise
+        if self._local.lan is not None:
+            self._nursery.start_soon(self._local.lan.run, self.membership)
+
+    async def close(self) -> None:
+        """Disconnect from all peers, so that another swarm can be joined with the same host.
+
+        The nursery must have been cancelled before.
+        """
+        if self._server is not None:
+            self._server.stop()
+        await self._topics.unsubscribe_all()
+        for peer in self._local.host.connected_peers():
+            await self._local.host.disconnect(peer)
+        self.neighbourhood.members = {}
+
+    async def open_state_stream(self, peer: PeerId) -> ByteStream:
+        """Open a stream of the state protocol to a member; EdgeClosedError if that fails."""
+        addrs = self.membership.machine.addrs(peer)
+        return await open_stream(self._local.host, peer, addrs, state_protocol.PROTOCOL_ID)
+
+    def round_changed(self) -> None:
+        """Announce the new round, and choose new neighbours if the terms require it."""
+        self.membership.round_changed(self.exchange.machine.round)
+        if self._genesis.terms.topology.redraw:
+            self.neighbourhood.choose_neighbours()
+
+    # --- callbacks of the membership driver and the admission controller ---------------------
+
+    def _report_member_change(self, event: MemberChanged) -> None:
+        if event.member == self._local.id:
+            return  # the user gets Joined and Left instead
+        self._local.feed.emit(event)
+        if event.change in ("dead", "left"):
+            self.exchange.remove_member(event.member)
+
+    def _update_roster(self, roster: tuple[Member, ...]) -> None:
+        self.neighbourhood.update_roster(roster)
+        machine = self.membership.machine
+        live = {member.peer: member.joined_round for member in roster}
+        self.exchange.feed(
+            ev.RosterUpdated(live, machine.dead(), machine.left(), machine.revoked())
+        )
+
+    def admission_changed(self, peer: PeerId, refusal: str | None) -> None:
+        """As ``AdmissionListener.admission_changed``."""
+        if refusal is not None:
+            self._local.feed.emit(EdgeChanged(peer, "closed", refusal))
+        self.membership.admission_changed(peer)
+
+    # --- callbacks of the exchange driver ----------------------------------------------------
+
+    def make_hello(self, wanted: bool) -> Hello:
+        """As ``PeerCallbacks.make_hello``."""
+        record = self.membership.machine.record()
+        return Hello(self._genesis.swarm_id, self.exchange.machine.round, wanted, record)
+
+    def check_hello(self, peer: PeerId, hello: Hello) -> Refuse | None:
+        """As ``PeerCallbacks.check_hello``."""
+        if hello.swarm != self._genesis.swarm_id:
+            return Refuse(REFUSE_SWARM, self._genesis.encode().decode())
+        self.membership.record_received(hello.record, peer)
+        return None
+
+    def mark_seen(self, peer: PeerId, round_trip: float | None = None) -> None:
+        """As ``PeerCallbacks.mark_seen``."""
+        self.membership.mark_seen(peer, round_trip)
+
+    def edge_lost(self, peer: PeerId) -> None:
+        """As ``PeerCallbacks.edge_lost``."""
+        self.membership.edge_lost(peer)
+
+    def disconnect(self, peer: PeerId, reason: str) -> None:
+        """As ``PeerCallbacks.disconnect``."""
+        self._nursery.start_soon(self._local.host.disconnect, peer)
+
+    def report_event(self, event: PeerEvent) -> None:
+        """As ``PeerCallbacks.report_event``. Events about non-members are rate-limited."""
+        if isinstance(event, EdgeChanged) and event.change == "open":
+            event = replace(event, via=self.connectivity.via(event.neighbour))
+        if self._event_limiter.allows(event, self.neighbourhood.members, trio.current_time()):
+            self._local.feed.emit(event)
+
+    def gossip_manifest(self, data: bytes) -> None:
+        """As ``PeerCallbacks.gossip_manifest``."""
+        self._topics.queue_manifest(data)
+
+    def gossip_availability(self, data: bytes) -> None:
+        """As ``PeerCallbacks.gossip_availability``."""
+        self._topics.queue_availability(data)
+
+    def _ban(self, peer: PeerId, reason: str) -> None:
+        self.exchange.ban_for_violation(RemoteProtocolError(reason, peer))

@@ -1,0 +1,1 @@
+"""What a peer reports: logs, metrics, statistics and warnings."""

@@ -1,0 +1,123 @@
+"""Explains to the user why a round's result is worse than expected, and what to do."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.secure_sums.fixed_point import Rounding
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.wording import describe_unsummed, named, some_of
+
+MORE_TIME = "Raise bittorrent.timeout at every peer, or train less in a round at the slow ones."
+
+
+def round_warnings(
+    report: RoundReport, terms: Terms, local: PeerId, live: Collection[PeerId], num_chunks: int
+) -> Iterator[WarningIssued]:
+    """Yield the warnings of a finished round.
+
+    Args:
+        live: the live members. One of them that has no update had no data, which is no fault.
+    """
+    for topic, problem in _problems(report, terms, local, live, num_chunks):
+        yield WarningIssued(topic, f"In round {report.round}, {problem}")
+
+
+def secure_sum_warnings(round: int, rounding: Rounding, total: int) -> Iterator[WarningIssued]:
+    """Yield the warnings about this peer's masked update.
+
+    Args:
+        total: the weight of the round's sums; 1 if it is not known.
+    """
+    if rounding.cut:
+        message = (
+            f"In round {round}, changes of {some_of(sorted(rounding.cut))} were cut, so the "
+            "average has too little of them. Raise federate.secure_range at every peer."
+        )
+        yield WarningIssued("values cut", message)
+    if rounding.mostly_lost:
+        message = (
+            f"In round {round}, most changes of {some_of(rounding.mostly_lost)} were rounded to 0, "
+            "so the swarm does not learn them. Lower federate.secure_range at every peer."
+        )
+        yield WarningIssued("rounded to zero", message)
+    if rounding.weight < total < 2 * rounding.weight:
+        message = (
+            f"In round {round}, this site has {rounding.weight / total:.0%} of the weight in the "
+            "sum, so the average reveals most of its update. Pass a smaller num_samples, or agree "
+            "on one value for all sites."
+        )
+        yield WarningIssued("largest site", message)
+
+
+def _problems(
+    report: RoundReport, terms: Terms, local: PeerId, live: Collection[PeerId], num_chunks: int
+) -> Iterator[tuple[str, str]]:
+    if report.solo:
+        yield (
+            "solo round",
+            f"fewer than {terms.rounds.min_members} members were left, so nothing was averaged. "
+            "Start the others, or raise federate.wait_timeout to wait longer for them.",
+        )
+    elif report.untouched == num_chunks:
+        yield "no average", f"nothing was averaged, because {_too_few(terms)}. {MORE_TIME}"
+    else:
+        if report.untouched:
+            share = f"{report.untouched} of {num_chunks} chunks of the model"
+            yield "partial average", f"{share} got no average: {_too_few(terms)}. {MORE_TIME}"
+        yield from _missing_updates(report, local, live)
+        if report.unsummed and not (terms.privacy and terms.privacy.noise_multiplier):
+            advice = "Tell those sites, and set federate.secure_absent to 0 in the next run."
+            yield "unsummed members", f"{describe_unsummed(report.unsummed)}. {advice}"
+    if report.doubtful:
+        yield (
+            "too few to compare",
+            f"{terms.aggregator} had too few updates to keep out those of federate.byzantine "
+            "dishonest members. Keep more members running.",
+        )
+    if report.attested is False:
+        yield (
+            "unconfirmed weights",
+            "this peer caught up with weights that no quorum of the members has confirmed. "
+            "Compare report.model_hash with the other sites.",
+        )
+
+
+def _too_few(terms: Terms) -> str:
+    if (least := terms.least_updates()) > 1:
+        rule = terms.aggregator if terms.secure_sums is None else "a secure sum"
+        return f"{rule} needs {least} updates, and fewer came in time"
+    return "no usable update came in time"
+
+
+def _missing_updates(
+    report: RoundReport, local: PeerId, live: Collection[PeerId]
+) -> Iterator[tuple[str, str]]:
+    if report.late:
+        yield "late update", f"this peer's update came too late for the average. {MORE_TIME}"
+    others = [each for each in report.owners if each.owner != local]
+    slow = {each.owner for each in others if each.status in ("missing", "dropped")}
+    if report.below_min_completion:
+        slow |= {each.owner for each in others if each.status == "partial"}
+    if slow:
+        names = named(sorted(slow))
+        yield "slow members", f"the updates of {names} did not arrive in time. {MORE_TIME}"
+    gone = {each.owner for each in others if each.status in ("absent", "left", "dead")}
+    absent: list[str] = sorted(gone.difference(live))
+    if (unknown := min(report.never_joined, report.expected - report.members)) > 0:
+        absent.append(f"{unknown} that never joined")
+    if absent:
+        yield (
+            "absent members",
+            f"the average lacks members that were not running: {named(absent)}. The model does "
+            "not learn from their data until they are started.",
+        )
+    if unusable := {each.owner for each in others if each.status in ("refused", "another base")}:
+        yield (
+            "unusable updates",
+            f"the updates of {named(sorted(unusable))} were left out: their values were invalid, "
+            "or they changed weights that this peer lacks. Look at the logs of those sites.",
+        )

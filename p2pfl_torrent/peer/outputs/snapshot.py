@@ -1,0 +1,130 @@
+"""Collects `PeerStatistics` from the running components of a peer."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from heapq import nlargest
+from operator import attrgetter
+
+from p2pfl_torrent.config import PeerConfig, list_keys
+from p2pfl_torrent.core.peer_statistics import (
+    MAX_BANS,
+    Ban,
+    NeighbourStatistics,
+    PeerStatistics,
+    UpdateProgress,
+)
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+from p2pfl_torrent.exchange.edges import Edge
+from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+
+# Reports are passed on, so they get no addresses, paths or credentials.
+REPORTED_SECTIONS = ("federate.", "topology.", "bittorrent.", "chunk.", "privacy.")
+
+
+def changed_settings(config: PeerConfig) -> dict[str, str]:
+    """Return the settings for training and exchange that differ from their defaults."""
+    default = PeerConfig()
+    paths = (key.path for key in list_keys() if key.path.startswith(REPORTED_SECTIONS))
+    values = {path: attrgetter(path)(config) for path in paths}
+    return {
+        path: str(value) for path, value in values.items() if value != attrgetter(path)(default)
+    }
+
+
+def take_statistics(
+    exchange: ExchangeDriver,
+    *,
+    swarm_id: bytes,
+    round: int,
+    total_rounds: int,
+    phase: str,
+    topology: str,
+    members: Sequence[PeerId],
+    now: float,
+    relayed: tuple[int, int] = (0, 0),
+    unreachable: Collection[PeerId] = (),
+) -> PeerStatistics:
+    """Return a snapshot at trio's time ``now``. ``relayed`` are the bytes down and up."""
+    machine = exchange.machine
+    progress = machine.route.progress()
+    deadline = machine.state.clock.deadline if machine.state.clock is not None else None
+    edges = [edge for _, edge in sorted(exchange.edges.items())]
+    all_edges = [*edges, exchange.removed_edges]
+    return PeerStatistics(
+        peer=machine.local,
+        swarm=swarm_id.hex(),
+        round=round,
+        total_rounds=total_rounds,
+        phase=phase,
+        deadline_in=None if deadline is None else max(0.0, deadline - now),
+        members=tuple(members),
+        dead=tuple(sorted(machine.state.dead)),
+        topology=topology,
+        neighbours=tuple(_neighbour(edge, machine, now) for edge in edges if edge.open),
+        progress=tuple(
+            _progress(known, machine)
+            for known in machine.registry.mergeable(machine.round, machine.terms.max_staleness)
+        ),
+        completeness=progress.completeness,
+        bytes_down=sum(edge.down.payload for edge in all_edges),
+        bytes_up=sum(edge.up.payload for edge in all_edges),
+        bytes_duplicate=machine.downloader.bytes_duplicate,
+        bytes_control_down=sum(edge.down.control for edge in all_edges),
+        bytes_control_up=sum(edge.up.control for edge in all_edges),
+        requests_sent=machine.downloader.requests_sent,
+        blocks_refused=machine.downloader.blocks_refused,
+        banned=tuple(nlargest(MAX_BANS, machine.reputation.bans(now), key=_penalty)),
+        bytes_relayed_down=relayed[0],
+        bytes_relayed_up=relayed[1],
+        unreachable=tuple(sorted(unreachable)),
+        mode=machine.state.agreed.mode,
+        waiting_for=tuple(
+            peer
+            for peer in progress.waiting_for
+            if peer != machine.local and machine.registry.find(peer, machine.round) is None
+        ),
+        bytes_verified=progress.bytes_verified,
+        bytes_announced=progress.bytes_announced,
+    )
+
+
+def _penalty(ban: Ban) -> tuple[float, PeerId]:
+    return ban.penalty, ban.peer
+
+
+def _neighbour(edge: Edge, machine: ExchangeMachine, now: float) -> NeighbourStatistics:
+    return NeighbourStatistics(
+        peer=edge.peer,
+        connected=edge.open,
+        alive=edge.peer in machine.live,
+        round=edge.round,
+        rate_down=edge.down.rate(now),
+        rate_up=edge.up.rate(now),
+        bytes_down=edge.down.payload,
+        bytes_up=edge.up.payload,
+        requests_open=machine.picker.open_requests(edge.peer),
+        uploads_queued=machine.uploader.num_queued(edge.peer),
+        round_trip=edge.round_trip,
+    )
+
+
+def _progress(known: KnownUpdate, machine: ExchangeMachine) -> UpdateProgress:
+    manifest = known.manifest
+    total = manifest.header.payload_bytes
+    if known.held.complete:
+        states, verified = "#" * len(known.held), total
+    else:
+        states = machine.picker.chunk_states(manifest.update)
+        verified = machine.picker.bytes_verified(manifest.update)
+    return UpdateProgress(
+        owner=manifest.owner,
+        round=manifest.round,
+        chunks=states,
+        available=tuple(machine.downloader.num_holders(manifest.update)),
+        bytes_verified=verified,
+        bytes_total=total,
+        ranks=manifest.ranks,
+    )

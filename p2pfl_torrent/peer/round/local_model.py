@@ -1,0 +1,338 @@
+"""Reads the weights to share from the user's torch model, and writes aggregates into it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
+from p2pfl_torrent.core.model.aggregators import make_aggregator
+from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
+from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.architecture import architecture_of
+from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names, hash_tensors
+from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate
+from p2pfl_torrent.learning.scaffold import Scaffold
+from p2pfl_torrent.learning.state import (
+    Module,
+    Optimizer,
+    changing_names,
+    describe,
+    forgotten_names,
+    load_arrays,
+    to_arrays,
+    weights_hash,
+)
+from p2pfl_torrent.learning.weight_copies import copy_in_state, trains_copies
+from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, without_opacus
+from p2pfl_torrent.peer.inputs import scores
+from p2pfl_torrent.peer.outputs.event_logging import log_event
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.swarm_member import FinalWeights
+from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store.spilled_arrays import copy_arrays
+from p2pfl_torrent.wording import some_of
+
+Evaluate = Callable[[Module], Mapping[str, float]]
+"""Scores a model. Reports show ``loss`` and ``accuracy`` from before and after each merge."""
+
+COPY_BACK = (
+    "If it writes its own copies into the model, its next step undoes each average, and this site "
+    "trains alone. After each exchange, copy the model's weights into them."
+)
+CHANGED = (
+    "The model was changed after the last exchange, so it differs from the swarm's. To end with "
+    "the swarm's model, leave the loop right after exchange, and train further outside the block."
+)
+DISCARDED = (
+    "The model was changed after the last exchange. Epsilon does not cover that, so the swarm's "
+    "last weights were loaded again. To keep such changes, make them outside the block."
+)
+NOT_AVERAGED = (
+    "The last round has no average, so the model holds this site's own training, and differs from "
+    "the other sites' models. Start all peers again, with more rounds if none is left."
+)
+
+
+class LocalModel:
+    """The user's model, with the optimizer and everything else passed to the peer with it.
+
+    Args:
+        evaluate: called before and after each merge.
+        optimizer: required by ``federate.on_merge: reset``, which clears its state after a merge.
+        calibration: batches, required by ``chunk.norm_policy: recalibrate``: tensors, or tuples
+            that begin with the input.
+        controls: corrects the gradients, for ``federate.aggregator: scaffold``.
+        emit: takes warnings, in any thread.
+
+    Raises:
+        ConfigError: the configuration requires an argument that is missing.
+    """
+
+    def __init__(
+        self,
+        config: PeerConfig,
+        model: Module,
+        *,
+        evaluate: Evaluate | None,
+        optimizer: Optimizer | None,
+        calibration: Iterable[Any] | None,
+        controls: Scaffold | None = None,
+        emit: Callable[[WarningIssued], object] = log_event,
+    ) -> None:
+        aggregator = config.federate.aggregator
+        if make_aggregator(aggregator).has_controls != (controls is not None):
+            raise ConfigError(
+                f"federate.aggregator is {aggregator}: with scaffold, and only with it, pass "
+                "controls=Scaffold(model, optimizer) to the Peer."
+            )
+        if config.federate.on_merge == "reset" and optimizer is None:
+            raise ConfigError(
+                "federate.on_merge is reset: give the Peer your optimizer, as optimizer=..."
+            )
+        if config.chunk.norm_policy == "recalibrate" and calibration is None:
+            raise ConfigError(
+                "chunk.norm_policy is recalibrate: give the Peer batches, as calibration=..."
+            )
+        for warning in config_warnings(config):
+            warn_user(warning)
+        self.model = model
+        self._exchanged = _exchanged_module(config, model)
+        self._frozen: list[str] = []  # names of the frozen tensors that are left out
+        self.spec, self.architecture = self._describe(config.chunk)
+        self._add_compared(config.chunk)
+        if optimizer is not None:
+            self._check_optimizer(optimizer)
+        self._state_dir = config.storage.state_dir
+        self._emit = emit
+        self._evaluate = evaluate
+        self._optimizer = optimizer
+        self._resets_optimizer = config.federate.on_merge == "reset"
+        self._calibration = calibration if config.chunk.norm_policy == "recalibrate" else None
+        self._controls = controls
+        self._given = b""  # hash of the weights that the user last got from the peer
+        self._loaded: tuple[Arrays, Arrays | None] | None = None  # the arguments of that `load`
+
+    def _describe(self, chunk: ChunkSection) -> tuple[ModelSpec, Architecture]:
+        """Describe the model's exchanged tensors and its architecture.
+
+        Raises:
+            ConfigError: the model cannot be exchanged.
+        """
+        model = self._exchanged
+        if not isinstance(model, Module):
+            raise ConfigError(f"The model is {quoted(model)}: it must be a torch.nn.Module.")
+        try:
+            self._frozen = frozen_names(model) if chunk.frozen in ("compare", "local") else []
+            spec = describe(
+                model,
+                include=chunk.include,
+                exclude=chunk.exclude,
+                norm_policy=chunk.norm_policy,
+                frozen=self._frozen,
+            )
+            return spec, architecture_of(model, spec)
+        except P2PFLError:
+            raise
+        except Exception as error:  # a module's state_dict() may return anything
+            raise ConfigError(
+                f"This {type(model).__name__} cannot be exchanged ({type(error).__name__}: "
+                f"{shorten(str(error))}): give the module inside that holds the weights."
+            ) from error
+
+    def _add_compared(self, chunk: ChunkSection) -> None:
+        """Add to the spec what peers compare of the rest, and warn if some of that is trained."""
+        model = self._exchanged
+        if names := forgotten_names(
+            model, self.spec, chunk.include, chunk.exclude, chunk.norm_policy
+        ):
+            warn_user(
+                f"chunk.include leaves out {some_of(names)}, which this site trains, so the sites' "
+                "models will differ. Use chunk.frozen: compare instead, or confirm this in "
+                "chunk.exclude."
+            )
+        compared = adapter_settings(model) if self._frozen else {}
+        self._frozen = [
+            n for n in self._frozen if not any(fnmatchcase(n, p) for p in chunk.exclude)
+        ]
+        if self._frozen and chunk.frozen == "compare":
+            compared[FROZEN_HASH] = self._hash_frozen(self._frozen)
+        self.spec = msgspec.structs.replace(self.spec, compared=tuple(compared.items()))
+
+    def _hash_frozen(self, names: Sequence[str]) -> str:
+        return hash_tensors(self._exchanged, names)
+
+    def _check_optimizer(self, optimizer: Optimizer) -> None:
+        if trains_copies(optimizer, self._exchanged, self.spec):
+            warn_user(f"The optimizer's parameters are not the model's. {COPY_BACK}")
+
+    def arrays(self) -> dict[str, Array]:
+        """Return the exchanged tensors. CPU tensors are views of the model, not copies."""
+        if self._frozen and (names := set(self._frozen) - set(frozen_names(self._exchanged))):
+            message = (
+                f"This site now trains {some_of(sorted(names))}, but what was frozen at the start "
+                "is not exchanged, so the sites' models will differ. Set chunk.frozen: send."
+            )
+            self._emit(WarningIssued("unfrozen", message))
+        arrays = to_arrays(self._exchanged, self.spec)
+        return arrays if self._controls is None else {**arrays, **self._controls.controls()}
+
+    def copy(self) -> dict[str, Array]:
+        """Return a copy of the exchanged tensors."""
+        return copy_arrays(self.spec, to_arrays(self._exchanged, self.spec), self._state_dir)
+
+    def begin(self, round: int, arrays: Arrays, own_controls: Arrays | None) -> None:
+        """Write the weights with which this peer joins into the model.
+
+        Args:
+            arrays: the weights, and the swarm's control variates if it has any.
+            own_controls: this peer's control variates; None for zeros.
+        """
+        self.load(arrays, own_controls)
+        if round == 1:
+            return
+        self._recalibrate()
+        local = changing_names(self._exchanged, self.spec)
+        if self._calibration is not None:
+            local = [name for name in local if name.rpartition(".")[2] not in RUNNING_STATISTICS]
+        if local:
+            message = (
+                f"The model has the swarm's weights of round {round - 1}, except for "
+                f"{some_of(local)}: what is not exchanged is not restored. "
+                "Unless your program loads it from a file of its own, it has its initial values."
+            )
+            self._emit(WarningIssued("not restored", message))
+
+    def restore(self, start: Arrays, own_controls: Arrays | None) -> bool:
+        """Write the weights that the user last got again; return whether the model had others.
+
+        Args: as ``begin``, for the current round. They are used after a round without an average.
+        """
+        if self._hash() == self._given:
+            return False
+        if self._loaded is None and model_hash(self.spec, start) != self._given:
+            return False  # those weights were only in the model
+        self.load(*self._loaded or (start, own_controls))
+        self._recalibrate()
+        return True
+
+    def end(self, final: FinalWeights, *, has_failed: bool) -> None:
+        """Write the swarm's last weights into the model, or warn that it holds others.
+
+        What the user has trained since the last exchange is kept, unless it lacks noise.
+
+        Args:
+            has_failed: whether the block raised an error, which tells the user enough.
+        """
+        if has_failed and not final.has_noise:
+            return
+        held = self._hash()
+        if held == model_hash(self.spec, final.weights):
+            return
+        is_changed = held != self._given
+        is_newer = is_changed or not final.is_average
+        if held is not None and (final.has_noise or not is_newer):
+            self.load(final.weights)
+            self._recalibrate()
+            if is_changed:
+                self._emit(WarningIssued("final model", DISCARDED))
+        else:
+            self._emit(WarningIssued("final model", CHANGED if is_changed else NOT_AVERAGED))
+
+    def load(self, arrays: Arrays, own_controls: Arrays | None = None) -> None:
+        """Write weights into the model, in place; the arguments are those of ``begin``."""
+        weights = {tensor.name: arrays[tensor.name] for tensor in self.spec.tensors}
+        load_arrays(self._exchanged, self.spec, weights)
+        self._given, self._loaded = model_hash(self.spec, weights), (arrays, own_controls)
+        if self._controls is not None:
+            self._controls.begin(arrays, own_controls)
+
+    def _hash(self) -> bytes | None:
+        """Return the hash of the model's weights; None if its tensors are no longer the swarm's."""
+        try:
+            return weights_hash(self._exchanged, self.spec)
+        except ConfigError:
+            return None
+
+    def _recalibrate(self) -> None:
+        if self._calibration is not None:
+            recalibrate(self.model, self._calibration)
+
+    def score(self) -> tuple[float | None, float | None]:
+        """Return (loss, accuracy) of the user's ``evaluate``."""
+        if self._evaluate is None:
+            return None, None
+        return scores(self._evaluate(self.model))
+
+    def apply_result(
+        self,
+        result: ExchangeResult,
+        before: tuple[float | None, float | None],
+        on_report: Callable[[RoundReport], object],
+    ) -> RoundReport:
+        """Write an exchange's result into the model, and return its report with the scores.
+
+        Args:
+            before: (loss, accuracy) before the merge.
+            on_report: called with the report, even if the user's ``evaluate`` or batches raise an
+                error: the round is over all the same.
+        """
+        report = replace(result.report, loss_before=before[0], accuracy_before=before[1])
+        try:
+            if result.weights is None:
+                self._given, self._loaded = self._hash() or b"", None
+            else:
+                self._prepare_optimizer()
+                try:
+                    report = self._score_aggregate(result, report)
+                finally:
+                    self.load(result.weights, result.own_controls)
+                self._recalibrate()
+                if result.aggregate is None:
+                    report = self._with_scores(report)
+        finally:
+            on_report(report)
+        return report
+
+    def _prepare_optimizer(self) -> None:
+        """Clear the optimizer's state, or warn if that state would undo the average."""
+        if self._optimizer is None:
+            return
+        if self._resets_optimizer:
+            self._optimizer.state.clear()
+        elif (key := copy_in_state(self._optimizer)) is not None:
+            message = f"The optimizer's state has a copy of the weights, {key!r}. {COPY_BACK}"
+            self._emit(WarningIssued("copies of the weights", message))
+
+    def _score_aggregate(self, result: ExchangeResult, report: RoundReport) -> RoundReport:
+        """Score the round's aggregate, if the model gets other weights than that."""
+        if result.aggregate is None or self._evaluate is None:
+            return report
+        self.load(result.aggregate, result.own_controls)
+        self._recalibrate()
+        return self._with_scores(report)
+
+    def _with_scores(self, report: RoundReport) -> RoundReport:
+        loss, accuracy = self.score()
+        return replace(report, loss_after=loss, accuracy_after=accuracy)
+
+
+def _exchanged_module(config: PeerConfig, model: Module) -> Module:
+    """Return the model without the wrapper of Opacus, unless a stored run has it in its names."""
+    inner = without_opacus(model, [*config.chunk.include, *config.chunk.exclude])
+    if inner is not model and config.storage.state_dir:
+        with suppress(StoreError):  # reported when the peer starts
+            stored = load_genesis(Path(config.storage.state_dir))
+            if stored is not None and f'"{OPACUS_PREFIX}' in stored.terms.model:
+                return model
+    return inner

@@ -1,0 +1,178 @@
+"""The state directory and the worker threads, as the stages of a round use them."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from p2pfl_torrent.core.model.server_optimizers import SliceWriter
+from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.context import File, FileParts
+from p2pfl_torrent.core.pipeline.plan import Plan
+from p2pfl_torrent.core.pipeline.round_merger import MergedRound
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.peer.round.base_models import BaseModels
+from p2pfl_torrent.store import Checkpoints, Store
+from p2pfl_torrent.store.kept_arrays import StoredArrays
+
+_T = TypeVar("_T")
+
+# Bytes of an update between two pauses for other tasks: some milliseconds. On a peer that is busy
+# receiving, each pause is long, and all members wait for this update.
+WRITTEN_AT_A_TIME = 4 << 20
+
+
+class PeerStorage:
+    """Implements ``core.pipeline.context.Storage``, where the methods are described."""
+
+    def __init__(
+        self,
+        plan: Plan,
+        state_dir: Path,
+        store: Store,
+        checkpoints: Checkpoints,
+        exchange: ExchangeDriver,
+        bases: BaseModels,
+    ) -> None:
+        self._plan = plan
+        self._state_dir = state_dir
+        self._store = store
+        self._checkpoints = checkpoints
+        self._machine = exchange.machine
+        self._disk_writer = exchange.disk_writer
+        self._bases = bases
+
+    async def compute(self, function: Callable[[], _T], *, shield: bool = False) -> _T:
+        with trio.CancelScope(shield=shield):
+            return await trio.to_thread.run_sync(function)
+        raise AssertionError("nothing cancels the scope")
+
+    async def write(self, function: Callable[[], _T]) -> _T:
+        return await self._disk_writer.run_in_thread(function)
+
+    def random_bytes(self, count: int) -> bytes:
+        return os.urandom(count)
+
+    def kept(self, name: str, spec: ModelSpec) -> StoredArrays:
+        return StoredArrays(self._state_dir, name, spec)
+
+    # --- weights -----------------------------------------------------------------------------
+
+    def checkpoint(self, round: int) -> Arrays:
+        return self._checkpoints.load(round)
+
+    def has_checkpoint(self, round: int) -> bool:
+        return self._checkpoints.path(round).exists()
+
+    async def write_checkpoint(
+        self, round: int, fill: Callable[[SliceWriter], _T]
+    ) -> tuple[_T, bytes]:
+        def write() -> tuple[_T, bytes]:
+            with self._checkpoints.open_writer(round) as draft:
+                result = fill(draft.write_slice), draft.model_hash()
+            self._checkpoints.prune(self._plan.kept_checkpoints)
+            return result
+
+        await self._disk_writer.wait_until_written()
+        return await self.write(write)
+
+    async def bases(
+        self, manifests: Sequence[Manifest], *, fetch: bool
+    ) -> Mapping[UpdateId, Arrays | None]:
+        stored = await self._bases.load(manifests)
+        return await self._bases.fetch_missing(manifests, stored) if fetch else stored
+
+    async def fetch_start(
+        self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
+    ) -> Arrays | None:
+        seconds = self._machine.terms.exchange_timeout if is_patient else None
+        return await self._bases.fetch_start_weights(base_hash, owners, seconds)
+
+    async def record_round(
+        self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
+    ) -> None:
+        """Record a round as finished; see ``round_exchange.RecordRound``."""
+        store, machine = self._store, self._machine
+        counted = [each.manifest.update for each in close.contributions] if close else []
+
+        def record() -> None:
+            store.record_merged(machine.registry.merged_before(machine.round))
+
+        await self._disk_writer.record(record)
+        stored = msgspec.json.encode(report) if close else b"{}"
+        new_hash = bytes.fromhex(report.model_hash)
+        await self._disk_writer.record(
+            partial(store.finish_round, report.round, report.closed_by, new_hash, stored, counted)
+        )
+
+    # --- updates and averages ----------------------------------------------------------------
+
+    def read(self, update: UpdateId, chunk: int) -> File:
+        return self._store.chunk(update, chunk)
+
+    async def hold(
+        self, chunks: Iterable[tuple[UpdateId, int]]
+    ) -> Mapping[tuple[UpdateId, int], File] | None:
+        await self._disk_writer.wait_until_written()
+        wanted = defaultdict(list)
+        for update, chunk in chunks:
+            wanted[update].append(chunk)
+        if not all(update in self._machine.registry for update in wanted):
+            return None
+        return {
+            (update, chunk): file
+            for update in wanted
+            for chunk, file in self._store.chunks(update, wanted[update]).items()
+        }
+
+    async def store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
+        await self._disk_writer.retry(partial(self._store_update, manifest, encode))
+
+    async def _store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
+        store, update, since_pause = self._store, manifest.update, 0
+        are_views = self._plan.layout.compression.is_plain  # for which a thread would cost more
+        store.put_manifest(manifest)
+        try:
+            for index in range(len(manifest.entries)):
+                offset = 0
+                for part in (
+                    encode(index) if are_views else await self.compute(partial(encode, index))
+                ):
+                    for begin in range(0, len(part), WRITTEN_AT_A_TIME):
+                        piece = part[begin : begin + WRITTEN_AT_A_TIME]
+                        store.write(update, index, offset + begin, piece)
+                        since_pause += len(piece)
+                        if since_pause >= WRITTEN_AT_A_TIME:
+                            since_pause = 0
+                            await trio.lowlevel.checkpoint()
+                    offset += len(part)
+                store.complete_chunk(update, index, manifest.owner)
+            store.flush()
+            await trio.to_thread.run_sync(store.publish, manifest)
+        except BaseException:
+            store.forget([update])  # nobody knows of it, and there may be another
+            raise
+
+    async def store_averages(
+        self, manifest: Manifest, averages: Mapping[int, AveragedChunk]
+    ) -> None:
+        async def save() -> None:  # does not wait, so no new round can delete them meanwhile
+            self._store.put_manifest(manifest)
+            for chunk, average in averages.items():
+                self._store.write(manifest.update, chunk, 0, average.file)
+                self._store.complete_chunk(manifest.update, chunk, manifest.owner)
+            self._store.flush()
+
+        await self._disk_writer.retry(save)

@@ -1,0 +1,1 @@
+"""Reads, checks and applies the faults of a fleet."""

@@ -1,0 +1,1 @@
+"""Reads a fleet's file, and plans its run on this machine."""

@@ -1,0 +1,182 @@
+"""Assigns shares of GPUs to peers. Pure.
+
+Shares are counted in thousandths. Besides its share, each process needs a CUDA context, which no
+allocator counts. Room for the contexts is kept free.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from testnet.plans.plan import Enforcement, GpuShare
+from testnet.testnet_errors import DescriptionError
+
+FRACTION_VARIABLE = "P2PFL_TORRENT_GPU_FRACTION"
+"""Read by the peers' own program; see ``p2pfl_torrent.cli.training_task``."""
+
+WHOLE = 1000
+LEAST = 10  # thousandths: shares are not reduced further, since training needs more
+CONTEXT_BYTES = 500_000_000  # that a process needs on a GPU before it allocates anything
+MOST_GPUS = 1000  # more than any machine has
+PRETENDED_BYTES = 24_000_000_000  # memory of each GPU with `plan --gpus`
+
+
+@dataclass(frozen=True, slots=True)
+class MigSlice:
+    """A part of a GPU made by MIG, as listed by ``nvidia-smi -L``.
+
+    Attributes:
+        thousandths: of the GPU's processors.
+        memory: bytes.
+    """
+
+    uuid: str
+    thousandths: int
+    memory: int
+
+
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    """A GPU.
+
+    Attributes:
+        index: in the order of the PCI bus.
+        memory: bytes.
+        slices: made by MIG. If there are any, processes can only use these.
+    """
+
+    index: int
+    name: str
+    memory: int
+    slices: tuple[MigSlice, ...] = ()
+
+    @property
+    def context(self) -> int:
+        """Return the thousandths that a process needs besides its share."""
+        return math.ceil(WHOLE * CONTEXT_BYTES / self.memory)
+
+
+@dataclass(frozen=True, slots=True)
+class GpuAllocation:
+    """The result of assigning GPUs.
+
+    Attributes:
+        shares: by peer number.
+        scale: thousandths to which all shares were reduced to make them fit.
+        without_gpu: peers without a GPU.
+    """
+
+    shares: Mapping[int, GpuShare]
+    scale: int = WHOLE
+    without_gpu: tuple[int, ...] = ()
+
+
+def simulated_gpus(count: int) -> tuple[Gpu, ...]:
+    """Return GPUs for planning without any.
+
+    Raises:
+        DescriptionError: there cannot be so many.
+    """
+    if not 0 <= count <= MOST_GPUS:
+        raise DescriptionError(f"--gpus is {count}: take from 0 to {MOST_GPUS}.")
+    return tuple(Gpu(index, "pretended", PRETENDED_BYTES) for index in range(count))
+
+
+def allocate_gpus(
+    wanted: Mapping[int, int], gpus: Sequence[Gpu], enforced: Enforcement
+) -> GpuAllocation:
+    """Assign shares to peers: MIG slices if there are any, else parts of whole GPUs.
+
+    Args:
+        wanted: thousandths, from 1 to 1000, by peer number.
+        enforced: what limits a peer to its part of a whole GPU.
+    """
+    slices = [each for gpu in gpus for each in gpu.slices]
+    return _by_slices(wanted, slices) if slices else _by_parts(wanted, gpus, enforced)
+
+
+def first_fit_decreasing(
+    sizes: Sequence[int], capacities: Sequence[int], each: Sequence[int]
+) -> list[int | None]:
+    """Assign sizes to rooms, the largest size first, each to the first room where it fits.
+
+    Args:
+        capacities: capacity of each room.
+        each: what any item takes from a room besides its size.
+
+    Returns:
+        The room of each size; None if it fits in none.
+    """
+    free = list(capacities)
+    placed: list[int | None] = [None] * len(sizes)
+    for item in sorted(range(len(sizes)), key=lambda item: (-sizes[item], item)):
+        for room in range(len(free)):
+            if sizes[item] + each[room] <= free[room]:
+                free[room] -= sizes[item] + each[room]
+                placed[item] = room
+                break
+    return placed
+
+
+def environment(share: GpuShare | None) -> dict[str, str]:
+    """Return the variables that give a process its share of a GPU; without a share it sees none."""
+    if share is None:
+        return {"CUDA_VISIBLE_DEVICES": ""}
+    variables = {
+        "CUDA_DEVICE_ORDER": "PCI_BUS_ID",
+        "CUDA_VISIBLE_DEVICES": share.device,
+        FRACTION_VARIABLE: f"{share.memory_fraction:g}",
+    }
+    if share.enforced == "mps":
+        variables["CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"] = str(max(1, share.thousandths // 10))
+        if share.memory is not None:  # of device 0, the only one that it sees
+            variables["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] = f"0={share.memory >> 20}M"
+    return variables
+
+
+def _by_parts(
+    wanted: Mapping[int, int], gpus: Sequence[Gpu], enforced: Enforcement
+) -> GpuAllocation:
+    peers = list(wanted)
+    rooms, each = [WHOLE] * len(gpus), [gpu.context for gpu in gpus]
+
+    def packed(scale: int) -> dict[int, GpuShare]:
+        sizes = [max(1, wanted[peer] * scale // WHOLE) for peer in peers]
+        return {
+            peer: _part(gpus[room], size, enforced)
+            for peer, size, room in zip(
+                peers, sizes, first_fit_decreasing(sizes, rooms, each), strict=True
+            )
+            if room is not None
+        }
+
+    least = max((WHOLE * LEAST // share for share in wanted.values()), default=WHOLE)
+    # Try every scale, since a smaller scale may fail where a larger one works.
+    for scale in range(WHOLE, min(WHOLE, least) - 1, -1):
+        shares = packed(scale)
+        if len(shares) == len(peers):
+            return GpuAllocation(shares, scale)
+    shares = packed(WHOLE)
+    return GpuAllocation(shares, WHOLE, tuple(peer for peer in peers if peer not in shares))
+
+
+def _part(gpu: Gpu, size: int, enforced: Enforcement) -> GpuShare:
+    return GpuShare(str(gpu.index), size, size / WHOLE, enforced, gpu.memory * size // WHOLE)
+
+
+def _by_slices(wanted: Mapping[int, int], slices: Sequence[MigSlice]) -> GpuAllocation:
+    """Give each peer, largest share first, the smallest free slice that is large enough."""
+    free = sorted(slices, key=lambda each: each.thousandths)
+    shares: dict[int, GpuShare] = {}
+    for peer in sorted(wanted, key=lambda peer: (-wanted[peer], peer)):
+        if not free:
+            break
+        fitting = [each for each in free if each.thousandths >= wanted[peer]]
+        chosen = fitting[0] if fitting else free[-1]
+        free.remove(chosen)
+        shares[peer] = GpuShare(
+            chosen.uuid, min(wanted[peer], chosen.thousandths), 1.0, "mig", chosen.memory
+        )
+    return GpuAllocation(shares, WHOLE, tuple(peer for peer in wanted if peer not in shares))

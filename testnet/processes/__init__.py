@@ -1,0 +1,1 @@
+"""Starts, limits and finds the processes of a run."""

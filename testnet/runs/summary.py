@@ -1,0 +1,232 @@
+"""The results of a fleet, as tables and as JSON: its rounds, peers and faults."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from p2pfl_torrent.progress import result_tables
+from p2pfl_torrent.progress.fleet_state import FleetState
+from p2pfl_torrent.progress.peer_state import PeerState
+from p2pfl_torrent.statistics import RoundReport
+from p2pfl_torrent.wording import number
+from testnet.faults.fleet_faults import FaultRecord
+from testnet.plans.plan import Plan
+from testnet.processes.resource_limits import LimitCheck
+
+MANY = 40  # in a larger fleet, only peers that did not finish have a line in the table
+
+
+@dataclass(slots=True)
+class RunOutcome:
+    """The outcome of a run.
+
+    Attributes:
+        exit_codes: exit codes of the peers that have ended; None if unknown.
+        killed: peers that a fault has killed, also if they were started again.
+        problem: why the whole run ended early; "" if it did not.
+        limits: limits of each peer, read back after each of its starts.
+    """
+
+    seconds: float = 0.0
+    exit_codes: dict[str, int | None] = field(default_factory=dict)
+    killed: frozenset[str] = frozenset()
+    problem: str = ""
+    limits: list[LimitCheck] = field(default_factory=list)
+
+    def wrong_limits(self) -> dict[str, str]:
+        """Return a sentence for each peer whose limits differ from the plan."""
+        found: dict[str, str] = {}
+        for each in self.limits:
+            if each.wrong:
+                found.setdefault(each.place, each.wrong[0])
+        return found
+
+    def finished(self, peer: PeerState, rounds: int) -> bool:
+        """Return whether a peer has done all rounds and exited with code 0."""
+        last = peer.last_report
+        return (
+            self.exit_codes.get(peer.label) == 0 and last is not None and last.next_round > rounds
+        )
+
+
+def failure_reason(state: FleetState, outcome: RunOutcome) -> str | None:
+    """Return a sentence that says why a run has failed; None if it has not.
+
+    It has if a peer did not finish although no fault had killed it, or if limits differ from the
+    plan.
+    """
+    if outcome.problem:
+        return outcome.problem
+    lost = [
+        peer
+        for peer in state.peers.values()
+        if peer.label not in outcome.killed and not outcome.finished(peer, state.total_rounds)
+    ]
+    if not lost:
+        return _first_and_count(list(outcome.wrong_limits().values())) or None
+    why = f" ({lost[0].problem})" if lost[0].problem else ""
+    more = f" and {len(lost) - 1} more" if len(lost) > 1 else ""
+    return f"{lost[0].label}{more} did not finish{why.rstrip('.')}."
+
+
+def run_summary(
+    state: FleetState,
+    plan: Plan,
+    outcome: RunOutcome,
+    faults: Sequence[FaultRecord],
+    links: Sequence[Any] = (),
+) -> dict[str, Any]:
+    """Return the run's summary for JSON."""
+    return {
+        "run": plan.run,
+        "fleet": plan.fleet,
+        "backend": plan.backend,
+        "seed": plan.seed,
+        "shaping": plan.shaping,
+        "congestion": plan.congestion,
+        "not_enforced": plan.not_enforced,
+        "peers": len(plan.peers),
+        "seconds": outcome.seconds,
+        "problem": failure_reason(state, outcome) or "",
+        "links": links,
+        "links_planned": len(plan.peers) if plan.shaping != "none" else 0,
+        "limits": outcome.limits,
+        "rounds": [_round(n, reports) for n, reports in by_round(state)],
+        "by_peer": [_peer(state, outcome, peer) for peer in state.peers.values()],
+        "faults": faults,
+    }
+
+
+def by_round(state: FleetState) -> list[tuple[int, dict[str, RoundReport]]]:
+    """Return each round with the reports of the peers that finished it."""
+    numbers = sorted({n for peer in state.peers.values() for n in peer.reports})
+    return [
+        (n, {label: p.reports[n] for label, p in state.peers.items() if n in p.reports})
+        for n in numbers
+    ]
+
+
+def _round(round: int, by_peer: Mapping[str, RoundReport]) -> dict[str, Any]:
+    """Summarise a round. Its time is that of the slowest peer, from training to the aggregate."""
+    reports = [report for report in by_peer.values() if not report.solo] or list(by_peer.values())
+    models = Counter(report.model_hash for report in reports)
+    return {
+        "round": round,
+        "peers": len(reports),
+        "seconds": max(r.metrics.get("train_seconds", 0.0) + r.seconds for r in reports),
+        "exchange_seconds": max(r.seconds for r in reports),
+        "completeness": sum(r.completeness for r in reports) / len(reports),
+        "least_completeness": min(r.completeness for r in reports),
+        "viable": sum(r.viable for r in reports),
+        "bytes_payload": sum(r.bytes_payload for r in reports),
+        "bytes_duplicate": sum(r.bytes_duplicate for r in reports),
+        "hashes_equal": len(models) == 1,
+        "models": dict(models.most_common()),
+        "closed_by": dict(Counter(report.closed_by for report in reports)),
+        "solo": [label for label, report in by_peer.items() if report.solo],
+        "late": [label for label, report in by_peer.items() if report.late],
+    }
+
+
+def _peer(state: FleetState, outcome: RunOutcome, peer: PeerState) -> dict[str, Any]:
+    last = peer.last_report
+    return {
+        "peer": peer.label,
+        "peer_id": peer.peer,
+        "device": state.seats[peer.label].device,
+        "finished": outcome.finished(peer, state.total_rounds),
+        "killed": peer.label in outcome.killed,
+        "exit": outcome.exit_codes.get(peer.label),
+        "problem": peer.problem,
+        "rounds": sorted(peer.reports),
+        "completeness": {n: report.completeness for n, report in peer.reports.items()},
+        "accuracy": last.accuracy_after if last is not None else None,
+        "model_hash": last.model_hash if last is not None else "",
+    }
+
+
+def print_results(
+    console: Console, state: FleetState, outcome: RunOutcome, faults: Sequence[FaultRecord]
+) -> None:
+    """Print the rounds, the peers, the number of faults, and limits that were not enforced."""
+    rounds = [(n, list(reports.values())) for n, reports in by_round(state)]
+    if rounds:
+        console.print(result_tables.rounds_table(rounds))
+        console.print()
+    console.print(_peers(state, outcome))
+    if faults:
+        refused = sum(not record.ok for record in faults)
+        console.print(
+            f"{len(faults) - refused} faults were applied, {refused} failed"
+            if refused
+            else f"{len(faults)} faults were applied"
+        )
+    for sentence in _limit_sentences(outcome):
+        console.print(sentence, markup=False, soft_wrap=True)
+
+
+def _limit_sentences(outcome: RunOutcome) -> Iterator[str]:
+    if wrong := outcome.wrong_limits():
+        yield f"Limits differ from the plan: {_first_and_count(list(wrong.values()))}"
+    if unheld := {each.place: each.unheld for each in outcome.limits if each.unheld}:
+        why = next(iter(unheld.values()))
+        whose = "peer ran without the limits of its device"
+        if len(unheld) > 1:
+            whose = "peers ran without the limits of their devices"
+        yield f"{len(unheld)} {whose}: {why}"
+
+
+def _first_and_count(sentences: Sequence[str]) -> str:
+    """Return the first sentence, and for how many more peers there is one."""
+    more = f", and {len(sentences) - 1} more like it." if len(sentences) > 1 else ""
+    first = "".join(sentences[:1])
+    return first.rstrip(".") + more if more else first
+
+
+def _peers(state: FleetState, outcome: RunOutcome) -> Table:
+    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
+    table.add_column("device", no_wrap=True)
+    table.add_column("peer", no_wrap=True)
+    for name in ("rounds", "complete", "accuracy"):
+        table.add_column(name, justify="right", no_wrap=True)
+    table.add_column("end", overflow="fold")
+    many, unlimited = len(state.peers) > MANY, outcome.wrong_limits()
+    for label, seat in state.seats.items():
+        peer = state.peers[label]
+        well = outcome.finished(peer, state.total_rounds)
+        if many and well and label not in unlimited:
+            continue
+        reports = list(peer.reports.values())
+        complete = sum(r.completeness for r in reports) / len(reports) if reports else None
+        table.add_row(
+            seat.device,
+            label,
+            str(len(reports)),
+            "-" if complete is None else f"{complete:.0%}",
+            number(peer.last_report.accuracy_after if peer.last_report is not None else None),
+            _finished_text(label in unlimited) if well else _end_text(peer, outcome),
+        )
+    if many:
+        done = sum(outcome.finished(p, state.total_rounds) for p in state.peers.values())
+        table.add_row("", f"{done} peers", "", "", "", Text("finished", "green"))
+    return table
+
+
+def _finished_text(unlimited: bool) -> Text:
+    if unlimited:
+        return Text("finished, with other limits", "yellow")
+    return Text("finished", "green")
+
+
+def _end_text(peer: PeerState, outcome: RunOutcome) -> Text:
+    if peer.phase == "killed":
+        return Text("killed by a fault", "yellow")
+    style = "yellow" if peer.label in outcome.killed else "red"
+    return Text(peer.problem or f"stopped while {peer.phase}", style)

@@ -1,0 +1,142 @@
+"""A killed peer restarts with its state directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import trio
+from torch import nn
+
+from p2pfl_torrent import AsyncPeer
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.genesis import decode_genesis
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.model.chunking import encode_plain_chunk
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.manifest import (
+    Manifest,
+    block_hashes,
+    decode_manifest,
+    make_manifest,
+)
+from p2pfl_torrent.learning.state import describe, to_arrays
+from p2pfl_torrent.overlay.identity import Identity, verify
+from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
+from p2pfl_torrent.peer.node import Node
+from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.store import Store, StoreError
+
+
+def config(bootstrap: list[str], state_dir: str = "") -> PeerConfig:
+    return PeerConfig.from_mapping(
+        {
+            "federate": {"client_num": 2, "total_round_num": 2, "join_timeout": 60.0},
+            "bittorrent": {"timeout": 30.0},
+            "network": {"bootstrap": bootstrap},
+            "storage": {"state_dir": state_dir},
+        }
+    )
+
+
+async def one_round(state_dir: Path) -> None:
+    """Let two peers finish round 1 of 2. The first one keeps its state directory."""
+    founder = AsyncPeer(config([], str(state_dir)), nn.Linear(64, 64))
+
+    async def take_part(peer: AsyncPeer) -> None:
+        async with peer:
+            await peer.exchange(num_samples=1)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(take_part, founder)
+        while not founder.addrs:
+            await trio.lowlevel.checkpoint()
+        nursery.start_soon(take_part, AsyncPeer(config([founder.addrs[0]]), nn.Linear(64, 64)))
+
+
+class Impatient(Node):
+    """A node that does not wait for other members after a restart."""
+
+    async def join(self, nursery: trio.Nursery, swarm: SwarmInfo) -> SwarmInfo | None:
+        gatherer = Lifecycle.gatherer
+        with mock.patch.object(Lifecycle, "gatherer", lambda life, seconds: gatherer(life, 0.0)):
+            return await super().join(nursery, swarm)
+
+
+def restarted(state_dir: Path) -> Node:
+    model = nn.Linear(64, 64)
+    spec = describe(model)
+    return Impatient(config([], str(state_dir)), spec, to_arrays(model, spec))
+
+
+def write_unpublished_update(state_dir: Path) -> Manifest:
+    """Create what a kill leaves behind before the last chunk of an update is stored."""
+    model = nn.Linear(64, 64)
+    spec = describe(model)
+    layout = config([]).plan_layout(spec)
+    assert len(layout.chunks) > 1
+    files = [
+        encode_plain_chunk(layout, k, to_arrays(model, spec)) for k in range(len(layout.chunks))
+    ]
+    identity = Identity.load_or_create(state_dir / "identity.key")
+    swarm = decode_genesis((state_dir / "genesis.json").read_bytes()).swarm_id
+    manifest = make_manifest(
+        layout=layout,
+        swarm=swarm,
+        round=2,
+        owner=PeerId(identity.peer_id),
+        base_hash=bytes(32),
+        num_samples=1,
+        sizes=[len(file) for file in files],
+        ranks=range(len(files)),
+        blocks=[block_hashes(file, layout.block_size) for file in files],
+        sign=identity.sign,
+    )
+
+    def decode(data: bytes) -> Manifest:
+        return decode_manifest(data, layout=layout, swarm=swarm, verify=verify, max_num_samples=1)
+
+    with Store(
+        state_dir,
+        layout,
+        swarm=swarm,
+        keep_rounds=1,
+        fill_max_age=1,
+        decode=decode,
+    ) as store:
+        store.put_manifest(manifest)
+        store.write(manifest.update, 0, 0, files[0])
+    return manifest
+
+
+async def test_an_unpublished_update_is_deleted(tmp_path: Path) -> None:
+    await one_round(tmp_path)
+    manifest = write_unpublished_update(tmp_path)
+    async with open_node(restarted(tmp_path)) as node:
+        assert node.round == 2
+        # Otherwise it would get the first place in the roster when it is declared dead and returns.
+        assert node.member.connection.membership.machine._round == 2
+        registry = node.member.connection.exchange.machine.registry
+        assert PeerId(node.peer_id) not in registry.publishers(2)
+        assert manifest.update not in {m.update for m in node.member.store.manifests()}
+
+
+async def test_a_damaged_checkpoint_is_an_error(tmp_path: Path) -> None:
+    await one_round(tmp_path)
+    path = tmp_path / "checkpoints" / "round-1.safetensors"
+    data = bytearray(path.read_bytes())
+    data[-1] ^= 1
+    path.write_bytes(data)
+    with pytest.raises(StoreError, match="holds other weights than were saved"):
+        async with open_node(restarted(tmp_path)):
+            raise AssertionError("must not resume")
+
+
+async def test_a_damaged_genesis_is_an_error(tmp_path: Path) -> None:
+    await one_round(tmp_path)
+    path = tmp_path / "genesis.json"
+    path.write_bytes(path.read_bytes()[:100])
+    with pytest.raises(StoreError, match=r"genesis\.json is damaged"):
+        async with open_node(restarted(tmp_path)):
+            raise AssertionError("must not start another swarm in this state directory")

@@ -1,0 +1,55 @@
+"""What keeps the chunks, the memory and the disk of a large model small."""
+
+import pytest
+from torch import nn
+
+from p2pfl_torrent import AsyncPeer, PeerConfig
+from p2pfl_torrent.core.model import chunking
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup, make_setup
+from p2pfl_torrent.store import spilled_arrays
+from tests.peer.swarms import all_done, config, swarm
+
+
+@pytest.mark.parametrize("mode", ["reduce", "neighbour", "fragment"])
+def test_chunks_of_seven_billion_parameters_have_a_largest_size(mode):
+    shapes = [(32000, 4096), *[(4096, 4096), (11008, 4096), (4096,)] * 112]
+    spec = ModelSpec(tuple(TensorSpec(f"t{k}", "BF16", shape) for k, shape in enumerate(shapes)))
+    config = PeerConfig().with_values(federate__mode=mode, topology__type="full")
+    sizes = [chunk.payload_bytes for chunk in config.plan_layout(spec).chunks]
+    assert max(sizes) <= chunking.MAX_CHUNK_BYTES
+
+
+def test_swarms_of_earlier_versions_keep_their_chunks(monkeypatch):
+    monkeypatch.setattr(chunking, "MAX_CHUNK_BYTES", 16 << 10)
+    spec = ModelSpec((TensorSpec("w", "F32", (1024, 256)),))
+    assert len(PeerConfig().plan_layout(spec).chunks) == 20
+    config = PeerConfig().with_values(federate__mode="reduce", topology__type="full")
+    old, new = (make_setup(config, spec, None, {}, has_limit=limit) for limit in (False, True))
+    assert len(old.layout.chunks) == 20 < len(new.layout.chunks)
+    assert adapt_setup(config, new, old.terms).layout == old.layout
+
+
+async def test_keep_rounds_0_keeps_only_averages_and_two_checkpoints(tmp_path):
+    async def check(member, round):
+        store = member.swarm_member.store
+        earlier = [manifest for manifest in store.manifests() if manifest.round < round]
+        assert all(manifest.has_averages and manifest.round == round - 1 for manifest in earlier)
+        assert len(member.swarm_member.checkpoints.rounds()) <= 2
+
+    sections = {"federate": {"mode": "reduce", "total_round_num": 4}, "storage": {"keep_rounds": 0}}
+    async with swarm(3, before_exchange=check, state_dirs=tmp_path, **sections) as members:
+        await all_done(members)
+    for reports in zip(*(member.reports for member in members), strict=True):
+        assert {(report.closed_by, len(report.counted)) for report in reports} == {("complete", 3)}
+        assert len({report.model_hash for report in reports}) == 1
+
+
+async def test_a_large_models_start_weights_are_copied_to_the_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(spilled_arrays, "MAX_COPIED_BYTES", 0)
+    model = nn.BatchNorm1d(4)
+    peer = AsyncPeer(config(1, [], str(tmp_path / "new"), {}), model)
+    assert not peer._node._search.setup.start.weights["weight"].flags.owndata
+    nn.init.zeros_(model.weight)
+    async with peer:
+        assert model.weight.tolist() == [1.0] * 4

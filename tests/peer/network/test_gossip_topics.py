@@ -1,0 +1,121 @@
+"""The gossip topics to which a peer subscribes, and what it publishes on them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, cast
+
+import trio
+import trio.testing
+
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.overlay.pubsub.gossip import Gossip, MessageCallback
+from p2pfl_torrent.peer.network.gossip_topics import MAX_QUEUED, GossipTopics
+
+A, B, C = PeerId("a"), PeerId("b"), PeerId("c")
+PREFIX = f"/p2pfl-torrent/{'00' * 16}"
+
+
+class FakeGossip:
+    """Records subscriptions and publications."""
+
+    def __init__(self) -> None:
+        self.subscribed: dict[str, MessageCallback] = {}
+        self.published: list[tuple[str, bytes]] = []
+
+    async def subscribe(
+        self, topic: str, on_message: MessageCallback, *, publisher: str | None
+    ) -> None:
+        await trio.lowlevel.checkpoint()
+        assert topic not in self.subscribed
+        assert publisher == (topic.rpartition("/have/")[2] if "/have/" in topic else None)
+        self.subscribed[topic] = on_message
+
+    async def unsubscribe(self, topic: str) -> None:
+        await trio.lowlevel.checkpoint()
+        del self.subscribed[topic]
+
+    async def publish(self, topic: str, data: bytes, *, to_all: bool = False) -> None:
+        await trio.lowlevel.checkpoint()
+        assert to_all == ("/have/" in topic)
+        self.published.append((topic, data))
+
+    @property
+    def neighbours(self) -> set[str]:
+        """The neighbours to whose availability the peer is subscribed."""
+        have = f"{PREFIX}/have/"
+        return {topic.removeprefix(have) for topic in self.subscribed if topic.startswith(have)}
+
+
+class Receiver:
+    """Receives messages in place of an exchange and a membership driver."""
+
+    def __init__(self) -> None:
+        self.received: list[Any] = []
+
+    def feed(self, stimulus: ev.ExchangeEvent) -> None:
+        self.received.append(stimulus)
+
+    def gossip_received(self, data: bytes, via: PeerId) -> None:
+        self.received.append((via, data))
+
+
+@asynccontextmanager
+async def running_topics() -> AsyncIterator[tuple[FakeGossip, GossipTopics, Receiver]]:
+    gossip, receiver = FakeGossip(), Receiver()
+    topics = GossipTopics(cast(Gossip, gossip), bytes(32), A)
+    async with trio.open_nursery() as nursery:
+        exchange, driver = cast(ExchangeDriver, receiver), cast(MembershipDriver, receiver)
+        nursery.start_soon(topics.run_subscriptions, exchange, driver)
+        nursery.start_soon(topics.run_publisher)
+        yield gossip, topics, receiver
+        nursery.cancel_scope.cancel()
+
+
+async def test_only_current_neighbours_topics_are_subscribed() -> None:
+    async with running_topics() as (gossip, topics, _):
+        for neighbours in ({B, C}, {C}, {A, C}, set(), {B}):
+            topics.set_neighbours(neighbours)
+            await trio.testing.wait_all_tasks_blocked()
+            assert gossip.neighbours == neighbours
+        topics.set_neighbours({C})  # changed again before the first change is complete
+        await trio.lowlevel.checkpoint()
+        topics.set_neighbours({A})
+        await trio.testing.wait_all_tasks_blocked()
+        assert gossip.neighbours == {A}
+        assert topics.members in gossip.subscribed
+    await topics.unsubscribe_all()
+    assert gossip.subscribed == {}
+
+
+async def test_messages_are_passed_to_their_receivers() -> None:
+    async with running_topics() as (gossip, topics, receiver):
+        topics.set_neighbours({B})
+        await trio.testing.wait_all_tasks_blocked()
+        gossip.subscribed[f"{PREFIX}/manifests"]("b", b"1")
+        gossip.subscribed[f"{PREFIX}/members"]("b", b"2")
+        gossip.subscribed[f"{PREFIX}/have/b"]("b", b"3")
+        assert receiver.received == [
+            ev.ManifestGossip(B, b"1"),
+            (B, b"2"),
+            ev.AvailabilityGossip(B, b"3"),
+        ]
+
+
+async def test_the_queue_of_messages_to_publish_is_limited() -> None:
+    async with running_topics() as (gossip, topics, _):
+        await trio.testing.wait_all_tasks_blocked()
+        topics.queue_manifest(b"1")
+        topics.queue_availability(b"2")
+        await trio.testing.wait_all_tasks_blocked()
+        assert gossip.published == [(f"{PREFIX}/manifests", b"1"), (f"{PREFIX}/have/a", b"2")]
+        for _ in range(MAX_QUEUED + 10):
+            topics.queue_availability(b"3")
+        await trio.testing.wait_all_tasks_blocked()
+        assert (
+            gossip.published.count((f"{PREFIX}/have/a", b"3")) == MAX_QUEUED + 1
+        )  # one was being awaited
