@@ -59,6 +59,14 @@ def test_a_peer_that_waited_for_connections_asks_for_the_round_again(case: Case)
     assert not run(case).violation
 
 
+def test_a_peer_asks_for_the_round_again_when_finished_members_come_back() -> None:
+    assert not run(Case("farewell", 5, 4, 202, draws_settings=True)).violation
+
+
+def test_finished_peers_that_start_again_do_not_swap_their_models() -> None:
+    assert not run(Case("farewell", 5, 4, 286, draws_settings=True)).violation
+
+
 @pytest.mark.parametrize("seed", [2, 18, 21])
 def test_peers_that_come_back_at_the_end_get_the_final_model_or_a_warning(seed: int) -> None:
     simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=seed))

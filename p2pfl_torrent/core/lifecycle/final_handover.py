@@ -67,7 +67,7 @@ class FinalHandover:
             # leave then, and could no longer provide their weights.
             is_early = is_restart and self._lacks_members()
             if idle >= linger / 2 or (all(peer in self._final for peer in others) and not is_early):
-                taken = await self._adopt_majority() or taken
+                taken = await self._adopt_majority(is_restart=is_restart) or taken
             if idle >= linger or (self._is_done(others, is_restart=is_restart) and not is_early):
                 self._warn_of_other_models(is_restart=is_restart)
                 return taken
@@ -87,9 +87,12 @@ class FinalHandover:
 
     def _lacks_members(self) -> bool:
         """Whether members may still be starting, which need this model or have another."""
-        served = (peer for peer, is_same in self._results().items() if is_same)
-        seen = {*self._final, *self._not_asked(), *served}
+        seen = {*self._final, *self._not_asked(), *self._served()}
         return not seen or 1 + len(seen) < self._num_members()
+
+    def _served(self) -> set[PeerId]:
+        """The members that have left with this peer's model."""
+        return {peer for peer, is_same in self._results().items() if is_same}
 
     def _num_members(self) -> int:
         """How many members the swarm has had, but at least as many as it was configured for."""
@@ -110,6 +113,8 @@ class FinalHandover:
     async def _update_final_hashes(self, others: Collection[PeerId]) -> None:
         """Ask which members have finished, and with which weights."""
         different = [peer for peer in others if self._final.get(peer) != self._life.base_hash]
+        if any(peer in self._final for peer in different):
+            different = list(others)  # any of them may have taken over the other weights
         joining = self._life.membership.joining() - {self._life.membership.local}
         claims = await self._runtime.ask_claims([*different, *sorted(joining)], ASK_PATIENCE)
         self._is_awaited = not joining.isdisjoint(claims)
@@ -119,10 +124,12 @@ class FinalHandover:
             elif round > self._life.round:
                 self._ahead.add(peer)
 
-    async def _adopt_majority(self) -> TakenState | None:
+    async def _adopt_majority(self, *, is_restart: bool) -> TakenState | None:
         """Take over the final weights that most members have, if this peer has others."""
         own = self._life.base_hash
-        final = most_common([own, *self._final.values()])
+        # Members that have left with this model may be starting again, too.
+        absent = dict.fromkeys(self._served() if is_restart else (), own)
+        final = most_common([own, *(absent | self._final).values()])
         if not self._is_shared or final == own:
             return None
         holders = [peer for peer, theirs in self._final.items() if theirs == final]

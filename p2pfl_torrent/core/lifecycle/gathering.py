@@ -204,10 +204,12 @@ class Gatherer:
         """Return ``furthest``, after asking the members again unless they have just answered.
 
         Members that wait for others in the middle of a run give no answer, and may be in a later
-        round. So this asks until one answers, or until a time.
+        round. So this asks until one answers, or until a time. A member that is ready for a later
+        round may have come after the last answers.
         """
         runtime = self._runtime
-        self._is_answered &= runtime.now() < self._asked_at + ANSWER_LIFETIME
+        is_behind = any(round > own_round for round in self.here(own_round).ready)
+        self._is_answered &= not is_behind and runtime.now() < self._asked_at + ANSWER_LIFETIME
         while not self._is_answered and runtime.others() and runtime.now() < until:
             await runtime.sleep(max(0.0, self._asked_at + ASK_PAUSE - runtime.now()))
             self._asked_at = -math.inf
