@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache, partial
 
 from p2pfl_torrent.core.errors import CompressionError, UpdateError
 from p2pfl_torrent.core.model.chunk_files import UnsentWriter, decode_chunk_file, encode_chunk_file
 from p2pfl_torrent.core.model.chunk_values import all_finite, has_diverged
 from p2pfl_torrent.core.model.compression import slice_format
-from p2pfl_torrent.core.model.tensors import Arrays, Role, TensorSpec, is_changed
+from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
 from p2pfl_torrent.core.pipeline.carry_over import OwnControls, Unsent
-from p2pfl_torrent.core.pipeline.context import Context, FileParts, LastDelivered
+from p2pfl_torrent.core.pipeline.context import Context, FileParts, LastDelivered, Storage
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import Manifest, hash_blocks, make_manifest
@@ -19,6 +19,25 @@ from p2pfl_torrent.core.user_events import WarningIssued
 
 _Encode = Callable[[int, UnsentWriter | None], FileParts]
 """Makes one chunk's file, given its index and a callback that stores what the codec leaves out."""
+
+
+class _StartWeights(Mapping[str, Array]):
+    """The weights that a round starts from, opened when a stage first reads them.
+
+    An update that does not depend on them is shared even if their file is damaged.
+    """
+
+    def __init__(self, storage: Storage, round: int) -> None:
+        self._open = cache(partial(storage.checkpoint, round - 1))
+
+    def __getitem__(self, name: str) -> Array:
+        return self._open()[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._open())
+
+    def __len__(self) -> int:
+        return len(self._open())
 
 
 class UpdatePublisher:
@@ -51,7 +70,7 @@ class UpdatePublisher:
             await self._storage.compute(partial(self._check_values, round, arrays))
 
     def _check_values(self, round: int, arrays: Arrays) -> None:
-        start = self._storage.checkpoint(round - 1)
+        start = _StartWeights(self._storage, round)
         for tensor in self._layout.spec.tensors:
             array, dtype = arrays[tensor.name], tensor.dtype
             is_finite = not tensor.is_float or all_finite(dtype, array)
@@ -96,7 +115,7 @@ class UpdatePublisher:
             UpdateError: a stage cannot take the update.
             ConfigError: importance needs gradients, and none were seen.
         """
-        start, privacy = self._storage.checkpoint(round - 1), self._plan.terms.privacy
+        start, privacy = _StartWeights(self._storage, round), self._plan.terms.privacy
         shared, sums = arrays, self._context.sums
         if privacy is not None:
             shared, num_samples = await self._add_noise(privacy, round, arrays, start), 1
