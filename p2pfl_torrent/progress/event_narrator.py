@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from p2pfl_torrent import statistics as events
-from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.fleetlog.run_history import RunHistory
 from p2pfl_torrent.progress.event_text import describe_event
 from p2pfl_torrent.progress.peer_state import PeerState
@@ -143,7 +142,7 @@ class EventNarrator:
         self._dead ^= {event.member}
         return True
 
-    def _finish(self, label: str, report: RoundReport) -> list[str]:
+    def _finish(self, label: str, report: events.RoundReport) -> list[str]:
         lines = []
         if self._run.peers[label].was_alone(report.round):
             lines.append(describe_rounds(ALONE, [label], [report.round]))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pfl_torrent import statistics as events
-from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.wording import (
     change,
     counted,
@@ -131,7 +130,7 @@ def _host_in(address: str, name_of: NameOf) -> str:
     return name_of(value) if kind == "p2p" else value
 
 
-def describe_round(report: RoundReport, name_of: NameOf) -> str:
+def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
     """Describe the result of an exchange in one line."""
     if report.solo:
         return f"round {report.round} was solo: there were too few members, so nothing was merged"
