@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.cli.argument_parser import CommandParser
-from testnet.faults.fault_schema import KEYS
+from testnet.faults.fault_actions import KEYS
 
 ACTIONS = (*KEYS, "clear")
 FLEETS = Path(__file__).resolve().parent / "fleets"

@@ -14,7 +14,8 @@ from tests.peer.swarms import Member, all_done, swarm
 
 @pytest.mark.parametrize("name", ["fedprox", "fedmedian", "trimmed_mean", "krum", "multi_krum"])
 async def test_all_peers_get_identical_models(name: str) -> None:
-    async with swarm(4, federate={"aggregator": name, "byzantine": 0}) as members:
+    no_liars = {"byzantine": 0} if name.endswith("krum") else {}
+    async with swarm(4, federate={"aggregator": name, **no_liars}) as members:
         await all_done(members)
     for round in (0, 1):
         assert len({member.reports[round].model_hash for member in members}) == 1
