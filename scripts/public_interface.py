@@ -36,7 +36,7 @@ from p2pfl_torrent.metrics import PrometheusEndpoint
 from scripts.event_reference import EXAMPLES, attributes
 from testnet import arguments as testnet
 from testnet import profiles
-from testnet.faults import fault_schema
+from testnet.faults import fault_actions, fault_schema
 from testnet.plans import description
 
 LIST = Path(__file__).resolve().parent.parent / "tests" / "compatibility" / "interface.json"
@@ -142,7 +142,7 @@ def fleet_description() -> Entries:
     yield from ((key, "") for key in description.KEYS)
     yield from ((f"profiles.NAME.{key}", "") for key in profiles.KEYS)
     yield from ((f"faults.{key}", "") for key in ("action", *fault_schema.WHEN, *fault_schema.WHO))
-    for action, keys in fault_schema.KEYS.items():
+    for action, keys in fault_actions.KEYS.items():
         yield f"faults, action = {action}", ""
         yield from ((f"faults, action = {action}: {key}", "") for key in keys)
 

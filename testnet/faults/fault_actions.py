@@ -19,26 +19,4 @@ KEYS: Mapping[str, tuple[str, ...]] = {
     "intermittent": ("on", "off", "for"),
     "bandwidth_swings": ("range", "period", "for"),
 }
-"""The keys of each action, besides ``WHEN`` and ``WHO``. ``heal`` does not take ``WHO``."""
-
-WHEN = ("at", "round")
-WHO = ("peers", "share")
-UNITS = {
-    **dict.fromkeys(("at", "for", "after", "seconds", "over", "on", "off", "period"), TIME),
-    **dict.fromkeys(("share", "factor", "loss", "range"), SHARE),
-}
-ENDLESS = 7 * 86400.0  # seconds: longer than any test of a fleet, and small enough to add up
-
-
-@dataclass(frozen=True)
-class FaultTable:
-    """One ``[[faults]]`` table.
-
-    Attributes:
-        position: number of the table in the file, from 1.
-        action: one of ``KEYS``.
-        length: value of ``for`` in seconds; None if it is missing.
-
-    Raises:
-        DescriptionError: the action is unknown, or does not take one of the keys.
-    """
+"""The keys of each action, besides those that say when, and to which peers."""

@@ -16,6 +16,27 @@ from testnet.testnet_errors import DescriptionError
 
 T = TypeVar("T")
 
+WHEN = ("at", "round")
+WHO = ("peers", "share")  # `heal` takes neither
+UNITS = {
+    **dict.fromkeys(("at", "for", "after", "seconds", "over", "on", "off", "period"), TIME),
+    **dict.fromkeys(("share", "factor", "loss", "range"), SHARE),
+}
+ENDLESS = 7 * 86400.0  # seconds: longer than any test of a fleet, and small enough to add up
+
+
+@dataclass(frozen=True)
+class FaultTable:
+    """One ``[[faults]]`` table.
+
+    Attributes:
+        position: number of the table in the file, from 1.
+        action: one of ``KEYS``.
+        length: value of ``for`` in seconds; None if it is missing.
+
+    Raises:
+        DescriptionError: the action is unknown, or does not take one of the keys.
+    """
 
     position: int
     raw: Mapping[str, Any]
