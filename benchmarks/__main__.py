@@ -11,7 +11,7 @@ PACKAGES = ("benchmarks.speed", "benchmarks.faults", "benchmarks")
 BENCHMARKS = {
     "aggregate": "averaging updates on disk, beside plain numpy: GB per CPU-second, memory",
     "attacks": "what attacks by non-members cost a working swarm: payload, memory, failures",
-    "average": "until all peers have the average: ours beside gloo and hivemind",
+    "average": "until all peers have the average: ours beside a bare exchange, gloo and hivemind",
     "churn": "peers killed in every round: do the others finish in time, and what is learned",
     "codecs": "each compression of chunks: bytes, GB per CPU-second, largest error",
     "compare": "a round beside those of libtorrent, gloo, p2pfl and a central server",

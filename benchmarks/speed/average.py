@@ -7,12 +7,17 @@ moment, and the time ends when the last one has the average. Each repeat runs ev
 after the other, with new processes. The systems are
 
 - ours, in the mode ``reduce``, with encryption, checksums and files;
+- the floor: a bare exchange on the same streams, also with checksums, signatures and files;
 - gloo's ``all_reduce``, which has none of them;
 - hivemind's ``DecentralizedAverager``, which encrypts, with one group of all peers. The time starts
   when the group is complete.
 
-A ratio is the median of the repeats' ratios. A system that cannot be installed or does not finish
-is left out, and ``missing`` says why. All traffic is on loopback.
+Of ours and the floor, the second round is timed. In a third, one of our peers counts the function
+calls of its network thread and the messages that it sends, which hardly depend on the machine.
+
+A ratio is the median of the repeats' ratios, without repeats that ended with a wrong average. A
+system that cannot be installed or does not finish is left out, and ``missing`` says why. All
+traffic is on loopback.
 """
 
 from __future__ import annotations
@@ -31,7 +36,8 @@ from benchmarks.harness.results_output import (
     format_table,
     write,
 )
-from benchmarks.speed.compare import Results, RoundTimings, measure, only_timing, prepared
+from benchmarks.speed.compare import Results, RoundTimings, measure, prepared
+from benchmarks.systems.child import COUNTED, OPEN
 from benchmarks.systems.environments import default_cache
 from benchmarks.systems.measurement import Workload, write_updates
 from benchmarks.systems.system_table import AVERAGING, OURS, System
@@ -39,19 +45,33 @@ from benchmarks.systems.system_table import AVERAGING, OURS, System
 
 def seconds_of(laps: Sequence[RoundTimings]) -> list[float]:
     """Return the seconds of each repeat."""
-    return [only_timing(each).seconds for each in laps]
+    return [each[OPEN].seconds for each in laps]
+
+
+def is_right(repeat: RoundTimings) -> bool:
+    """Return whether all processes had the right average after each round of a repeat."""
+    return all(timing.equal for timing in repeat.values())
 
 
 def ratios(laps: Mapping[str, Sequence[RoundTimings]]) -> dict[str, float]:
     """Return our time divided by that of each other system, as the median over the repeats."""
-    ours = seconds_of(laps.get(OURS, ()))
-    return {
-        f"ours_over_{name}": median(
-            [mine / their for mine, their in zip(ours, seconds_of(theirs), strict=False)]
-        )
-        for name, theirs in laps.items()
-        if ours and name != OURS
+    result = {}
+    for name in (name for name in laps if name != OURS):
+        pairs = zip(laps.get(OURS, ()), laps[name], strict=False)
+        right = [seconds_of(pair) for pair in pairs if all(map(is_right, pair))]
+        if right:
+            result[f"ours_over_{name}"] = median(ours / theirs for ours, theirs in right)
+    return result
+
+
+def counts(results: Results) -> dict[str, float]:
+    """Return the medians of what one of our peers has counted in a round."""
+    counted = [each[COUNTED] for each in results.laps.get(OURS, ()) if COUNTED in each]
+    figures = {
+        "calls_per_round": [each.calls for each in counted if each.calls is not None],
+        "messages_per_round": [each.messages for each in counted if each.messages is not None],
     }
+    return {name: median(values) for name, values in figures.items() if values}
 
 
 def result_of(results: Results) -> dict[str, object]:
@@ -60,19 +80,21 @@ def result_of(results: Results) -> dict[str, object]:
         "systems": {
             name: {
                 "seconds": seconds_of(laps),
-                "cpu_seconds": median([only_timing(each).cpu_seconds for each in laps]),
+                "cpu_seconds": median([each[OPEN].cpu_seconds for each in laps]),
+                "wrong_repeats": sum(not is_right(each) for each in laps),
             }
             for name, laps in results.laps.items()
         },
         "ratios": ratios(results.laps),
+        **counts(results),
         "models_equal": models_equal(results),
         "missing": results.missing,
     }
 
 
 def models_equal(results: Results) -> bool:
-    """Return whether all processes of all systems had the right average after each round."""
-    return all(only_timing(each).equal for laps in results.laps.values() for each in laps)
+    """Return whether all our peers had the right average after each round."""
+    return all(map(is_right, results.laps.get(OURS, ())))
 
 
 def table(results: Results) -> list[str]:
@@ -82,14 +104,15 @@ def table(results: Results) -> list[str]:
         {
             "system": name,
             "seconds": median(seconds_of(laps)),
-            "CPU-s": median([only_timing(each).cpu_seconds for each in laps]),
+            "CPU-s": median([each[OPEN].cpu_seconds for each in laps]),
             "ours over it": over.get(f"ours_over_{name}", ""),
-            "average": "right" if all(only_timing(each).equal for each in laps) else "WRONG",
+            "average": "right" if all(map(is_right, laps)) else "WRONG",
         }
         for name, laps in results.laps.items()
     ]
     missing = [f"{name} is missing: {why}" for name, why in results.missing.items()]
-    return [*(format_table(rows) if rows else []), *missing]
+    counted = [f"{name.replace('_', ' ')}: {count:,.0f}" for name, count in counts(results).items()]
+    return [*(format_table(rows) if rows else []), *counted, *missing]
 
 
 def chosen(text: str) -> list[System]:
@@ -123,7 +146,7 @@ def main(argv: Sequence[str]) -> int:
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the command line."""
-    what = "Until all peers have the average: ours beside gloo and hivemind."
+    what = "Until all peers have the average: ours beside a bare exchange, gloo and hivemind."
     parser = create_parser("average", what, PEERS, MEGABYTES, REPEATS)
     add = parser.add_argument
     names = f"of {', '.join(AVERAGING)}; default all"

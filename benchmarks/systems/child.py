@@ -26,6 +26,8 @@ from typing import IO
 
 OPEN = "open"  # peers are connected before the time starts
 DIALLED = "dialled"  # peers connect within the time
+FIRST = "first"  # as OPEN, but its time is not reported: caches and buffers are still empty
+COUNTED = "counted"  # as OPEN, but one process counts its work, which slows it down
 SAMPLES = 100  # weight of each update, for systems that use weights
 TCP_BYTES_RECEIVED = struct.Struct("=128xQ")  # tcpi_bytes_received in Linux's struct tcp_info
 

@@ -63,6 +63,7 @@ class RoundTiming:
         duplicate_ratio: payload received more than once, divided by the payload, if reported.
         equal: whether all processes ended with the same result, and with the right one if known.
         bytes_received: by all processes on their TCP connections; 0 if they do not report it.
+        calls, messages: of the process that has counted them; None if none has.
     """
 
     seconds: float
@@ -73,6 +74,8 @@ class RoundTiming:
     duplicate_ratio: float | None
     equal: bool
     bytes_received: int = 0
+    calls: int | None = None
+    messages: int | None = None
 
 
 def write_updates(directory: Path, peers: int, megabytes: float) -> None:
@@ -159,6 +162,7 @@ def lap(
     merged = [end["merged"] for end in ends if "merged" in end]
     digests = {check["digest"] for check in checks}
     ended = max(end["ended"] for end in ends)
+    counts = next((check for check in checks if "calls" in check), {})
     return RoundTiming(
         seconds=ended - began,
         seconds_from_start=ended - word,
@@ -172,6 +176,8 @@ def lap(
             and all(check.get("complete", True) for check in checks)
         ),
         bytes_received=sum(check.get("received", 0) for check in checks),
+        calls=counts.get("calls"),
+        messages=counts.get("messages"),
     )
 
 

@@ -12,6 +12,7 @@ when the time starts, and the exchange connects them, as when a swarm starts.
 
 from __future__ import annotations
 
+import cProfile
 import json
 import os
 import sys
@@ -23,7 +24,9 @@ import trio
 
 from benchmarks.swarm_member import MemberSpec, next_line, noise_model, noise_weights
 from benchmarks.systems.child import (
+    COUNTED,
     DIALLED,
+    OPEN,
     SAMPLES,
     SystemTask,
     bytes_received,
@@ -34,11 +37,12 @@ from benchmarks.systems.child import (
 from benchmarks.systems.mean import is_mean
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec
+from p2pfl_torrent.core.transfer.messages import encode_message
 from p2pfl_torrent.overlay.identity import Identity, key_file
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 
-ROUNDS = 3  # more than are measured, so that no peer leaves after the last one
+ROUNDS = 4  # more than are measured, so that no peer leaves after the last one
 
 
 def configuration(task: SystemTask, bootstrap: list[str], reduces: bool) -> PeerConfig:
@@ -109,12 +113,17 @@ class ConnectionControl:
         self._membership.watch(self._wanted)
 
 
-async def one_round(node: Node, update: dict[str, Array], task: SystemTask, reduces: bool) -> bool:
+async def one_round(node: Node, task: SystemTask, reduces: bool) -> bool:
     """Prepare and run one round. Return False if there is none."""
     line = await next_line()
     if not line:
         return False
-    links = ConnectionControl(node) if line.split()[1] == DIALLED else None
+    kind = line.split()[1]
+    # The update of an OPEN round is that in the peer's file. Others differ, as after training.
+    seed = task.place + 1 if kind == OPEN else [task.place + 1, *kind.encode()]
+    update = noise_weights(shapes_of(task), np.random.default_rng(seed))
+    links = ConnectionControl(node) if kind == DIALLED else None
+    profile = cProfile.Profile() if kind == COUNTED and task.place == task.peers - 1 else None
     received = bytes_received()  # before any process starts
     print_json(prepared=True, links=await links.close() if links else 0)
     while (await next_line()).strip() == "part":
@@ -122,13 +131,16 @@ async def one_round(node: Node, update: dict[str, Array], task: SystemTask, redu
     used = cpu_seconds()
     if links:
         links.reopen()
+    if profile:
+        profile.enable()
     began = time.monotonic()
     result = await node.exchange(update, SAMPLES, {})
     report, merged = result.report, time.monotonic()
     print_json(ended=merged if reduces else began + report.exchange_seconds, merged=merged)
     await next_line()
     used, received = cpu_seconds() - used, bytes_received() - received
-    is_right = not reduces or is_mean(task, flat(result.weights or {}))
+    counts = finish_counting(profile) if profile else {}
+    is_right = not reduces or kind != OPEN or is_mean(task, flat(result.weights or {}))
     print_json(
         cpu_seconds=used,
         received=received,
@@ -136,8 +148,19 @@ async def one_round(node: Node, update: dict[str, Array], task: SystemTask, redu
         complete=report.closed_by == "complete" and is_right,
         payload=report.bytes_payload,
         duplicate=report.bytes_duplicate,
+        **counts,
     )
     return True
+
+
+def finish_counting(profile: cProfile.Profile) -> dict[str, int]:
+    """Return the function calls in the network's thread, and the messages sent on chunk streams."""
+    profile.disable()
+    calls = [(entry.code, entry.callcount) for entry in profile.getstats()]
+    return {
+        "calls": sum(count for _, count in calls),
+        "messages": sum(count for code, count in calls if code is encode_message.__code__),
+    }
 
 
 def flat(weights: dict[str, Array]) -> Array:
@@ -147,7 +170,6 @@ def flat(weights: dict[str, Array]) -> Array:
 
 async def main(task: SystemTask, reduces: bool, is_secure: bool) -> None:
     shapes = shapes_of(task)
-    rng = np.random.default_rng(task.place + 1)
     start = noise_weights(shapes, np.random.default_rng(0))
     bootstrap: list[str] = []
     if task.place:  # the first peer creates the swarm, so it starts before the others
@@ -161,7 +183,7 @@ async def main(task: SystemTask, reduces: bool, is_secure: bool) -> None:
         if not task.place:
             await next_line()  # the list of addresses, which the first peer does not need
         print_json(ready=True)
-        while await one_round(node, noise_weights(shapes, rng), task, reduces):
+        while await one_round(node, task, reduces):
             pass
 
 

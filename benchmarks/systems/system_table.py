@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from benchmarks.systems.child import DIALLED, OPEN
+from benchmarks.systems.child import COUNTED, DIALLED, FIRST, OPEN
 from benchmarks.systems.environments import Environment
 
 LIBTORRENT = Environment("libtorrent", ("libtorrent==2.1.1",), (11, 12, 10, 13))
@@ -76,7 +76,7 @@ class System:
         module: run by its processes, with ``arguments`` after the task.
         environment: packages to install; None to use this one.
         servers: number of processes in addition to the peers.
-        rounds: kinds of rounds to measure: connected before (OPEN), or within the time (DIALLED).
+        rounds: the kinds of its rounds, in their order; see ``child``.
         gathers: whether every peer gets all updates, and not only their average.
         patience: seconds that all its rounds may take, including start and end.
         counterpart: our figure that includes the same steps; "" for our own system.
@@ -131,7 +131,10 @@ SYSTEMS = {
 AVERAGING = {
     system.name: system
     for system in (
-        System(OURS, "ours", ("reduce",), gathers=False, patience=600.0),
+        System(
+            OURS, "ours", ("reduce",), rounds=(FIRST, OPEN, COUNTED), gathers=False, patience=600.0
+        ),
+        System("floor", "floor", rounds=(FIRST, OPEN), gathers=False, patience=400.0),
         System("gloo", "gloo", ("all_reduce",), gathers=False, patience=400.0),
         System(
             "hivemind", "hivemind_averager", environment=HIVEMIND, gathers=False, patience=400.0

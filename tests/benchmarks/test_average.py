@@ -25,8 +25,8 @@ def test_a_ratio_is_the_median_of_the_repeats_ratios() -> None:
     results = Results({"ours": laps(4.0, 6.0, 5.0), "gloo": laps(1.0, 2.0, 10.0)})
     assert average.result_of(results) == {
         "systems": {
-            "ours": {"seconds": [4.0, 6.0, 5.0], "cpu_seconds": 2.0},
-            "gloo": {"seconds": [1.0, 2.0, 10.0], "cpu_seconds": 2.0},
+            "ours": {"seconds": [4.0, 6.0, 5.0], "cpu_seconds": 2.0, "wrong_repeats": 0},
+            "gloo": {"seconds": [1.0, 2.0, 10.0], "cpu_seconds": 2.0, "wrong_repeats": 0},
         },
         "ratios": {"ours_over_gloo": 3.0},
         "models_equal": True,
@@ -40,14 +40,21 @@ def test_a_missing_system_has_no_ratio_and_a_reason() -> None:
     assert average.table(results)[-1] == "hivemind is missing: it cannot be installed."
 
 
-def test_a_wrong_average_is_reported() -> None:
-    results = Results({"ours": laps(4.0), "gloo": laps(1.0, equal=False)})
+def test_a_wrong_average_of_ours_is_reported() -> None:
+    results = Results({"gloo": laps(1.0), "ours": laps(4.0, equal=False)})
     assert not average.models_equal(results)
     assert average.table(results)[-1].endswith("WRONG")
 
 
+def test_another_systems_wrong_repeat_enters_no_ratio_and_does_not_count_against_ours() -> None:
+    results = Results({"ours": laps(4.0, 4.0), "hivemind": laps(0.1, equal=False) + laps(2.0)})
+    assert average.ratios(results.laps) == {"ours_over_hivemind": 2.0}
+    assert average.models_equal(results)
+    assert average.table(results)[-1].endswith("WRONG")
+
+
 def test_the_error_for_an_unknown_system_lists_all() -> None:
-    with pytest.raises(argparse.ArgumentTypeError, match="called mpi: use ours, gloo, hivemind"):
+    with pytest.raises(argparse.ArgumentTypeError, match="called mpi: use ours, floor, gloo"):
         average.chosen("ours,mpi")
 
 
@@ -79,11 +86,12 @@ def test_an_environment_without_a_package_that_it_borrows_is_an_error(tmp_path: 
 
 
 @pytest.mark.slow
-def test_two_peers_average_with_ours_and_gloo(tmp_path: Path) -> None:
+def test_two_peers_average_with_ours_the_floor_and_gloo(tmp_path: Path) -> None:
     file = tmp_path / "result.json"
-    command = "--peers 2 --megabytes 0.1 --repeats 1 --systems ours,gloo --json"
+    command = "--peers 2 --megabytes 0.1 --repeats 1 --systems ours,floor,gloo --json"
     assert average.main([*command.split(), str(file)]) == 0
     result = json.loads(file.read_text(encoding="utf-8"))
     assert result["missing"] == {}
     assert result["models_equal"]
-    assert result["ratios"].keys() == {"ours_over_gloo"}
+    assert result["ratios"].keys() == {"ours_over_floor", "ours_over_gloo"}
+    assert 0 < result["messages_per_round"] < result["calls_per_round"]
