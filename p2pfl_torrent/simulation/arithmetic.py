@@ -7,7 +7,7 @@ read with its own decoder, and the result is compared with what the peer has tra
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -22,6 +22,7 @@ from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.plan import Plan
 from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
+from p2pfl_torrent.core.pipeline.round_merger import MergedRound
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
@@ -227,22 +228,22 @@ class Arithmetic:
         return int(np.argmin([sum(row[1 : 1 + near]) for row in distances]))
 
     def merges_the_average(
-        self, disk: Disk, close: ev.CloseRound, start_hash: bytes, state: Arrays, state_hash: bytes
+        self, disk: Disk, close: ev.CloseRound, merged: MergedRound, state: Arrays
     ) -> None:
         """The new weights are the average of what has arrived, after the optimizer's step."""
-        start, counted = self._states[start_hash], {}
+        start, counted = self._states[merged.start_hash], {}
         for chunk in self._chunks:
-            mean, counted[chunk] = self._mean_of(disk, close, chunk, start)
+            mean, counted[chunk] = self._mean_of(disk, close, merged.baseless, chunk, start)
             if mean is None and close.averages is None:
                 continue
             for suffix, expected in self._stepped(chunk, start, mean).items():
                 if _differ(self._values(state, chunk, suffix), expected, EXACT):
                     what = "moments" if suffix else "weights"
                     raise WrongValues(f"the new {what} of chunk {chunk} are wrong")
-        self._counted.setdefault((close.round, state_hash), counted)
+        self._counted.setdefault((close.round, merged.model_hash), counted)
 
     def _mean_of(
-        self, disk: Disk, close: ev.CloseRound, chunk: int, start: Arrays
+        self, disk: Disk, close: ev.CloseRound, baseless: Set[UpdateId], chunk: int, start: Arrays
     ) -> tuple[Vector | None, set[UpdateId]]:
         """Return a chunk's average, or None if there is none or it is unknown, and its updates."""
         if close.averages is not None:
@@ -261,11 +262,9 @@ class Arithmetic:
                 if chunk in each.wanted:
                     return None, set()  # the rules for replacing it have tests of their own
                 continue
+            if each.manifest.update in baseless:
+                continue
             sent = self._sent[each.manifest.update]
-            if self._layout.compression.needs_base and _differ(
-                sent.base[chunk], self._values(start, chunk), 0.0
-            ):
-                return None, set()  # it counts only if its base could be fetched
             rows.append(sent.values[chunk])
             weights.append(each.weight * sent.factors[chunk])
         owners = {each.manifest.owner for each in close.contributions}

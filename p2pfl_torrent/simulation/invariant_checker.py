@@ -157,7 +157,7 @@ class InvariantChecker:
         self._invariants.merges_nothing_twice(process, close, new_hash)
         _, state = process.disk.weights.checkpoints[close.round]
         with self._values_of(process) as values:
-            values.merges_the_average(process, close, merged.start_hash, state, new_hash)
+            values.merges_the_average(process, close, merged, state)
         self._invariants.models.setdefault(close.round, set()).add(new_hash)
         self._invariants.converges(process, close.round)
 
