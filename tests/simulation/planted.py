@@ -200,7 +200,8 @@ BUGS = (
     Bug("ending: a peer does not warn of another final model", "farewell", 14,
         (FinalHandover, "_warn_of_other_models"), lambda right: lambda self, is_restart: None),
     Bug("ending: a peer keeps a final model that few have", "farewell", 7,
-        (FinalHandover, "_adopt_majority"), lambda right: lambda self, is_restart: self._runtime.sleep(0.0)),
+        (FinalHandover, "_adopt_majority"),
+        lambda right: lambda self, is_restart: self._runtime.sleep(0.0)),
 )  # fmt: skip
 
 
