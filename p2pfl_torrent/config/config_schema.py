@@ -176,8 +176,8 @@ class FederateSection:
         "who receives what: `swarm` or `distributed`: everybody every update; `reduce`: everybody "
         "the average, of which each peer computes a part; `neighbour`: the neighbours' updates; "
         "`fragment`: random chunks of them",
-        "one common model, with every topology; docs/how-to/modes.md has the others, which send "
-        "less",
+        "one common model, with every topology; docs/how-to/slow-links.md has the others, which "
+        "send less",
     )
     fragment_share: float = shared_key(
         0.25,
@@ -196,7 +196,7 @@ class FederateSection:
     overlap: bool = shared_key(
         False,
         "train the next round during the exchange; each average then comes one round late",
-        "averages come at once; docs/how-to/modes.md says when to change it",
+        "averages come at once; docs/how-to/slow-links.md says when to change it",
     )
     aggregator: str = shared_key(
         "fedavg",
@@ -639,7 +639,7 @@ class ChunkSection:
         "none",
         "how updates are made smaller: `fp16` and `bf16` halve them, `int8` sends a quarter, "
         "`topk` the largest changes only",
-        "exact; docs/how-to/compression.md compares them",
+        "exact; docs/how-to/slow-links.md compares them",
     )
     delta: bool = shared_key(
         False,
