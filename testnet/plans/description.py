@@ -1,23 +1,6 @@
 """Reads a fleet's file: the number of peers, their devices, what they train, and the faults.
 
-name = "mine"
-peers = 10                  # optional if [devices] has counts
-rounds = 3 deadline = "60 s"
-
-[devices]                   # counts, or shares such as "20 %"
-smartphone_low = 8 attic = 2
-
-[profiles.attic]            # in addition to data/profiles.toml
-like = "raspberry_pi" up = "2 Mbit"
-
-[task]                      # as in the peers' configuration
-recipe = "digits"
-
-[swarm.bittorrent]          # other sections of that configuration
-chunk_selection = "importance"
-
-[[faults]]                  # see testnet/faults/timeline.py
-action = "kill" peers = "peer-3" round = 2
+docs/reference/fleets.md lists the keys, and testnet/fleets has examples.
 """
 
 from __future__ import annotations
