@@ -47,7 +47,8 @@ def _adapt(app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += _contents(source[0])
     elif page.endswith("README"):
         source[0] += _toctree(source[0])
-    outside = re.compile(r"\[([^\]]+)\]\((?:\.\./)+([A-Z]+\.md)\)")  # the site has docs/ alone
+    # The site has docs/ alone.
+    outside = re.compile(r"\[([^\]]+)\]\((?:\.\./)+((?:tests/)?[A-Z]+\.md)\)")
     source[0] = outside.sub(r"\1 (`\2`)", source[0])
 
 

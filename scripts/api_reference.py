@@ -184,23 +184,16 @@ def _member(member: Definition) -> Iterator[str]:
     yield prose(ast.get_docstring(member) or "") + "\n"
 
 
-def summary(name: str) -> str:
-    """Return the first sentence of a name's docstring."""
-    text = _joined((ast.get_docstring(locate(name)) or "").partition("\n\n")[0])
-    return re.split(r"(?<=\.) ", text)[0].replace("|", "\\|")
-
-
 def markdown() -> str:
-    """Return the page: tables of all names, then a section for each."""
+    """Return the page: links to all names, then a section for each."""
     parts = [INTRODUCTION]
     for page, groups in (("", GROUPS), ("events.md", ON_THE_PAGE_OF_LOGS)):
         for title, names in groups.items():
-            parts += [f"**{title}**\n", "| Name | What it is |\n| --- | --- |"]
-            parts += [f"| [`{name}`]({page}#{name.lower()}) | {summary(name)} |" for name in names]
-            parts.append("")
+            links = ", ".join(f"[`{name}`]({page}#{name.lower()})" for name in names)
+            parts.append(f"- **{title}**: {links}")
     parts.append(
-        "`Peer.events()` returns the events; `PeerEvent` is the type of all of them. The last two "
-        "tables link to\n[the logs](events.md), which have the same fields.\n"
+        "\n`Peer.events()` returns the events; `PeerEvent` is the type of all of them. Reports, "
+        "statistics and events\nhave the same fields as in [the logs](events.md).\n"
     )
     for title, names in GROUPS.items():
         parts.append(f"## {title}\n")

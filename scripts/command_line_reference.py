@@ -24,7 +24,7 @@ INTRODUCTION = """\
 # Command line
 
 Made by `python scripts/command_line_reference.py` from what `--help` prints. Defaults are
-in parentheses.
+in parentheses. Every command takes `--debug`, which shows the traceback of an error.
 
 | Exit code | Meaning |
 | --- | --- |
@@ -33,6 +33,9 @@ in parentheses.
 | 2 | the arguments are wrong |
 | 130 | Ctrl-C or SIGTERM |
 """
+
+_COMMON = {"--help", "--debug"}
+"""Options of every command, which the sections leave out."""
 
 
 def markdown() -> str:
@@ -67,10 +70,10 @@ def _section(command: argparse.ArgumentParser) -> Iterator[str]:
     if example:
         commands = re.sub(r"^  ", "", example, flags=re.MULTILINE).rstrip().replace(" && ", "\n")
         yield f"\n<!-- not run: an example -->\n```sh\n{commands}\n```"
-    yield "\n| Argument | Meaning |\n| --- | --- |"
+    yield ""
     for action in command._actions:
-        if action.help != argparse.SUPPRESS and "--help" not in action.option_strings:
-            yield f"| `{_name(action)}` | {_prose(action.help).replace('|', chr(92) + '|')} |"
+        if action.help != argparse.SUPPRESS and not _COMMON & set(action.option_strings):
+            yield f"- `{_name(action)}`: {_prose(action.help)}"
     yield ""
 
 

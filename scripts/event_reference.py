@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
+from itertools import groupby
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
@@ -152,13 +153,7 @@ The run directory of a [testnet](../how-to/testnet.md) has those of its peers in
 happened to them.
 """
 
-_NAMES = {
-    int: "whole number",
-    float: "number",
-    str: "text",
-    bool: "true or false",
-    PeerId: "peer id",
-}
+_NAMES = {int: "integer", float: "number", str: "text", bool: "boolean", PeerId: "PeerId"}
 
 
 def attributes(kind: type[Any]) -> Mapping[str, str]:
@@ -190,14 +185,12 @@ def _linked(kind: type[Any]) -> str:
     return f"[{kind.__name__}](#{kind.__name__.lower()})"
 
 
-def table(kind: type[Any]) -> Iterator[str]:
-    """Yield a table with a row for each field of a class."""
-    yield "| Field | Type | Meaning |"
-    yield "| --- | --- | --- |"
+def field_list(kind: type[Any]) -> Iterator[str]:
+    """Yield a list of a class's fields; neighbours with the same description share an item."""
     hints, meanings = get_type_hints(kind), attributes(kind)
-    for each in fields(kind):
-        cells = (f"`{each.name}`", type_name(hints[each.name]), meanings[each.name])
-        yield f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
+    names = (each.name for each in fields(kind))
+    for (hint, meaning), alike in groupby(names, lambda name: (hints[name], meanings[name])):
+        yield f"- {', '.join(f'`{name}`' for name in alike)} ({type_name(hint)}): {meaning}"
     yield ""
 
 
@@ -212,7 +205,7 @@ def section(kind: type[Any], *example: str) -> Iterator[str]:
     yield f"### {kind.__name__}\n"
     yield f"{summary(kind)}\n"
     yield from (f"`{line}`\n" for line in example)
-    yield from table(kind)
+    yield from field_list(kind)
 
 
 def properties(kind: type[Any]) -> Iterator[str]:
@@ -240,7 +233,7 @@ def markdown() -> str:
         parts += section(type(event), encode_event(T, event).decode())
     parts += [*section(RoundReport), *properties(RoundReport)]
     parts += [*section(OwnerReport), *section(PrivacyLoss)]
-    parts += [SAMPLES, *table(Sample), "## Snapshots\n", *section(PeerStatistics)]
+    parts += [SAMPLES, *field_list(Sample), "## Snapshots\n", *section(PeerStatistics)]
     parts += [*section(NeighbourStatistics), *section(UpdateProgress), *section(Ban)]
     lines = [line for event in EXAMPLES if (line := exchange_line(event)) is not None]
     lines.insert(2, completed_line())

@@ -1,4 +1,4 @@
-"""The page on threats lists exactly the attacks that tests and benchmarks run."""
+"""The tests' README lists exactly the attacks that tests and benchmarks run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from benchmarks.attacks.attack_table import ATTACKS
 from tests.peer.round.test_hostile_updates import BOUNDED, FILES, FIRST_SIGNED, MANIFESTS
 
-PAGE = Path(__file__).parent.parent / "docs" / "explanation" / "threat-model.md"
+PAGE = Path(__file__).parent / "README.md"
 TRIED = PAGE.read_text("utf-8").partition("\n## Attacks that the tests run\n")[2]
 ROW = re.compile(r"^\| ([^|]+) \| [^|]+ \|$", re.MULTILINE)
 

@@ -114,7 +114,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", [*PAGES, "CHANGELOG.md", "SECURITY.md"])
+@pytest.mark.parametrize("page", [*PAGES, "CHANGELOG.md", "SECURITY.md", "tests/README.md"])
 def test_all_links_lead_to_existing_pages_and_headings(page: str) -> None:
     text = (ROOT / page).read_text("utf-8")
     dead = []

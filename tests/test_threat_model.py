@@ -7,11 +7,9 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parent.parent
-PAGES = ROOT / "docs" / "explanation"
-DEFENDED = (PAGES / "threat-model.md").read_text("utf-8").partition("## Defended")[2]
-CRASHES = (PAGES / "crashes.md").read_text("utf-8")
-TABLES = (DEFENDED.partition("\n## ")[0], CRASHES.partition("\n## Measured")[0])
+TESTS = Path(__file__).parent
+PAGE = (TESTS / "README.md").read_text("utf-8")
+TABLES = [PAGE.split(f"\n## {title}\n")[1].split("\n## ")[0] for title in ("Defended", "Crashes")]
 HEADS = ("| Attack |", "| What happens |", "| --- |")
 ROWS = [
     line
@@ -19,7 +17,7 @@ ROWS = [
     for line in table.splitlines()
     if line.startswith("| ") and not line.startswith(HEADS)
 ]
-SHOWN = re.compile(r'\[test\]\(\.\./\.\./(tests/[\w/]+\.py) "(test_\w+)"\)')
+SHOWN = re.compile(r'\[test\]\(([\w/]+\.py) "(test_\w+)"\)')
 
 
 @pytest.mark.parametrize("row", ROWS)
@@ -27,5 +25,5 @@ def test_each_row_links_to_existing_tests(row: str) -> None:
     shown = SHOWN.findall(row)
     assert shown
     for path, test in shown:
-        source = (ROOT / path).read_text("utf-8")
+        source = (TESTS / path).read_text("utf-8")
         assert re.search(rf"^(?:async )?def {test}\(", source, re.MULTILINE), test

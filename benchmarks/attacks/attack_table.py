@@ -1,4 +1,4 @@
-"""The attacks of non-members on a running peer, as listed in docs/explanation/threat-model.md.
+"""The attacks of non-members on a running peer, as listed in tests/README.md.
 
 Each name there is a key here, and a test. What members may do is in
 tests/peer/round/test_hostile_updates.

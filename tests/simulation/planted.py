@@ -1,7 +1,7 @@
 """Typical mistakes, planted in the core to see whether the simulation finds them.
 
 ``python -m tests.simulation.planted [--seeds 100]`` looks for the first seed that finds each one,
-and prints the table in ``docs/contributing/testing.md``. ``test_planted`` runs only those seeds.
+and prints the table in ``tests/README.md``. ``test_planted`` runs only those seeds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The page about the simulation lists all invariants and all planted bugs."""
+"""The page about the simulation lists all invariants, and the tests' README all planted bugs."""
 
 from __future__ import annotations
 
@@ -22,6 +22,6 @@ def test_the_page_lists_all_invariants_in_order() -> None:
     assert listed == invariants
 
 
-def test_the_page_lists_all_planted_bugs() -> None:
-    rows = PAGE.read_text()
+def test_the_readme_lists_all_planted_bugs() -> None:
+    rows = (Path(__file__).parents[1] / "README.md").read_text("utf-8")
     assert all(f"| {bug.name} | {bug.scenario} | {bug.seed} |" in rows for bug in BUGS)
