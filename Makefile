@@ -34,7 +34,7 @@ $(STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 demo: setup  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)
 	$(BIN)/p2pfl-torrent demo --peers 6 --rounds 8 --topology mesh $(ARGS)
 
-test: setup  ## the tests that take seconds (ARGS='tests/core -k picker' for some)
+test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)
 	$(PYTEST) $(SHARED) -m "not slow" $(ARGS) $(OR_NONE)
 
 test-all: test  ## those, then the slow ones: fleets, kills, learning runs

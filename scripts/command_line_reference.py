@@ -25,6 +25,7 @@ INTRODUCTION = """\
 
 Made by `python scripts/command_line_reference.py` from what `--help` prints. Defaults are
 in parentheses. Every command takes `--debug`, which shows the traceback of an error.
+With `--json -`, the JSON goes to standard output.
 
 | Exit code | Meaning |
 | --- | --- |
@@ -73,7 +74,8 @@ def _section(command: argparse.ArgumentParser) -> Iterator[str]:
     yield ""
     for action in command._actions:
         if action.help != argparse.SUPPRESS and not _COMMON & set(action.option_strings):
-            yield f"- `{_name(action)}`: {_prose(action.help)}"
+            meaning = _prose(action.help).replace("JSON; - is standard output", "JSON")
+            yield f"- `{_name(action)}`: {meaning}"
     yield ""
 
 

@@ -15,13 +15,15 @@ from p2pfl_torrent.config import KeyReference, list_keys
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference" / "configuration.md"
 
-INTRODUCTION = """\
+MAX_COUNT = 2**31
+
+INTRODUCTION = f"""\
 # Configuration reference
 
 Made by `python scripts/configuration_reference.py` from the schema that checks configurations.
 
 `p2pfl-torrent init` writes a file with comments, and `PeerConfig.load` reads it. Every key has a
-default, and an unknown key is an error.
+default, and an unknown key is an error. Integers without an upper bound go up to {MAX_COUNT:,}.
 
 | Scope | Means |
 | --- | --- |
@@ -46,9 +48,15 @@ def markdown(rows: Iterable[KeyReference]) -> str:
         parts.append("| --- | --- | --- | --- | --- | --- |")
         for row in keys:
             key = row.path.partition(".")[2]
-            cells = (f"`{key}`", row.type, f"`{row.default}`", row.scope, row.meaning, row.why)
+            cells = (f"`{key}`", _type(row), f"`{row.default}`", row.scope, row.meaning, row.why)
             parts.append(f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |")
     return "\n".join(parts) + "\n"
+
+
+def _type(row: KeyReference) -> str:
+    """Shorten a key's type: list choices with commas, and leave out the common upper bound."""
+    text = row.type.replace(f" to {MAX_COUNT:,}", "").replace("whole number", "integer")
+    return text.replace(" or ", ", ") if text.count(" or ") > 1 else text
 
 
 def main(arguments: list[str]) -> int:

@@ -1,7 +1,7 @@
 """What must hold in every simulated run, whatever faults happen: one method for each invariant.
 
 ``InvariantChecker`` calls them at the events that can break them. The first line of each docstring
-is also in ``docs/contributing/testing.md``.
+is also in ``tests/README.md``.
 """
 
 from __future__ import annotations
