@@ -118,6 +118,7 @@ def _parameters(name: str, function: Any) -> Entries:
     every = inspect.signature(function).parameters.values()
     variable = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     given = [each for each in every if each.name != "self" and each.kind not in variable]
+    given = [p for p in given if not (p.name.startswith("_") and p.kind is p.KEYWORD_ONLY)]
     for place, parameter in enumerate(given, 1):
         is_named = parameter.kind is parameter.KEYWORD_ONLY
         is_required = parameter.default is parameter.empty

@@ -55,7 +55,7 @@ class Condition:
         selection: how chunks are picked, as in the configuration.
         fraction: share of the others' updates that can arrive before the deadline; 1 for all.
         fill, fill_decay, fill_max_age: what replaces a chunk that has not arrived.
-        aggregator, server_lr: as in the configuration.
+        aggregator, server_lr, server_beta1: as in the configuration.
         clip_norm: as in the configuration.
         proximal: mu of the proximal term in the loss.
         plain_lr: learning rate of plain SGD instead of the task's optimizer; 0 for the latter.
@@ -98,6 +98,7 @@ class Condition:
     patient: bool = False
     overlap: bool = False
     server_lr: float = 0.01
+    server_beta1: float = 0.9
     clip_norm: float = 0.0
     proximal: float = 0.0
     plain_lr: float = 0.0
@@ -342,7 +343,9 @@ def _genesis(condition: Condition, layout: Layout, start: Arrays) -> Genesis:
 
 def _aggregation(condition: Condition) -> AggregationTerms:
     byzantine = max(1, round(condition.attackers * condition.peers))
-    return AggregationTerms(byzantine=byzantine, server_lr=condition.server_lr)
+    return AggregationTerms(
+        byzantine=byzantine, server_lr=condition.server_lr, server_beta1=condition.server_beta1
+    )
 
 
 def _aggregator(condition: Condition) -> Aggregator:

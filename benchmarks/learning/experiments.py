@@ -82,6 +82,7 @@ FILLS = (
 CLEAN = Condition(rounds=10, scheme="iid")
 PLAIN_CHUNKS = Condition(rounds=15, chunks=9)  # of 8 KiB, the default for such a small model
 ONE_SLOW = Condition(rounds=15, slow=0.2, patient=True)
+TEXT = Condition(task="text")
 WAITING = Condition(rounds=15, patient=True)
 DRIFTING = Condition(rounds=15, scheme="dirichlet(0.1)", plain_lr=0.05)
 """Uses plain SGD with a learning rate of 0.05: with 0.1, SCAFFOLD diverged after seven rounds on
@@ -189,6 +190,16 @@ EXPERIMENTS = {
         ],
         varied=("aggregator", "proximal", "server_lr"),
         baseline=DRIFTING,
+    ),
+    "nesterov": Experiment(
+        what="an outer step with Nesterov momentum, for a small Transformer",
+        conditions=[
+            TEXT,
+            replace(TEXT, aggregator="nesterov", server_lr=1.0, server_beta1=0.5),
+            replace(TEXT, aggregator="nesterov", server_lr=0.7, server_beta1=0.9),
+        ],
+        varied=("aggregator", "server_lr", "server_beta1"),
+        baseline=TEXT,
     ),
     "settings": Experiment(
         what="every codec, fill and aggregator, for a ResNet-18 and a small Transformer",

@@ -129,6 +129,8 @@ def iterate_keys(kind: type[Any], prefix: str = "") -> Iterator[tuple[str, Field
     """Yield the dotted name, field and type of every key in a section, in order."""
     hints = get_type_hints(kind)
     for item in fields(kind):
+        if item.name.startswith("_"):
+            continue
         hint = hints[item.name]
         if is_dataclass(hint):
             yield from iterate_keys(cast("type[Any]", hint), f"{prefix}{item.name}.")
@@ -201,8 +203,8 @@ class FederateSection:
     aggregator: str = shared_key(
         "fedavg",
         "how updates become one model: `fedavg`, `fedprox`, `scaffold`, `fedmedian`, "
-        "`trimmed_mean`, `krum`, `multi_krum`, `fedadam`, `fedyogi`, `fedadagrad`, or one that the "
-        "program registered",
+        "`trimmed_mean`, `krum`, `multi_krum`, `fedadam`, `fedyogi`, `fedadagrad`, `nesterov`, or "
+        "one that the program registered",
         "best if you trust all members; docs/how-to/aggregators.md has the others",
         Bounds(1, 64),
         normalize=_aggregator,
@@ -229,16 +231,19 @@ class FederateSection:
     )
     server_lr: float = shared_key(
         0.01,
-        "learning rate of `fedadam`, `fedyogi` and `fedadagrad`",
+        "learning rate of `fedadam`, `fedyogi`, `fedadagrad` and `nesterov`, whose default is 1",
         "about how far a weight moves in a round; tune it",
         Bounds(above=0, most=100),
     )
     server_beta1: float = shared_key(
-        0.9, "their first moment's decay rate", "that of the paper", Bounds(0, 0.9999)
+        0.9,
+        "their first moment's decay rate: the momentum of `nesterov`, whose default is 0.5",
+        "that of the paper",
+        Bounds(0, 0.9999),
     )
     server_beta2: float = shared_key(
         0.99,
-        "their second moment's decay rate; not for `fedadagrad`",
+        "their second moment's decay rate; not for `fedadagrad` and `nesterov`",
         "that of the paper",
         Bounds(0, 0.9999),
     )

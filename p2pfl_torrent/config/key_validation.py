@@ -48,7 +48,7 @@ def _check_section(root: type[Any], kind: type[Any], data: object, prefix: str) 
     result: dict[str, Any] = {}
     for name, value in data.items():
         path = f"{prefix}{name}"
-        if name not in hints:
+        if name not in hints or name.startswith("_"):
             raise ConfigError(_unknown_key(root, path))
         if is_dataclass(hints[name]):
             value = _check_section(root, cast("type[Any]", hints[name]), value, f"{path}.")

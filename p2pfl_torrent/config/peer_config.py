@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
@@ -32,6 +32,7 @@ from p2pfl_torrent.config.config_schema import (
 )
 from p2pfl_torrent.config.key_validation import check_keys, merge_keys, readable_error
 from p2pfl_torrent.config.metric_settings import check_metrics, metric_terms
+from p2pfl_torrent.config.open_keys import Origin, aggregator_defaults, as_given, fill, given_in
 from p2pfl_torrent.config.privacy_settings import (
     check_privacy,
     privacy_terms,
@@ -62,6 +63,8 @@ OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
 """Names a YAML file whose keys replace those of every configuration; ``p2pfl-torrent run`` sets it
 for each copy of a program."""
 
+SMALL_OUTER_RATE = 0.1  # with less, even a momentum of 0.9 moves a model less than averaging does
+
 
 @dataclass(frozen=True, slots=True)
 class PeerConfig:
@@ -78,6 +81,7 @@ class PeerConfig:
     metrics: MetricsSection = section(MetricsSection)
     task: TaskSection = section(TaskSection)
     privacy: PrivacySection = section(PrivacySection)
+    _origin: Origin = field(default=Origin(), compare=False, repr=False, kw_only=True)
 
     @classmethod
     def load(cls, path: str | Path, *others: str | Path) -> PeerConfig:
@@ -106,7 +110,9 @@ class PeerConfig:
         if overrides := os.environ.get(OVERRIDES_VARIABLE):
             replacing = check_keys(cls, read_yaml(Path(overrides)))
             data = merge_keys(cls, check_keys(cls, data), replacing)
-        return _convert(cls, data)[1].validated()
+        plain, config = _convert(cls, data)
+        config = replace(config, _origin=given_in(plain))
+        return fill(config, aggregator_defaults(config.federate.aggregator)).validated()
 
     def with_values(self, **values: object) -> PeerConfig:
         """Return a copy with other values; keys are written ``section__key`` (two underscores).
@@ -114,7 +120,7 @@ class PeerConfig:
         Raises:
             ConfigError: as ``from_mapping``.
         """
-        data = self.to_mapping()
+        data = as_given(self, self.to_mapping())
         for name, value in values.items():
             *groups, inner = name.split("__")
             mapping = data
@@ -134,11 +140,15 @@ class PeerConfig:
         Raises:
             ConfigError: as ``from_mapping``.
         """
-        return self.from_mapping(asdict(self))
+        data = asdict(self)
+        del data["_origin"]
+        return self.from_mapping(as_given(self, data))
 
     def to_mapping(self) -> dict[str, Any]:
         """Return nested dictionaries, which ``from_mapping`` reads."""
-        return cast("dict[str, Any]", msgspec.to_builtins(self, str_keys=False))
+        data = cast("dict[str, Any]", msgspec.to_builtins(self, str_keys=False))
+        data.pop("_origin", None)
+        return data
 
     def to_yaml(self) -> str:
         """Return YAML text, which ``load`` reads."""
@@ -444,7 +454,8 @@ def learning_warnings(config: PeerConfig) -> Iterator[str]:
             "round, so a model that still changes much can fall behind plain averaging. Raise "
             "chunk.topk_share, or choose int8 with chunk.delta."
         )
-    if make_aggregator(federate.aggregator).optimizer is not None:
+    optimizer = make_aggregator(federate.aggregator).optimizer
+    if optimizer is not None and (optimizer.is_adaptive or federate.server_lr < SMALL_OUTER_RATE):
         yield (
             f"federate.aggregator: {federate.aggregator} makes small steps with "
             f"federate.server_lr: {federate.server_lr:g}, so a model can fall behind plain "

@@ -57,7 +57,8 @@ class Stage:
 _LATE_UPDATES = (
     "federate.max_staleness bittorrent.fill bittorrent.fill_decay bittorrent.fill_max_age"
 )
-_SERVER = "federate.server_lr federate.server_beta1 federate.server_beta2 federate.server_tau"
+_SERVER = ("federate.server_lr", "federate.server_beta1")
+_ADAPTIVE = ("federate.server_beta2", "federate.server_tau")
 
 READ_BY = {
     "federate.fragment_share": "federate.mode: fragment",
@@ -69,7 +70,8 @@ READ_BY = {
     "chunk.topk_share": "chunk.compression: topk",
     "federate.trim_share": "federate.aggregator: trimmed_mean",
     "federate.byzantine": "federate.aggregator: krum or multi_krum",
-    **dict.fromkeys(_SERVER.split(), "a server optimizer as federate.aggregator"),
+    **dict.fromkeys(_SERVER, "a server optimizer as federate.aggregator"),
+    **dict.fromkeys(_ADAPTIVE, "an adaptive server optimizer, such as fedadam"),
     "federate.secure_absent": "federate.secure_sums",
     "federate.secure_range": "federate.secure_sums, and no privacy.clip_norm",
     "privacy.conspirators": "federate.secure_sums and privacy.clip_norm",

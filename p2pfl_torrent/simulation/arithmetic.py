@@ -281,8 +281,11 @@ class Arithmetic:
         optimizer, before = self._plan.aggregator.optimizer, self._values(start, chunk)
         if optimizer is None or mean is None:
             return {"": before if mean is None else mean}
-        assert optimizer.kind == "fedadam"
         change, (b1, b2) = mean - before, (optimizer.beta1, optimizer.beta2)
+        if optimizer.kind == "nesterov":
+            m = b1 * self._values(start, chunk, ":m") + change
+            return {"": before + optimizer.learning_rate * (change + b1 * m), ":m": m}
+        assert optimizer.kind == "fedadam"
         m = b1 * self._values(start, chunk, ":m") + (1 - b1) * change
         v = b2 * self._values(start, chunk, ":v") + (1 - b2) * change**2
         step = optimizer.learning_rate * m / (np.sqrt(v) + optimizer.tau)

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from importlib.util import find_spec
-from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.open_keys import Settings as Settings
+from p2pfl_torrent.config.open_keys import aggregator_defaults, with_settings
 from p2pfl_torrent.config.stages import check_stages
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS, MIN_SUM_MEMBERS
-
-Settings = Mapping[str, Any]
-"""Values by the dotted name of their key."""
 
 _NOISE = {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
 _REDUCE = {"federate.mode": "reduce"}
@@ -35,7 +33,7 @@ _CHOICES: Sequence[Sequence[Settings]] = (
     [{}, {}, {}, _NOISE],
     [
         {"federate.aggregator": name}
-        for name in ("fedavg", "fedavg", "fedadam", "scaffold", "fedmedian")
+        for name in ("fedavg", "fedavg", "fedadam", "nesterov", "scaffold", "fedmedian")
     ],
     [{}, *({"bittorrent.fill": name} for name in ("recycle", "renormalise", "round_start"))],
 )
@@ -47,10 +45,8 @@ def configure(settings: Settings) -> PeerConfig:
 
     Other checks are left out, because simulated peers have no real ids or addresses.
     """
-    config = PeerConfig()
-    for path, value in settings.items():
-        name, key = path.split(".")
-        config = replace(config, **{name: replace(getattr(config, name), **{key: value})})
+    defaults = aggregator_defaults(settings.get("federate.aggregator", ""))
+    config = with_settings(PeerConfig(), {**defaults, **settings})
     if MODES[config.federate.mode].needs_direct_links and config.topology.type != "groups":
         config = replace(config, topology=replace(config.topology, type="full"))
     check_stages(config, make_aggregator(config.federate.aggregator))

@@ -187,8 +187,13 @@ BUGS = (
             right(layout, chunk, slices and [1.1 * each for each in slices], start),
         {**REDUCE, "chunk.compression": "int8"}),
     Bug("step: the first moment is forgotten", "calm", 0, (ServerOptimizer, "step"),
-        lambda right: lambda self, start, mean, m, *rest: right(self, start, mean, 0 * m, *rest),
+        lambda right: lambda self, start, mean, moments, largest:
+            right(self, start, mean, [0 * moments[0], *moments[1:]], largest),
         {"federate.aggregator": "fedadam"}),
+    Bug("step: the momentum does not look ahead", "calm", 0, (ServerOptimizer, "step"),
+        lambda right: lambda self, start, mean, moments, largest:
+            0 * right(self, start, mean, moments, largest) + start + moments[0],
+        {"federate.aggregator": "nesterov"}),
     Bug("carry over: a change that has counted is kept", "calm", 0, (carry_over, "counted_chunks"),
         lambda right: lambda context, round, close: (), REDUCE),
     Bug("carry over: a change that has not counted is dropped", "slow", 0,

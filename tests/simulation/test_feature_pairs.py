@@ -29,6 +29,7 @@ FEATURES = {
     "median": {"federate.aggregator": "fedmedian"},
     "krum": {"federate.aggregator": "krum"},
     "fedadam": {"federate.aggregator": "fedadam"},
+    "nesterov": {"federate.aggregator": "nesterov"},
     "clip": {"federate.clip_norm": 1.0},
     "importance": {"federate.importance_weighting": True},
     "noise": {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05},
@@ -58,7 +59,7 @@ ACCEPTED = [name for name, case in CASES.items() if isinstance(case, Case)]
 def test_few_pairs_are_refused_and_each_with_its_reason():
     refused = [str(case) for case in CASES.values() if isinstance(case, ConfigError)]
 
-    assert (len(CASES), len(refused)) == (193, 30)
+    assert (len(CASES), len(refused)) == (210, 32)
     assert all(" needs " in reason and "change one of them" in reason for reason in refused)
 
 

@@ -5,9 +5,9 @@ docs/how-to/aggregators.md has an example.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 import numpy as np
@@ -23,7 +23,7 @@ from p2pfl_torrent.core.model.robust_rules import (
     trimmed_mean,
     weighted_row_mean,
 )
-from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer, with_moments
+from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, with_moments
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec
 from p2pfl_torrent.core.peers import PeerId
 
@@ -43,8 +43,8 @@ class AggregationTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         importance_weighting: whether a chunk's weight grows with its rank in its owner's update.
         trim_share: share of the updates that ``trimmed_mean`` leaves out on each side.
         byzantine: number of dishonest owners that Krum expects; f in Blanchard et al. 2017.
-        server_lr, server_beta1, server_beta2, server_tau: settings of ``fedadam``, ``fedyogi`` and
-            ``fedadagrad``, as the keys of the same names in ``federate``.
+        server_lr, server_beta1, server_beta2, server_tau: settings of the server optimizers, as the
+            keys of the same names in ``federate``.
     """
 
     importance_weighting: bool = False
@@ -119,7 +119,7 @@ class Aggregator:
 
     def state_spec(self, update: ModelSpec) -> ModelSpec:
         """Return the tensors of a round's start: ``update_spec`` and an optimizer's moments."""
-        return update if self.optimizer is None else with_moments(update)
+        return update if self.optimizer is None else with_moments(update, self.optimizer)
 
     def first_state(self, update: ModelSpec, weights: Arrays) -> dict[str, Array]:
         """Return the state that a run starts from: these weights, and zeros for all else."""
@@ -182,7 +182,7 @@ def _krum(name: str, believed: int | None) -> Factory:
     return make
 
 
-def _adaptive(kind: Literal["fedadam", "fedyogi", "fedadagrad"]) -> Factory:
+def _stepping(kind: Kind) -> Factory:
     def make(terms: AggregationTerms) -> Aggregator:
         optimizer = ServerOptimizer(
             kind, terms.server_lr, terms.server_beta1, terms.server_beta2, terms.server_tau
@@ -201,9 +201,10 @@ _factories: dict[str, Factory] = {
     "trimmed_mean": _trimmed,
     "krum": _krum("krum", 1),
     "multi_krum": _krum("multi_krum", None),
-    "fedadam": _adaptive("fedadam"),
-    "fedyogi": _adaptive("fedyogi"),
-    "fedadagrad": _adaptive("fedadagrad"),
+    "fedadam": _stepping("fedadam"),
+    "fedyogi": _stepping("fedyogi"),
+    "fedadagrad": _stepping("fedadagrad"),
+    "nesterov": _stepping("nesterov"),
 }
 
 
@@ -212,7 +213,14 @@ _terms_read: dict[str, tuple[str, ...]] = {
     "trimmed_mean": ("trim_share",),
     **dict.fromkeys(("krum", "multi_krum"), ("byzantine",)),
     **dict.fromkeys(("fedadam", "fedyogi", "fedadagrad"), _SERVER_TERMS),
+    "nesterov": ("server_lr", "server_beta1"),
 }
+
+
+def defaults_of(name: str) -> Mapping[str, float]:
+    """Return the fields of `AggregationTerms` for which an aggregator has defaults of its own."""
+    # DiLoCo's 0.7 and 0.9 overshoot in runs of a few dozen rounds.
+    return {"server_lr": 1.0, "server_beta1": 0.5} if name == "nesterov" else {}
 
 
 def terms_read_by(name: str) -> tuple[str, ...]:

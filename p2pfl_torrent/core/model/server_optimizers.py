@@ -1,4 +1,4 @@
-"""Adaptive server optimizers, which treat a round's average change of the model as a gradient.
+"""Server optimizers, which treat a round's average change of the model as a gradient.
 
 Reddi et al. 2021 (Adaptive Federated Optimization, algorithm 2), with the weights x at the start of
 the round and the weighted mean a of the updates:
@@ -9,6 +9,10 @@ the round and the weighted mean a of the updates:
 
 v is clipped to the largest value of its dtype, and d to the square root of that. So m and v stay in
 proportion, and later steps keep the algorithm's bounds even after an extreme change.
+
+Nesterov momentum, the outer step of DiLoCo (Douillard et al. 2023), has no v:
+
+    m' = b1 m + d;  x' = x + lr (d + b1 m')
 
 The moments m and v belong to the state that a round starts from: checkpoints contain them, the
 state's hash covers them, and a peer that downloads the state gets them too.
@@ -37,6 +41,7 @@ from p2pfl_torrent.core.model.tiles import TILE, as_floats, is_mean_of, write_ro
 MOMENT_SUFFIXES = (":m", ":v")  # follow a tensor's name in the names of its moments
 LARGEST = 2.0**128 - 2.0**120  # of bfloat16; also used for float32, which reaches slightly further
 Vector = npt.NDArray[np.float64]
+Kind = Literal["fedadam", "fedyogi", "fedadagrad", "nesterov"]
 
 SliceWriter = Callable[[TensorSlice, Array], object]
 """Takes the new values of one slice. The array is reused after the call."""
@@ -44,24 +49,40 @@ SliceWriter = Callable[[TensorSlice, Array], object]
 
 @dataclass(frozen=True, slots=True)
 class ServerOptimizer:
-    """One of the three optimizers with its settings, whose ranges the configuration checks."""
+    """An optimizer with its settings, whose ranges the configuration checks."""
 
-    kind: Literal["fedadam", "fedyogi", "fedadagrad"]
+    kind: Kind
     learning_rate: float
     beta1: float
     beta2: float
     tau: float
 
-    def step(self, start: Vector, mean: Vector, m: Vector, v: Vector, largest: float) -> Vector:
-        """Return the new weights, and updates ``m`` and ``v`` in place.
+    @property
+    def is_adaptive(self) -> bool:
+        """Whether it divides each step by the root of a second moment."""
+        return self.kind != "nesterov"
+
+    @property
+    def suffixes(self) -> tuple[str, ...]:
+        """Those of ``MOMENT_SUFFIXES`` whose moments it keeps."""
+        return MOMENT_SUFFIXES if self.is_adaptive else MOMENT_SUFFIXES[:1]
+
+    def step(
+        self, start: Vector, mean: Vector, moments: Sequence[Vector], largest: float
+    ) -> Vector:
+        """Return the new weights, and update the moments in place.
 
         Args:
             largest: the largest value that a moment can have.
         """
         bound = math.sqrt(largest)
         change = np.clip(mean - start, -bound, bound)
-        square = np.minimum(change * change, largest)
+        m = moments[0]
         m *= self.beta1
+        if not self.is_adaptive:
+            m += change
+            return start + self.learning_rate * (change + self.beta1 * m)
+        v, square = moments[1], np.minimum(change * change, largest)
         m += (1.0 - self.beta1) * change
         if self.kind == "fedadagrad":
             v += square
@@ -94,7 +115,7 @@ class Step:
         self._optimizer = optimizer
         self._start = start
         self._is_unchanged = functools.cache(is_unchanged)
-        state = layout.spec if optimizer is None else with_moments(layout.spec)
+        state = layout.spec if optimizer is None else with_moments(layout.spec, optimizer)
         self._indices = {tensor.name: index for index, tensor in enumerate(state.tensors)}
 
     def keep(self, chunk: ChunkLayout, own: Sequence[Array] | None, write: SliceWriter) -> None:
@@ -119,12 +140,12 @@ class Step:
                     moments = step_slice(self._optimizer, dtype, before, mean, moments, values)
             self._write(part, values, moments, write)
 
-    def _moments(self, part: TensorSlice) -> tuple[Array, Array] | None:
+    def _moments(self, part: TensorSlice) -> Sequence[Array] | None:
         tensor = self._layout.spec.tensors[part.tensor]
         if self._optimizer is None or not self._layout.spec.is_trained(tensor):
             return None
-        m, v = (slice_of(np.asarray(self._start[tensor.name + s]), part) for s in MOMENT_SUFFIXES)
-        return m, v
+        names = (tensor.name + suffix for suffix in self._optimizer.suffixes)
+        return [slice_of(np.asarray(self._start[name]), part) for name in names]
 
     def _write(
         self, part: TensorSlice, values: Array, moments: Sequence[Array] | None, write: SliceWriter
@@ -135,15 +156,15 @@ class Step:
         write(part, values)
 
 
-def with_moments(spec: ModelSpec) -> ModelSpec:
+def with_moments(spec: ModelSpec, optimizer: ServerOptimizer) -> ModelSpec:
     """Return the spec of a model and its moments, which follow all its tensors.
 
-    Each trained tensor has ``name:m`` and ``name:v``, in float64 for an F64 tensor and float32 for
-    others. Tensors that are not trained have none: they take the plain mean.
+    Each trained tensor has ``name:m`` and, with an adaptive optimizer, ``name:v``, in float64 for
+    an F64 tensor and float32 for others. Tensors that are not trained take the plain mean.
     """
     moments = tuple(
         TensorSpec(tensor.name + suffix, _moment_dtype(tensor.dtype), tensor.shape)
-        for suffix in MOMENT_SUFFIXES
+        for suffix in optimizer.suffixes
         for tensor in spec.tensors
         if spec.is_trained(tensor)
     )
@@ -155,9 +176,9 @@ def step_slice(
     dtype: str,
     start: Array,
     mean: Array,
-    moments: tuple[Array, Array],
+    moments: Sequence[Array],
     out: Array,
-) -> tuple[Array, Array]:
+) -> Sequence[Array]:
     """Write the new weights of a slice of floats to ``out``, and return its new moments.
 
     Weights that are too large for their dtype become its largest value.
@@ -166,24 +187,25 @@ def step_slice(
         start: the slice at the start of the round.
         mean: the mean of the updates, in ``dtype`` or as float32, which keeps small changes that a
             half-precision dtype would round away.
-        moments: m and v at the start of the round; they are not changed.
+        moments: those at the start of the round; they are not changed.
         out: may be ``mean``.
     """
-    first, second = (np.array(moment, order="C") for moment in moments)
+    new_moments = [np.array(moment, order="C") for moment in moments]
     start_values, mean_values, flat = start.reshape(-1), mean.reshape(-1), out.reshape(-1)
     mean_dtype = "F32" if mean.dtype == np.float32 else dtype
-    flat_m, flat_v = first.reshape(-1), second.reshape(-1)
+    flat_moments = [moment.reshape(-1) for moment in new_moments]
     largest = _largest(_moment_dtype(dtype))
     for begin in range(0, flat.size, TILE):
         tile = slice(begin, begin + TILE)
         x = as_floats(dtype, start_values[tile]).astype(np.float64)
         a = as_floats(mean_dtype, mean_values[tile]).astype(np.float64)
-        m, v = flat_m[tile].astype(np.float64), flat_v[tile].astype(np.float64)
+        wide = [moment[tile].astype(np.float64) for moment in flat_moments]
         with np.errstate(over="ignore"):
-            new_values = optimizer.step(x, a, m, v, largest)
-        flat_m[tile], flat_v[tile] = m, v
+            new_values = optimizer.step(x, a, wide, largest)
+        for moment, values in zip(flat_moments, wide, strict=True):
+            moment[tile] = values
         write_rounded(flat[tile], np.clip(new_values, -_largest(dtype), _largest(dtype)))
-    return first, second
+    return new_moments
 
 
 def _largest(dtype: str) -> float:

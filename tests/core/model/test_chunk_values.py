@@ -37,7 +37,7 @@ from tests.core.small_registries import WORLD, make_registry, update
 FLOATS = ["F64", "F32", "F16", "BF16"]
 RULES = [
     *("fedavg", "fedprox", "fedmedian", "trimmed_mean", "krum", "multi_krum"),
-    *("fedadam", "fedyogi", "fedadagrad"),
+    *("fedadam", "fedyogi", "fedadagrad", "nesterov"),
 ]
 MANIFESTS = [update(round, owner) for owner in "abcd" for round in (1, 2)]
 FILES = {

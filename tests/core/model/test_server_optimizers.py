@@ -1,13 +1,15 @@
-"""Adaptive server optimizers compared with the paper's formulas, with missing chunks."""
+"""Server optimizers compared with the papers' formulas, with missing chunks."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -110,7 +112,19 @@ def test_missing_chunk_keeps_its_weights_and_moments(kind: str) -> None:
     assert all(same_bits(again[name], state[name]) for name in state)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+def test_nesterov_steps_as_torch_does_and_keeps_one_moment() -> None:
+    state = make_aggregator("nesterov", TERMS).first_state(SPEC, made(1))
+    weight = torch.tensor(state["w"], requires_grad=True)
+    outer = torch.optim.SGD([weight], lr=0.1, momentum=0.8, nesterov=True)
+    for seed in range(2, 6):
+        state = one_round("nesterov", state, [made(seed)], [[True] * len(LAYOUT.chunks)])
+        weight.grad = weight.detach() - torch.tensor(made(seed)["w"])
+        outer.step()
+        np.testing.assert_allclose(state["w"].astype(np.float64), weight.detach(), atol=1e-6)
+    assert list(state) == ["w", "n", "w:m"]
+
+
+@pytest.mark.parametrize("kind", [*KINDS, "nesterov"])
 def test_extreme_update_leaves_finite_moments(kind: str) -> None:
     absurd = made(2)
     absurd["w"] = np.full((8, 2), np.finfo(np.float32).max, np.float32)
@@ -129,7 +143,7 @@ def test_steps_stay_bounded_after_an_extreme_mean(
     optimizer = ServerOptimizer(kind, rate, beta1, 0.99, 1e-3)
     of = np.float64 if dtype == "F64" else np.float32
     w: Array = np.array([1.0, -1.0], of)
-    moments: tuple[Array, Array] = (np.zeros(2, of), np.zeros(2, of))
+    moments: Sequence[Array] = (np.zeros(2, of), np.zeros(2, of))
     largest = np.finfo(of).max
     for number in range(10):
         mean = np.array([-largest, largest] if number == 0 else [0.5, -0.5], of)

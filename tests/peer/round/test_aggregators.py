@@ -55,7 +55,7 @@ async def test_the_report_counts_chunks_without_merged_updates() -> None:
         assert report.untouched == report.owners[0].total > 1
 
 
-@pytest.mark.parametrize("name", ["fedadam", "fedyogi", "fedadagrad"])
+@pytest.mark.parametrize("name", ["fedadam", "fedyogi", "fedadagrad", "nesterov"])
 async def test_all_peers_have_the_same_optimizer_state(name: str, tmp_path: Path) -> None:
     async with swarm(3, state_dirs=tmp_path, federate={"aggregator": name}) as members:
         await all_done(members)
@@ -65,4 +65,4 @@ async def test_all_peers_have_the_same_optimizer_state(name: str, tmp_path: Path
     files = [tmp_path / str(k) / "checkpoints" / "round-2.safetensors" for k in (1, 2, 3)]
     assert len({file.read_bytes() for file in files}) == 1
     weights = 4 * sum(weight.numel() for weight in members[0].model.parameters())
-    assert files[0].stat().st_size > 3 * weights
+    assert files[0].stat().st_size > (2 if name == "nesterov" else 3) * weights
