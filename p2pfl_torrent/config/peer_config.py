@@ -55,6 +55,7 @@ from p2pfl_torrent.core.model.chunking import MIN_CHUNK_BYTES, Layout, cut_model
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
+from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.reduce.committees import chunks_to_share_out
 from p2pfl_torrent.core.routes import MODES
@@ -326,11 +327,12 @@ class PeerConfig:
 
     def with_stages(self, cut: Layout) -> Layout:
         """Return a layout with the files that the configured stages write."""
+        compression, aggregator = self._compression(), make_aggregator(self.federate.aggregator)
         layout = replace(
             cut,
-            compression=self._compression(),
+            compression=compression,
             is_masked=self.federate.secure_sums,
-            has_wide_means=make_aggregator(self.federate.aggregator).optimizer is not None,
+            has_wide_means=needs_wide_means(compression, aggregator.optimizer),
         )
         for chunk in layout.chunks:
             layout.file_bounds(chunk.index)  # raises early if a tensor's name cannot be used

@@ -139,7 +139,10 @@ def _protect(config: PeerConfig) -> Iterator[Stage]:
 
 def _encode(config: PeerConfig) -> Iterator[Stage]:
     chunk, codec = config.chunk, CODECS[config.chunk.compression]
-    needs = {Need.COMMON_MODEL: codec.needs_base, Need.READABLE_VALUES: not codec.is_exact}
+    needs = {
+        Need.COMMON_MODEL: codec.needs_base or codec.keeps_rounding,
+        Need.READABLE_VALUES: not codec.is_exact,
+    }
     yield Stage(f"chunk.compression: {codec.name}", needs, reads=codec.reads)
     if chunk.delta:  # a masked update is a change in any case
         yield Stage("chunk.delta", {Need.COMMON_MODEL: True})

@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pfl_torrent.core.errors import P2PFLError, quoted
 from p2pfl_torrent.core.model.chunking import safetensors_header
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
-from p2pfl_torrent.core.model.server_optimizers import MOMENT_SUFFIXES
+from p2pfl_torrent.core.model.server_optimizers import STATE_SUFFIXES
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, array_bytes
 from p2pfl_torrent.core.shared_metrics import (
     BEST_ROUND,
@@ -108,7 +108,7 @@ def _best_round(terms: MetricTerms | None, last: int, state: Arrays, kept: Colle
 def _by_exported_name(spec: ModelSpec, prefix: str, *, is_adapter: bool) -> dict[str, TensorSpec]:
     """Return the model's tensors under all their names, without the swarm's own state."""
     tensors = {tensor.name: tensor for tensor in spec.tensors}
-    added = {name + suffix for name in tensors for suffix in (CONTROL_SUFFIX, *MOMENT_SUFFIXES)}
+    added = {name + suffix for name in tensors for suffix in (CONTROL_SUFFIX, *STATE_SUFFIXES)}
     added |= {MEANS, BEST_VALUE, BEST_ROUND}
     tensors |= {alias: tensors[name] for alias, name in spec.aliases}
     prefix = f"{prefix.removesuffix('.')}." if prefix else ""

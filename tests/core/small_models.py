@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.chunk_values import BaseLookup, ChunkReader
 from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
+from p2pfl_torrent.core.model.server_optimizers import state_spec
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, TensorSpec
 
 names = st.text(st.characters(codec="utf-8"), min_size=1, max_size=12).filter(
@@ -56,7 +57,7 @@ def merge_plan(
     plan: AggregationPlan, read: ChunkReader, start: Arrays, bases: BaseLookup = lambda _: None
 ) -> tuple[dict[str, Array], AggregateResult]:
     """Carry out a plan. Returns the merged tensors, and which chunks were not merged."""
-    tensors = plan.aggregator.state_spec(plan.layout.spec).tensors
+    tensors = state_spec(plan.layout, plan.aggregator.optimizer).tensors
     merged = {name: np.empty_like(array) for name, array in start.items()}
 
     def write(part: TensorSlice, rows: Array) -> None:

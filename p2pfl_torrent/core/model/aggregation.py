@@ -33,7 +33,7 @@ from p2pfl_torrent.core.model.chunk_values import (
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.clipping import clip_changes
 from p2pfl_torrent.core.model.robust_rules import UpdateDistances
-from p2pfl_torrent.core.model.server_optimizers import SliceWriter, Step
+from p2pfl_torrent.core.model.server_optimizers import SliceWriter, Step, needs_wide_means
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array, Arrays
 from p2pfl_torrent.core.model.tiles import as_floats, is_mean_of, write_rounded
 from p2pfl_torrent.core.transfer.manifest import UpdateId
@@ -109,8 +109,8 @@ class AggregationPlan:
         Args:
             read: returns a chunk's file.
             start: the weights at the start of the round.
-            write_slice: called once for each slice of the model, in exchange order. With a server
-                optimizer it also gets the slices of the moments (``Aggregator.state_spec``), which
+            write_slice: called once for each slice of the model, in exchange order. It also gets
+                the slices of moments and remainders (``server_optimizers.state_spec``), which
                 ``start`` must hold too; chunks that are not merged keep theirs.
             bases: returns the model that an update was trained from. That of a compressed or
                 recycled update must be known.
@@ -164,7 +164,8 @@ class Combiner:
         for chunk_sources in plan.sources.values():
             _check_sources(chunk_sources)
         layout = plan.layout
-        if plan.aggregator.optimizer is not None and not layout.has_wide_means:
+        is_wide = needs_wide_means(layout.compression, plan.aggregator.optimizer)
+        if is_wide and not layout.has_wide_means:
             layout = replace(layout, has_wide_means=True)
         self._plan = plan
         self._layout = layout.averages if plan.has_averages else layout

@@ -23,8 +23,13 @@ from p2pfl_torrent.core.model.robust_rules import (
     trimmed_mean,
     weighted_row_mean,
 )
-from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, with_moments
-from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec
+from p2pfl_torrent.core.model.server_optimizers import (
+    Kind,
+    ServerOptimizer,
+    first_state,
+    with_moments,
+)
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.peers import PeerId
 
 MAX_NAME = 64  # characters of an aggregator's name
@@ -123,12 +128,7 @@ class Aggregator:
 
     def first_state(self, update: ModelSpec, weights: Arrays) -> dict[str, Array]:
         """Return the state that a run starts from: these weights, and zeros for all else."""
-        return {
-            tensor.name: weights[tensor.name]
-            if tensor.name in weights
-            else np.zeros(tensor.shape, NUMPY_DTYPES[tensor.dtype])
-            for tensor in self.state_spec(update).tensors
-        }
+        return first_state(self.state_spec(update), weights)
 
     def of_the_best(self, ranking: Sequence[PeerId], listed: Sequence[_Source]) -> list[_Source]:
         """Return the sources from which to merge a chunk, in canonical order.

@@ -96,7 +96,7 @@ class Layout:
             module are for uncompressed files; those of ``chunk_files`` are for all.
         is_masked: whether the chunks of updates are masked for secure sums. Averages are not.
         has_wide_means: whether means of half-precision parameters are float32, because a server
-            optimizer takes its step from them.
+            optimizer takes its step from them, or the state keeps what rounding loses.
     """
 
     spec: ModelSpec

@@ -79,6 +79,11 @@ class Compression:
         """Whether an owner adds the changes that it did not send to its next update."""
         return CODECS[self.codec].keeps_unsent
 
+    @property
+    def keeps_rounding(self) -> bool:
+        """Whether the common model keeps what rounding to half precision takes from it."""
+        return CODECS[self.codec].keeps_rounding
+
     def for_averages(self) -> Compression:
         """Return the compression of averages in the mode ``reduce``.
 

@@ -22,15 +22,23 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, TensorSlice, slice_of
+from p2pfl_torrent.core.model.compression import Compression
+from p2pfl_torrent.core.model.remainders import (
+    REMAINDER_SUFFIX,
+    remainders_of,
+    round_with_remainder,
+)
 from p2pfl_torrent.core.model.tensors import (
+    NUMPY_DTYPES,
     Array,
     Arrays,
     ModelSpec,
@@ -39,6 +47,7 @@ from p2pfl_torrent.core.model.tensors import (
 from p2pfl_torrent.core.model.tiles import TILE, as_floats, is_mean_of, write_rounded
 
 MOMENT_SUFFIXES = (":m", ":v")  # follow a tensor's name in the names of its moments
+STATE_SUFFIXES = (*MOMENT_SUFFIXES, REMAINDER_SUFFIX)
 LARGEST = 2.0**128 - 2.0**120  # of bfloat16; also used for float32, which reaches slightly further
 Vector = npt.NDArray[np.float64]
 Kind = Literal["fedadam", "fedyogi", "fedadagrad", "nesterov"]
@@ -115,45 +124,77 @@ class Step:
         self._optimizer = optimizer
         self._start = start
         self._is_unchanged = functools.cache(is_unchanged)
-        state = layout.spec if optimizer is None else with_moments(layout.spec, optimizer)
+        state = state_spec(layout, optimizer)
         self._indices = {tensor.name: index for index, tensor in enumerate(state.tensors)}
 
     def keep(self, chunk: ChunkLayout, own: Sequence[Array] | None, write: SliceWriter) -> None:
         """Write a chunk that has no average: these values, or else those of the start."""
         slices = own or self._layout.slices(self._start, chunk.index)
         for part, values in zip(chunk.slices, slices, strict=True):
-            self._write(part, values, self._moments(part), write)
+            self._write(part, values, self._beside(part), write)
 
     def take(self, chunk: ChunkLayout, means: Sequence[Array], write: SliceWriter) -> None:
         """Write a chunk after a step towards its combined values."""
         for part, values in zip(chunk.slices, means, strict=True):
-            moments = self._moments(part)
-            if moments is not None and self._optimizer is not None:
-                before, mean = self._layout.rows(self._start, part), values
-                if is_mean_of(before, mean) and self._is_unchanged(part.tensor):
-                    values = before
-                else:
-                    dtype, values = (
-                        self._layout.spec.tensors[part.tensor].dtype,
-                        np.empty_like(before),
-                    )
-                    moments = step_slice(self._optimizer, dtype, before, mean, moments, values)
-            self._write(part, values, moments, write)
+            self._write(part, *self._stepped(part, values), write)
 
-    def _moments(self, part: TensorSlice) -> Sequence[Array] | None:
-        tensor = self._layout.spec.tensors[part.tensor]
-        if self._optimizer is None or not self._layout.spec.is_trained(tensor):
-            return None
-        names = (tensor.name + suffix for suffix in self._optimizer.suffixes)
-        return [slice_of(np.asarray(self._start[name]), part) for name in names]
+    def _stepped(self, part: TensorSlice, mean: Array) -> tuple[Array, dict[str, Array]]:
+        """Return the new weights of a slice, and what the state has beside them."""
+        values, beside = mean, self._beside(part)
+        dtype, optimizer = self._layout.spec.tensors[part.tensor].dtype, self._optimizer
+        remainder = beside.get(REMAINDER_SUFFIX)
+        if beside and optimizer is not None:
+            before = self._layout.rows(self._start, part)
+            if is_mean_of(before, mean) and self._is_unchanged(part.tensor):
+                return before, beside
+            values = np.empty_like(before if remainder is None else remainder)
+            moments = [beside[suffix] for suffix in optimizer.suffixes]
+            stepped = step_slice(optimizer, dtype, before, mean, moments, values)
+            beside.update(zip(optimizer.suffixes, stepped, strict=True))
+        if remainder is not None:
+            values, beside[REMAINDER_SUFFIX] = round_with_remainder(dtype, values, remainder)
+        return values, beside
+
+    def _beside(self, part: TensorSlice) -> dict[str, Array]:
+        """Return a slice's moments and remainder at the start of the round, by their suffix."""
+        tensors = self._layout.spec.tensors
+        name = tensors[part.tensor].name
+        return {
+            suffix: slice_of(np.asarray(self._start[name + suffix]), part)
+            for suffix in STATE_SUFFIXES
+            if self._indices.get(name + suffix, -1) >= len(tensors)
+        }
 
     def _write(
-        self, part: TensorSlice, values: Array, moments: Sequence[Array] | None, write: SliceWriter
+        self, part: TensorSlice, values: Array, beside: Mapping[str, Array], write: SliceWriter
     ) -> None:
         name = self._layout.spec.tensors[part.tensor].name
-        for suffix, moment in zip(MOMENT_SUFFIXES, moments or (), strict=False):
-            write(TensorSlice(self._indices[name + suffix], part.start, part.stop), moment)
+        for suffix, rows in beside.items():
+            write(TensorSlice(self._indices[name + suffix], part.start, part.stop), rows)
         write(part, values)
+
+
+def state_spec(layout: Layout, optimizer: ServerOptimizer | None) -> ModelSpec:
+    """Return the tensors that a round starts from: those of an update, moments and remainders."""
+    spec = layout.spec if optimizer is None else with_moments(layout.spec, optimizer)
+    if not layout.compression.keeps_rounding:
+        return spec
+    return msgspec.structs.replace(spec, tensors=(*spec.tensors, *remainders_of(layout.spec)))
+
+
+def first_state(state: ModelSpec, weights: Arrays) -> dict[str, Array]:
+    """Return the state that a run starts from: these weights, and zeros for all else."""
+    return {
+        tensor.name: weights[tensor.name]
+        if tensor.name in weights
+        else np.zeros(tensor.shape, NUMPY_DTYPES[tensor.dtype])
+        for tensor in state.tensors
+    }
+
+
+def needs_wide_means(compression: Compression, optimizer: ServerOptimizer | None) -> bool:
+    """Return the value of ``Layout.has_wide_means``."""
+    return optimizer is not None or compression.keeps_rounding
 
 
 def with_moments(spec: ModelSpec, optimizer: ServerOptimizer) -> ModelSpec:
@@ -188,7 +229,7 @@ def step_slice(
         mean: the mean of the updates, in ``dtype`` or as float32, which keeps small changes that a
             half-precision dtype would round away.
         moments: those at the start of the round; they are not changed.
-        out: may be ``mean``.
+        out: in ``dtype`` or float32; may be ``mean``.
     """
     new_moments = [np.array(moment, order="C") for moment in moments]
     start_values, mean_values, flat = start.reshape(-1), mean.reshape(-1), out.reshape(-1)

@@ -11,6 +11,7 @@ from p2pfl_torrent.core.genesis import Genesis, Terms
 from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.control_variates import without_controls
+from p2pfl_torrent.core.model.server_optimizers import state_spec
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
 
@@ -24,7 +25,7 @@ class Plan:
     Attributes:
         layout: of updates, with the roles on which the swarm has agreed.
         model: the tensors of an update without control variates.
-        state: the tensors that a round starts from: those of an update, and an optimizer's moments.
+        state: the tensors that a round starts from: those of an update, moments and remainders.
         has_common_model: whether all members have the same model after a round.
         shares_averages: whether members average chunks for each other. An update then counts in
             its own round or not at all.
@@ -64,6 +65,11 @@ class Plan:
         return self.shares_averages and (compression.needs_base or not compression.is_exact)
 
     @property
+    def steps_from_start(self) -> bool:
+        """Whether the same average gives other weights from another start."""
+        return self.state.tensors != self.layout.spec.tensors
+
+    @property
     def serves_bases(self) -> bool:
         """Whether other members may need the weights that an earlier round started from."""
         return (
@@ -71,7 +77,7 @@ class Plan:
             or self.layout.is_masked
             or self.averages_need_start
             or self.terms.rounds.fill == "recycle"
-            or self.aggregator.optimizer is not None
+            or self.steps_from_start
         )
 
     @property
@@ -95,7 +101,7 @@ def make_plan(genesis: Genesis, layout: Layout) -> Plan:
         terms=terms,
         layout=layout,
         model=without_controls(layout.spec) if aggregator.has_controls else layout.spec,
-        state=aggregator.state_spec(layout.spec),
+        state=state_spec(layout, aggregator.optimizer),
         aggregator=aggregator,
         has_common_model=mode.has_common_model,
         shares_averages=mode.has_committees,

@@ -100,7 +100,7 @@ class RoundMerger:
             # Only updates of equal weights can be summed. If members kept their different weights,
             # too few might ever agree again.
             return self._updates_of(close.round)
-        if self._plan.aggregator.optimizer is not None:  # it steps from the start
+        if self._plan.steps_from_start:
             merged = (each.manifest for each in close.contributions)
             return [manifest for manifest in merged if manifest.round == close.round]
         return []

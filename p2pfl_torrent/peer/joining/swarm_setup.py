@@ -12,6 +12,7 @@ from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
+from p2pfl_torrent.core.model.server_optimizers import first_state, state_spec
 from p2pfl_torrent.core.model.tensor_order import reorder_architecture, reorder_spec
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.user_input import normalize_name
@@ -32,7 +33,7 @@ class SwarmSetup:
     Attributes:
         model: the exchanged tensors, in the swarm's order.
         architecture: of the model, in the same order; None if all chunks have the same size.
-        spec: the tensors that a round starts from: the model, and the state of the aggregator.
+        spec: the tensors that a round starts from: the model, and what the swarm keeps beside it.
         layout: how updates are cut into chunks and compressed.
         start: the weights with which this peer would start a new swarm.
         uses_old_rules: whether the swarm was started by a version of this package that
@@ -69,9 +70,9 @@ def make_setup(
     """
     terms, layout = _terms(config, model, architecture, use_old_rules, has_limit)
     aggregator = make_aggregator(config.federate.aggregator)
-    spec = aggregator.state_spec(layout.spec)
+    spec = state_spec(layout, aggregator.optimizer)
     spec.validate()
-    state = aggregator.first_state(layout.spec, weights)
+    state = first_state(spec, weights)
     start = StartWeights(state, model_hash(spec, state))
     return SwarmSetup(terms, model, architecture, spec, layout, start, use_old_rules)
 

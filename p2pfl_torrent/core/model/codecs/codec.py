@@ -79,6 +79,8 @@ class Codec(ABC):
             at most. The simulation checks it.
         needs_base: whether it always encodes changes, also without ``chunk.delta``.
         keeps_unsent: whether an owner adds what was left out to its next update.
+        keeps_rounding: whether the state keeps what rounding to half precision takes from the
+            common model, see ``remainders``.
         for_averages: the codec of averages in the mode ``reduce``; None for this one.
         reads: the keys of the configuration that only it reads.
     """
@@ -88,6 +90,7 @@ class Codec(ABC):
     largest_error: ClassVar[float] = 0.02
     needs_base: ClassVar[bool] = False
     keeps_unsent: ClassVar[bool] = False
+    keeps_rounding: ClassVar[bool] = False
     for_averages: ClassVar[str | None] = None
     reads: ClassVar[tuple[str, ...]] = ()
 
