@@ -199,10 +199,11 @@ class Lifecycle:
                 gatherer = self.gatherer(self.patience.members)
                 step = await gatherer.wait(self.round)
                 await gatherer.until_ready(self.runtime.now() + self.patience.edges)
+                self.is_waiting = False
+                if step is not Step.TAKE_OVER:
+                    await self._wait_for_min_members(gatherer.until)
             finally:
                 self.phase, self.is_waiting = phase, False
-            if step is not Step.TAKE_OVER:
-                await self._wait_for_min_members(gatherer.until)
         if self._final is None and not self._is_published and await self._has_missed_the_end():
             self._final = await self.take(self.total + 1, self.terms.exchange_timeout)
         if not has_data:

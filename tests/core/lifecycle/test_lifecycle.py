@@ -167,3 +167,19 @@ async def test_a_lone_member_waits_while_its_start_weights_are_downloaded(downlo
     runtime.bytes_sent = lambda: min(runtime.time - began, download)
     assert await lifecycle(runtime).gatherer(10.0).wait(own_round=1) is Step.GIVE_UP
     assert runtime.time - began == pytest.approx(waited, abs=0.5)
+
+
+async def test_a_peer_that_waits_for_min_members_is_joining() -> None:
+    runtime: Any = FakeRuntime()
+    runtime.members = lambda: OTHERS[:1]
+    life: Any = lifecycle(runtime)
+    life.terms = msgspec.structs.replace(life.terms, client_num=2, min_members=3)
+    life.round, life.total, life.phase = 2, 5, "training"
+    life.machine.live = {PeerId("e"): 1, OTHERS[0]: 1}
+    life.machine.state = SimpleNamespace(has_too_few_members=True)
+    runtime.claims = {OTHERS[0]: (2, life.base_hash)}
+    seen = []
+    runtime.emit = lambda event: seen.append((event.members, life.phase, life.is_waiting))
+    await life.prepare_exchange(has_data=True)
+    assert seen[-1] == (2, "joining", False)  # it still gives its weights to members that return
+    assert life.phase == "training"
