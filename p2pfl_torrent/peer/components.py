@@ -154,10 +154,8 @@ def make_membership_machine(
         verify=verify,
         rng=local.rng,
         now=trio.current_time(),
-        entry_points=[
-            *entry_points,
-            *((peer, tuple(addrs)) for peer, addrs in known_members.items()),
-        ],
+        entry_points=list(entry_points),
+        former_members=[(peer, tuple(addrs)) for peer, addrs in known_members.items()],
         admission=None if admission.is_open else admission,
     )
     if next_round > 1:

@@ -92,13 +92,14 @@ class Membership:
         now: float,
         policy: FailureDetectorPolicy | None = None,
         entry_points: Sequence[PeerAddress] = (),
+        former_members: Sequence[PeerAddress] = (),
         admission: Admission | None = None,
     ) -> None:
         """Start without any other member.
 
         Args:
-            entry_points: bootstrap nodes with their addresses, and members known from before a
-                restart.
+            entry_points: bootstrap nodes with their addresses.
+            former_members: members known from before a restart, with their addresses.
             admission: decides which peers may be members, in a swarm that is not open.
         """
         self.local = local
@@ -113,7 +114,8 @@ class Membership:
             local, self.member_table, admission.is_allowed if admission else lambda peer: True
         )
         others = [at for at in entry_points if at[0] != local]
-        self._sync_scheduler = SyncScheduler(self.policy, others, rng, now)
+        former = [at for at in former_members if at[0] != local]
+        self._sync_scheduler = SyncScheduler(self.policy, others, rng, now, former)
         self._sign = sign
         self._round = 0
         self._roster = Roster(self.member_table, self._votes, seed)
@@ -565,7 +567,7 @@ class Membership:
         self._effects.append(SyncWith(peer, self.addrs(peer), timeout, statements))
 
     def _sync_with_random(self) -> None:
-        """Synchronise member tables with the peer that the scheduler chooses."""
+        """Synchronise member tables with the peers that the scheduler chooses."""
         anybody = sorted(
             PeerId(record.peer)
             for record in self.member_table
@@ -573,14 +575,16 @@ class Membership:
         )
         alive = [peer for peer in anybody if self._votes.is_present(peer)]
         near = [peer for peer in alive if self._failure_detector.is_watched(peer)]
-        chosen = self._sync_scheduler.choose(
-            near=near, alive=alive, anybody=anybody, started=self._round > 0
-        )
-        if isinstance(chosen, tuple):
-            timeout = self._failure_detector.scaled_timeout(self.policy.sync_timeout)
-            self._effects.append(SyncWith(*chosen, timeout))
-        elif chosen is not None:
-            self._sync(chosen)
+        scheduler, started = self._sync_scheduler, self._round > 0
+        for chosen in (
+            scheduler.choose(near=near, alive=alive, anybody=anybody, started=started),
+            scheduler.choose_former_member(started=started),
+        ):
+            if isinstance(chosen, tuple):
+                timeout = self._failure_detector.scaled_timeout(self.policy.sync_timeout)
+                self._effects.append(SyncWith(*chosen, timeout))
+            elif chosen is not None:
+                self._sync(chosen)
 
     # --- status --------------------------------------------------------------------------------
 

@@ -24,7 +24,9 @@ class SyncScheduler:
     """Schedules the periodic synchronisations of one peer.
 
     Args:
-        entry_points: bootstrap nodes, and members known from before a restart.
+        entry_points: bootstrap nodes.
+        former_members: members known from before a restart. They are contacted in addition, so
+            that their number does not delay the contact with a bootstrap node.
     """
 
     def __init__(
@@ -33,9 +35,13 @@ class SyncScheduler:
         entry_points: Sequence[PeerAddress],
         rng: random.Random,
         now: float,
+        former_members: Sequence[PeerAddress] = (),
     ) -> None:
         self._policy = policy
         self._entry_points = list(entry_points)
+        self._former_members = list(former_members)
+        if not entry_points:
+            self._entry_points, self._former_members = self._former_members, []
         self._rng = rng
         self._next_at = now
         self._num_syncs = 0
@@ -78,10 +84,7 @@ class SyncScheduler:
             started: whether the first round has begun. Before it, at least every second
                 synchronisation is with an entry point, since new peers arrive there.
         """
-        if self._entry_points and (
-            self._num_syncs % SYNCS_PER_CYCLE == ENTRY_POINT_SYNC
-            or not (started or self._num_syncs % 2 == 0)
-        ):
+        if self._entry_points and self._is_entry_point_due(started=started):
             return self._rng.choice(self._entry_points)
         if self._num_syncs % SYNCS_PER_CYCLE == ANY_PEER_SYNC and anybody:
             return self._rng.choice(anybody)
@@ -90,10 +93,24 @@ class SyncScheduler:
             return self._rng.choice(preferred)
         return self._rng.choice(self._entry_points) if self._entry_points else None
 
+    def choose_former_member(self, *, started: bool) -> PeerAddress | None:
+        """Choose a former member to contact as well, if it is an entry point's turn."""
+        if self._former_members and self._is_entry_point_due(started=started):
+            return self._rng.choice(self._former_members)
+        return None
+
+    def _is_entry_point_due(self, *, started: bool) -> bool:
+        is_due = self._num_syncs % SYNCS_PER_CYCLE == ENTRY_POINT_SYNC
+        return is_due or (not started and self._num_syncs % 2 == 1)
+
     def sample(self, peers: Sequence[PeerId], count: int) -> list[PeerId]:
         """Choose up to ``count`` of the peers at random."""
         return self._rng.sample(peers, min(count, len(peers)))
 
     def sample_entry_points(self, count: int) -> list[PeerAddress]:
-        """Choose up to ``count`` of the entry points at random."""
-        return self._rng.sample(self._entry_points, min(count, len(self._entry_points)))
+        """Choose up to ``count`` of the entry points at random, and as many former members."""
+        return [
+            chosen
+            for peers in (self._entry_points, self._former_members)
+            for chosen in self._rng.sample(peers, min(count, len(peers)))
+        ]

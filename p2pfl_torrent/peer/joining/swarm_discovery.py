@@ -63,8 +63,9 @@ from p2pfl_torrent.store import load_addresses
 JOIN_TIMEOUT = 10.0  # seconds for one answer of a bootstrap node, dialling included
 GRACE_PERIOD = 1.0  # seconds in which the others may still answer after one knows the swarm
 HTTPS_PORT = 443
-RECORD_ATTEMPTS = 4  # to get the members of a swarm with another schedule; 7.5 s in all
 RETRY_PAUSE = 0.5  # seconds before the second attempt; doubles each time
+LONGEST_PAUSE = 2.0  # seconds between two requests for the members of a swarm that has none yet
+MAX_MISSES = 4  # such requests in a row without that swarm in the answer, before a peer stops
 
 
 class BootstrapUnreachableError(JoinError):
@@ -332,16 +333,14 @@ async def find_other_schedule(
 ) -> Terms | None:
     """Ask members for their schedule. Returns their terms if none that answers has this peer's.
 
-    A genesis has the schedule with which the swarm began, and a bootstrap node knows no other.
+    A genesis has the schedule with which the swarm began, and a bootstrap node knows no other. So
+    a newcomer waits until it knows a member.
+
+    Raises:
+        JoinError: the swarm still has no member after ``federate.join_timeout``.
     """
-    via = [(swarm.via, (f"/p2p/{swarm.via}",))] if swarm.via and is_newcomer else []
-    request = Join(encode_terms(swarm.genesis.terms), b"", b"")
-    for attempt in range(RECORD_ATTEMPTS):  # members that have just started are not registered yet
-        if swarm.statements or not via:
-            break
-        await trio.sleep(RETRY_PAUSE * 2**attempt)
-        found = _swarms_in(await _ask_all(host, via, request, {}), terms, {})
-        swarm = next((each for each in found if each.genesis == swarm.genesis), swarm)
+    if is_newcomer:
+        swarm = await _wait_for_members(host, swarm, terms)
     table = MemberTable(swarm.genesis.swarm_id, verify)
     table.merge(swarm.statements)
     nodes = [
@@ -349,14 +348,43 @@ async def find_other_schedule(
         for record in table
         if record.status != LEFT and record.addrs and record.peer != host.peer_id
     ]
-    if not swarm.statements:
-        nodes = list(via)
     nodes.sort(key=lambda node: node[0] != swarm.via)
     answers = await _ask_all(host, nodes[:MAX_ASKED], Join(encode_terms(terms), b"", b""), {})
     if any(isinstance(answer, Welcome) for answer in answers.values()):
         return None
     mismatches = (answer for answer in answers.values() if isinstance(answer, Mismatch))
     return next((decode_terms(m.terms) for m in mismatches if has_other_schedule(m, terms)), None)
+
+
+async def _wait_for_members(host: Host, swarm: SwarmInfo, terms: Terms) -> SwarmInfo:
+    """Ask the peer that described a swarm until it knows a member, or no longer knows the swarm.
+
+    Members propose their swarm to a bootstrap node first, and register there when they have joined.
+
+    Raises:
+        JoinError: neither has happened within ``federate.join_timeout``.
+    """
+    if swarm.via is None:
+        return swarm
+    via = [(swarm.via, (f"/p2p/{swarm.via}",))]
+    request = Join(encode_terms(swarm.genesis.terms), b"", b"")
+    patience = terms.rounds.join_timeout
+    until, pause, misses = trio.current_time() + patience, RETRY_PAUSE, 0
+    while not swarm.statements and misses < MAX_MISSES:
+        if trio.current_time() >= until:
+            raise JoinError(
+                f"No member of the swarm {terms.name!r} has registered at {swarm.via} within "
+                f"{patience:g} s (federate.join_timeout), so this peer cannot compare its settings "
+                "with theirs. The swarm began with others: "
+                f"{explain_differences(terms, swarm.genesis.terms)}. See that another member runs, "
+                "and start this peer again."
+            )
+        await trio.sleep(pause)
+        pause = min(2 * pause, LONGEST_PAUSE)
+        found = _swarms_in(await _ask_with_any_schedule(host, via, request, {}), terms, {})
+        same = [each for each in found if each.genesis == swarm.genesis]
+        swarm, misses = (same[0], 0) if same else (swarm, misses + 1)
+    return swarm
 
 
 async def _ask_with_any_schedule(
@@ -456,7 +484,9 @@ def _lowest_ranked(found: Sequence[SwarmInfo]) -> SwarmInfo:
     Raises:
         JoinError: two of them have started.
     """
-    swarms = {swarm.genesis.swarm_id: swarm for swarm in reversed(found)}
+    # A node at which no member has registered yet gives the same swarm a higher rank.
+    ranked = sorted(found, key=lambda swarm: swarm.rank)
+    swarms = {swarm.genesis.swarm_id: swarm for swarm in reversed(ranked)}
     started = [swarm for swarm in swarms.values() if swarm.has_started]
     if len(started) > 1:
         named = " and ".join(

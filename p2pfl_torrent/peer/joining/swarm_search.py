@@ -119,6 +119,7 @@ class SwarmSearch:
         Raises:
             GenesisMismatchError: this peer has finished no round, and the members have another
                 schedule.
+            JoinError: no member came with which this peer could compare its schedule.
             StoreError: this peer has finished rounds in another swarm.
         """
         is_newcomer = swarm.genesis != self._stored

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import pairwise
 
 import pytest
 
@@ -41,7 +42,7 @@ A, B, C, D = (PeerId(name) for name in "abcd")
 POLICY = FailureDetectorPolicy()
 
 
-def new_machine(now: float = 0.0, rendezvous: str = "") -> Membership:
+def new_machine(now: float = 0.0, rendezvous: str = "", former: str = "") -> Membership:
     """The membership new_machine of peer a, which is ready, in a swarm without other members."""
     result = Membership(
         local=A,
@@ -53,6 +54,7 @@ def new_machine(now: float = 0.0, rendezvous: str = "") -> Membership:
         rng=random.Random(7),
         now=now,
         entry_points=[(PeerId(name), (f"/dns/{name}/tcp/1",)) for name in rendezvous],
+        former_members=[(PeerId(name), (f"/dns/{name}/tcp/1",)) for name in former],
     )
     result.set_ready(1)
     return result
@@ -381,6 +383,37 @@ def test_some_syncs_are_with_bootstrap_nodes() -> None:
     assert 30 <= len(met) <= 50
     assert 5 <= met.count("z") <= 11
     assert len(met) == met.count("z") + met.count("b")
+
+
+def syncs_until(m: Membership, seconds: int) -> list[tuple[float, str]]:
+    """The time and the peer of each synchronisation."""
+    ticks = [(quarter / 4, m.tick(quarter / 4)) for quarter in range(4 * seconds)]
+    return [(now, e.peer) for now, effects in ticks for e in effects if isinstance(e, SyncWith)]
+
+
+def test_a_restarted_member_registers_at_its_bootstrap_node_at_once() -> None:
+    node, member = syncs_until(new_machine(rendezvous="z", former="bcdefghi"), 1)
+    assert node == (0.0, "z")
+    assert member[1] in "bcdefghi"
+
+
+def test_former_members_do_not_make_contacts_with_the_bootstrap_node_rarer() -> None:
+    m = new_machine(rendezvous="z", former="cdefghij")
+    receive(m, record("b"))
+    m.round_changed(1)
+    syncs = syncs_until(m, 300)
+    times = [0.0, *(now for now, peer in syncs if peer == "z"), 300.0]
+    assert max(later - earlier for earlier, later in pairwise(times)) < 35
+    assert {peer for _, peer in syncs} & set("cdefghij")
+
+
+def test_a_restarted_member_sends_new_addresses_to_its_bootstrap_node() -> None:
+    effects = new_machine(rendezvous="z", former="bcdefghijklmnopq").moved(["/dns/new/tcp/1"])
+    assert "z" in {each.peer for each in effects if isinstance(each, SyncWith)}
+
+
+def test_without_a_bootstrap_node_former_members_take_its_place() -> None:
+    assert {peer for _, peer in syncs_until(new_machine(former="bc"), 30)} == {"b", "c"}
 
 
 def test_effects_are_described() -> None:
