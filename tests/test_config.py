@@ -323,6 +323,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "federate.secure_sums", "federate.secure_absent", "federate.secure_range",
         "federate.best_metric", "federate.greater_is_better", "federate.patience", "chunk.frozen",
         "chunk.include", "chunk.exclude", "chunk.norm_policy", "chunk.topk_share",
+        "chunk.progressive_share",
         "security.admission", "security.allow", "security.authorities", "security.invitation",
     }  # fmt: skip
 

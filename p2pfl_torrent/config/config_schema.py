@@ -640,11 +640,19 @@ class ChunkSection:
         "else `send`",
         "a loop of your own may unfreeze layers later",
     )
-    compression: Literal["none", "fp16", "bf16", "int8", "topk"] = shared_key(
+    compression: Literal["none", "progressive", "fp16", "bf16", "int8", "topk"] = shared_key(
         "none",
-        "how updates are made smaller: `fp16` and `bf16` halve them, `int8` sends a quarter, "
-        "`topk` the largest changes only",
+        "how updates are made smaller: `progressive` sends as much as each link allows, `fp16` and "
+        "`bf16` half, `int8` a quarter, `topk` the largest changes only",
         "exact; docs/how-to/slow-links.md compares them",
+    )
+    progressive_share: float = shared_key(
+        0.0,
+        "for `progressive`: the share of an update's bytes that a round waits for, up to 25 %; 1: "
+        "the exact values; 0: as much as the links allow",
+        "needs no tuning",
+        Bounds(0, 1),
+        unit=SHARE,
     )
     delta: bool = shared_key(
         False,

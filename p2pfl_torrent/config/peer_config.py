@@ -51,7 +51,13 @@ from p2pfl_torrent.core.membership.groups import count_groups
 from p2pfl_torrent.core.membership.overlay_topology import min_neighbours
 from p2pfl_torrent.core.membership.overlay_topology import validate_topology as validate_topology
 from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
-from p2pfl_torrent.core.model.chunking import MIN_CHUNK_BYTES, Layout, cut_model, cut_with_limit
+from p2pfl_torrent.core.model.chunking import (
+    MAX_CHUNKS,
+    MIN_CHUNK_BYTES,
+    Layout,
+    cut_model,
+    cut_with_limit,
+)
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
@@ -328,12 +334,19 @@ class PeerConfig:
     def with_stages(self, cut: Layout) -> Layout:
         """Return a layout with the files that the configured stages write."""
         compression, aggregator = self._compression(), make_aggregator(self.federate.aggregator)
+        has_leads = MODES[self.federate.mode].has_committees
         layout = replace(
             cut,
             compression=compression,
+            num_layers=compression.layers_for_leads if has_leads else 0,
             is_masked=self.federate.secure_sums,
             has_wide_means=needs_wide_means(compression, aggregator.optimizer),
         )
+        if layout.num_files > MAX_CHUNKS:
+            raise ConfigError(
+                f"The layers of {len(layout.chunks)} chunks would be {layout.num_files} files, "
+                f"more than the maximum of {MAX_CHUNKS}: choose a smaller chunk.num_chunks."
+            )
         for chunk in layout.chunks:
             layout.file_bounds(chunk.index)  # raises early if a tensor's name cannot be used
         return layout
@@ -346,7 +359,13 @@ class PeerConfig:
                 f"{install_command('zstd')}, or set it to 0 at every peer."
             )
         delta = chunk.delta and not self.federate.secure_sums  # masked updates are changes already
-        return Compression(chunk.compression, delta, chunk.topk_share, chunk.zstd_level)
+        return Compression(
+            chunk.compression,
+            delta,
+            chunk.topk_share,
+            chunk.zstd_level,
+            progressive_share=chunk.progressive_share,
+        )
 
     def terms(self, spec: ModelSpec, layout: Layout) -> Terms:
         """Return the genesis's terms: all settings that the peers of a swarm must share."""

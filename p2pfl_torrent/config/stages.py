@@ -35,6 +35,8 @@ class Need(Enum):
     ONE_GROUP = "all members in one group"
     FIXED_OVERLAY = "the same neighbours in all rounds"
     ONLY_PARAMETERS = "updates with nothing but the model's parameters"
+    DENSE_VALUES = "every value of each update, not only its largest changes"
+    WHOLE_FILES = "files that are read whole, not layer by layer"
     EVERY_MEMBER = "every member's values in the average"
 
 
@@ -67,6 +69,7 @@ READ_BY = {
     "topology.connections": "topology.type: mesh, in a mode other than reduce",
     "topology.arity": "topology.type: tree",
     "topology.group_size": "topology.type: groups",
+    "chunk.progressive_share": "chunk.compression: progressive",
     "chunk.topk_share": "chunk.compression: topk",
     "federate.trim_share": "federate.aggregator: trimmed_mean",
     "federate.byzantine": "federate.aggregator: krum or multi_krum",
@@ -143,11 +146,12 @@ def _encode(config: PeerConfig) -> Iterator[Stage]:
         Need.COMMON_MODEL: codec.needs_base or codec.keeps_rounding,
         Need.READABLE_VALUES: not codec.is_exact,
     }
-    yield Stage(f"chunk.compression: {codec.name}", needs, reads=codec.reads)
+    prevents = dict.fromkeys((Need.DENSE_VALUES, Need.WHOLE_FILES), codec.is_layered)
+    yield Stage(f"chunk.compression: {codec.name}", needs, prevents, codec.reads)
     if chunk.delta:  # a masked update is a change in any case
         yield Stage("chunk.delta", {Need.COMMON_MODEL: True})
     if chunk.zstd_level:
-        yield Stage("chunk.zstd_level", {Need.READABLE_VALUES: True})
+        yield Stage("chunk.zstd_level", {Need.READABLE_VALUES: True, Need.WHOLE_FILES: True})
 
 
 def _route(config: PeerConfig) -> Iterator[Stage]:
@@ -191,6 +195,7 @@ def _combine(config: PeerConfig, aggregator: Aggregator) -> Iterator[Stage]:
             Need.TIMELY_MODEL: aggregator.has_controls,
             Need.WHOLE_UPDATES: chooses,
             Need.SINGLE_VALUES: aggregator.combine is not None,
+            Need.DENSE_VALUES: chooses or aggregator.combine is not None or aggregator.has_controls,
         },
         prevents={
             Need.WEIGHTS: not aggregator.is_weighted,
@@ -200,7 +205,7 @@ def _combine(config: PeerConfig, aggregator: Aggregator) -> Iterator[Stage]:
         reads=tuple(f"federate.{term}" for term in terms_read_by(federate.aggregator)),
     )
     if federate.clip_norm:
-        yield Stage("federate.clip_norm", {Need.SINGLE_VALUES: True})
+        yield Stage("federate.clip_norm", {Need.SINGLE_VALUES: True, Need.DENSE_VALUES: True})
     if federate.importance_weighting:
         yield Stage("federate.importance_weighting", {Need.WEIGHTS: True})
     if config.bittorrent.fill == "recycle":

@@ -36,6 +36,8 @@ class OwnerReport:
         critical: share of its critical chunks that had arrived when the round closed, 0-1. These
             are the chunks that its owner ranked highest; ``bittorrent.critical_share`` sets how
             many.
+        depth: with ``chunk.compression: progressive``, the bytes that have counted of the merged
+            chunks, as a share of their exact values, 0-1. With other codecs it is 1.
     """
 
     owner: PeerId
@@ -47,6 +49,7 @@ class OwnerReport:
     total: int
     status: str
     critical: float
+    depth: float = 1.0
 
     @property
     def merged(self) -> bool:

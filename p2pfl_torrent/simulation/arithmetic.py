@@ -7,8 +7,9 @@ read with its own decoder, and the result is compared with what the peer has tra
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Set
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -18,6 +19,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.model.codecs.progressive import EXACT as EXACT_DEPTH
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.plan import Plan
@@ -28,6 +30,7 @@ from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
 
 EXACT = 1e-9  # the largest error of a value that only float64's rounding may cause
+STRETCH_ERROR = 1e-5  # relative; layers are computed in float32
 NOISE_RANGE = (0.7, 1.3)  # of the noise's measured deviation, over the promised one
 
 Vector = npt.NDArray[np.float64]
@@ -47,12 +50,26 @@ class Disk(Protocol):
 
 
 class Sent(NamedTuple):
-    """An update by chunk: the values that others get, and those of its base, and its factors."""
+    """An update by chunk: the values that others get, and those of its base, and its factors.
+
+    Attributes:
+        prefixes: if its layers are files, the values that others get of a chunk at each depth.
+    """
 
     values: list[Vector]
     base: list[Vector]
     factors: list[float]
     weight: int
+    round: int
+    prefixes: list[dict[int, Vector]]
+
+    def at(self, chunk: int, depth: int) -> Vector:
+        """Return the values of a chunk at a depth."""
+        return self.prefixes[chunk][depth] if self.prefixes else self.values[chunk]
+
+
+Counted = dict[UpdateId, int]
+"""The updates in the average of a chunk, with their depths."""
 
 
 @dataclass(slots=True)
@@ -84,7 +101,9 @@ class Arithmetic:
         self._copies: dict[tuple[UpdateId, int], bytes] = {}
         self._models: dict[PeerId, _Model] = {}
         self._states: dict[bytes, Arrays] = {}
-        self._counted: dict[tuple[int, bytes], dict[int, set[UpdateId]]] = {}  # by result's hash
+        self._counted: dict[tuple[int, bytes], dict[int, Counted]] = {}  # by result's hash
+        self._last: dict[PeerId, UpdateId] = {}
+        self._receipts: set[UpdateId] = set()  # updates whose owners have closed their round
 
     def _values(self, arrays: Arrays, chunk: int, suffix: str = "") -> Vector:
         tensors, parts = self._layout.spec.tensors, self._layout.chunks[chunk].slices
@@ -127,16 +146,63 @@ class Arithmetic:
             norm = _norm(_flat(meant) - _flat(base))
             factor, weight = min(1.0, privacy.clip_norm / norm), 1
             meant = [b + factor * (x - b) for x, b in zip(meant, base, strict=True)]
-        values = meant
-        if not self._layout.is_masked:
+        values, prefixes = meant, []
+        if self._layout.num_layers:
+            coded = self._all(weights.kept["remainder"].by_round[2 * manifest.round])
+            values = [b + change for b, change in zip(base, coded, strict=True)]
+            prefixes = [self._prefixes(disk, manifest, k, values[k]) for k in self._chunks]
+            self._adds_what_has_not_counted(manifest, weights)
+            self._check_sent(_flat(values) - _flat(meant), _flat(meant), weights, manifest.round)
+        elif not self._layout.is_masked:
             files = (disk.read(manifest.update, chunk) for chunk in self._chunks)
             values = [_decoded(self._layout, k, file, start) for k, file in enumerate(files)]
             self._check_sent(_flat(values) - _flat(meant), _flat(meant), weights, manifest.round)
         factors = [1.0] * len(values)
         if self._plan.terms.aggregation.importance_weighting:
             factors = [2 * (rank + 1) / (len(values) + 1) for rank in manifest.ranks]
-        self._sent[manifest.update] = Sent(values, base, factors, weight)
-        self._own[disk.name, manifest.round] = manifest.update
+        self._sent[manifest.update] = Sent(values, base, factors, weight, manifest.round, prefixes)
+        self._own[disk.name, manifest.round] = self._last[disk.name] = manifest.update
+
+    def _prefixes(
+        self, disk: Disk, manifest: Manifest, chunk: int, meant: Vector
+    ) -> dict[int, Vector]:
+        """Return a chunk's values at each depth. Each depth must come closer to what is meant."""
+        start = self._states[manifest.header.base_hash]
+        found = {0: self._values(start, chunk)}
+        for depth in manifest.offered_depths(chunk):
+            file = b"".join(disk.read(manifest.update, k) for k in manifest.files(chunk, depth))
+            found[depth] = _decoded(self._layout, chunk, file, start)
+        errors = [_norm(values - meant) for values in found.values()]
+        is_exact = EXACT_DEPTH not in found or errors[-1] <= EXACT
+        if not is_exact or any(later > earlier + EXACT for earlier, later in pairwise(errors)):
+            raise WrongValues(f"a layer of chunk {chunk} leads away from the update")
+        return found
+
+    def _remainder(self, weights: StoredWeights, round: int) -> list[Vector] | None:
+        """Return what a peer has added to its progressive update of a round; None if nothing."""
+        kept = weights.kept["remainder"]
+        last = kept.last_before(2 * round)
+        return self._all(kept.by_round[last]) if last is not None and last % 2 else None
+
+    def _adds_what_has_not_counted(self, manifest: Manifest, weights: StoredWeights) -> None:
+        """A remainder lacks all that has counted of the last update, and has all the rest.
+
+        An owner that has not closed the round may take more for counted than has.
+        """
+        added, update = self._remainder(weights, manifest.round), self._last.get(manifest.owner)
+        if update is None or (last := self._sent[update]).round == manifest.round:
+            return  # the first update, or the second of a peer that signs two
+        if weights.kept["remainder"].last_before(2 * manifest.round) is None:
+            return  # it has lost its disk
+        counted = self._counted.get((last.round, manifest.header.base_hash))
+        for chunk in self._chunks:
+            least = 0 if counted is None else counted[chunk].get(update, 0)
+            most = least if counted is not None and update in self._receipts else EXACT_DEPTH
+            meant, found = last.values[chunk], np.zeros(1) if added is None else added[chunk]
+            prefixes = {**last.prefixes[chunk], EXACT_DEPTH: meant}
+            rests = (meant - values for d, values in prefixes.items() if least <= d <= most)
+            if all(_differ(found, rest, EXACT) for rest in rests):
+                raise WrongValues(f"a peer lost its change of chunk {chunk}, or sends it twice")
 
     def _check_sent(self, error: Vector, meant: Vector, weights: StoredWeights, round: int) -> None:
         compression, privacy = self._layout.compression, self._plan.terms.privacy
@@ -144,7 +210,12 @@ class Arithmetic:
             kept = weights.kept["unsent"]
             before, after = kept.load_before(round), kept.by_round[round]
             error = error + _flat(self._all(after)) - (_flat(self._all(before)) if before else 0)
-        allowed = EXACT + (0.0 if compression.keeps_unsent else _error(self._layout) * _norm(meant))
+        if compression.is_layered:
+            error = error - _flat(self._remainder(weights, round) or [0.0])
+            if not self._layout.num_layers:
+                error = error + _flat(self._all(weights.kept["remainder"].by_round[2 * round + 1]))
+        keeps_all = compression.keeps_unsent or compression.is_layered
+        allowed = EXACT + (0.0 if keeps_all else _error(self._layout) * _norm(meant))
         deviation = 0.0 if privacy is None else privacy.deviation * math.sqrt(error.size)
         low, high = NOISE_RANGE
         if not low * deviation <= _norm(error) <= high * deviation + allowed:
@@ -158,9 +229,15 @@ class Arithmetic:
         for chunk in manifest.weights:
             self._copies[manifest.update, chunk] = disk.read(manifest.update, chunk)
 
-    def _updates_in(self, manifest: UpdateId, chunk: int) -> Iterator[UpdateId]:
-        for source in self._averages[manifest].sources[chunk]:
-            yield from self._updates_in(source, chunk) if source in self._averages else (source,)
+    def _updates_in(self, average: UpdateId, chunk: int) -> Counted:
+        manifest = self._averages[average]
+        found: Counted = {}
+        for source in manifest.sources[chunk]:
+            if source in self._averages:
+                found |= self._updates_in(source, chunk)
+            else:
+                found[source] = manifest.depths[chunk].get(source, EXACT_DEPTH)
+        return found
 
     def is_true_average(
         self, disk: Disk, average: UpdateId, chunk: int, *, has_liars: bool
@@ -175,7 +252,7 @@ class Arithmetic:
         before, levels = self._values(start, chunk), 1 + (manifest.level is Level.TOTAL)
         try:
             found = _decoded(files, chunk, disk.read(average, chunk), start)
-            if has_liars and manifest.level is Level.TOTAL:
+            if (has_liars or files.compression.is_layered) and manifest.level is Level.TOTAL:
                 copies = manifest.sources[chunk]
                 rows = [_decoded(files, chunk, self._copies[c, chunk], start) for c in copies]
                 weights = [self._averages[copy].weights[chunk] for copy in copies]
@@ -183,10 +260,11 @@ class Arithmetic:
                 rows, weights = self._rows(average, chunk, before)
         except RemoteProtocolError:  # a cheater has changed other weights than its manifest names
             return has_liars
-        error, privacy = (
-            _norm(found - self._combined(rows, weights, before)),
-            self._plan.terms.privacy,
-        )
+        expected, privacy = self._combined(rows, weights, before), self._plan.terms.privacy
+        error = _norm(found - expected)
+        if files.compression.is_layered:
+            is_coded = bool(manifest.depths[chunk])
+            return _is_stretched(found - before, expected - before) if is_coded else error <= EXACT
         if self._layout.is_masked and privacy is not None:  # nobody sees a single update's noise
             deviation = privacy.deviation * math.sqrt(found.size / len(rows))
             return deviation / 2 <= error <= 2 * deviation
@@ -197,16 +275,19 @@ class Arithmetic:
         self, average: UpdateId, chunk: int, start: Vector
     ) -> tuple[list[Vector], list[float]]:
         """Return the values and weights of the updates in an average."""
-        sent = [self._sent[update] for update in self._updates_in(average, chunk)]
-        rows = [each.values[chunk] for each in sent]
-        changes = [each.values[chunk] - each.base[chunk] for each in sent]
+        counted = self._updates_in(average, chunk)
+        sent = [self._sent[update] for update in counted]
+        rows = [self._sent[update].at(chunk, depth) for update, depth in counted.items()]
+        changes = [row - each.base[chunk] for row, each in zip(rows, sent, strict=True)]
         if self._layout.is_masked:
             steps = [self._step / each.weight for each in sent]
             rows = [
                 start + np.rint(c / step) * step for c, step in zip(changes, steps, strict=True)
             ]
         elif self._layout.compression.needs_base:
-            rows = [start + change for change in changes]
+            pairs = zip(rows, changes, counted.values(), strict=True)
+            has_values = self._layout.compression.is_layered  # in its exact files
+            rows = [row if has_values and d == EXACT_DEPTH else start + c for row, c, d in pairs]
         return rows, [each.weight * each.factors[chunk] for each in sent]
 
     def _combined(self, rows: list[Vector], weights: list[float], start: Vector) -> Vector:
@@ -244,13 +325,13 @@ class Arithmetic:
 
     def _mean_of(
         self, disk: Disk, close: ev.CloseRound, baseless: Set[UpdateId], chunk: int, start: Arrays
-    ) -> tuple[Vector | None, set[UpdateId]]:
+    ) -> tuple[Vector | None, Counted]:
         """Return a chunk's average, or None if there is none or it is unknown, and its updates."""
         if close.averages is not None:
             _, average, _ = close.averages.get(chunk, (None, None, None))
             if average is None:
-                return None, set()
-            updates = set(self._updates_in(average, chunk))
+                return None, {}
+            updates = self._updates_in(average, chunk)
             try:
                 file = disk.read(average, chunk)
                 return _decoded(self._layout.averages, chunk, file, start), updates
@@ -260,7 +341,7 @@ class Arithmetic:
         for each in close.contributions:
             if chunk not in each.chunks:
                 if chunk in each.wanted:
-                    return None, set()  # the rules for replacing it have tests of their own
+                    return None, {}  # the rules for replacing it have tests of their own
                 continue
             if each.manifest.update in baseless:
                 continue
@@ -270,11 +351,11 @@ class Arithmetic:
         owners = {each.manifest.owner for each in close.contributions}
         is_plain = self._plan.aggregator.is_weighted or len(owners) == len(close.contributions)
         if len(rows) < self._plan.aggregator.least or not is_plain:
-            return None, set()
+            return None, {}
         if self._plan.aggregator.name == "krum":
             rows = [rows[self._central_update(close)]]
             weights = [1.0]
-        return self._combined(rows, weights, self._values(start, chunk)), set()
+        return self._combined(rows, weights, self._values(start, chunk)), {}
 
     def _stepped(self, chunk: int, start: Arrays, mean: Vector | None) -> dict[str, Vector]:
         """Return a chunk's new weights and moments, by the suffix of their tensors' names."""
@@ -306,6 +387,8 @@ class Arithmetic:
         update = self._own.get((peer, report.round))
         counted = self._counted.get((report.round, state_hash))
         is_common = report.next_round > self._plan.terms.rounds.total
+        if update is not None and report.owners:
+            self._receipts.add(update)
         for chunk in self._chunks:
             added = weights[chunk] - common[chunk]
             has_counted = counted is not None and update in counted[chunk]
@@ -321,7 +404,15 @@ class Arithmetic:
         terms, first = self._plan.terms, self._layout.chunks[chunk].slices[0]
         is_hidden = terms.privacy is not None or terms.secure_sums is not None
         is_control = first.tensor >= len(self._plan.model.tensors)
-        return terms.mode == "reduce" and not is_hidden and not is_control
+        has_remainder = self._layout.compression.is_layered
+        return terms.mode == "reduce" and not (is_hidden or is_control or has_remainder)
+
+
+def _is_stretched(coded: Vector, change: Vector) -> bool:
+    """Whether coded changes have the length of the true ones in their direction, and no more."""
+    square = float(change @ change)
+    is_as_long = abs(float(coded @ change) - square) <= EXACT + STRETCH_ERROR * square
+    return is_as_long and _norm(coded - change) <= EXACT + math.sqrt(square)
 
 
 def _error(layout: Layout) -> float:

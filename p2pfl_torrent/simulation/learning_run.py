@@ -14,6 +14,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
 from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
@@ -236,7 +237,8 @@ class LearningRun:
         trained, num_samples = train(learner, self._plan, round, trained_from, controls)
         if background is not None:
             trained = apply_delayed_average(self._plan.model, start, background.start, trained)
-        manifest = run_now(publisher.publish(round, base_hash, trained, num_samples))
+        offer = partial(node.machine.route.choose_offer, self.world.now)
+        manifest = run_now(publisher.publish(round, base_hash, trained, num_samples, offer))
         assert manifest is not None  # nothing is masked
         self._on_published(peer, round)
         self._train_in_background(node, round, trained)
@@ -258,7 +260,7 @@ class LearningRun:
         node = self._add(peer)
         node.closed, node.closed_at = old.closed, old.closed_at
         node.manifests, node.blocks, node.complete = old.manifests, old.blocks, old.complete
-        size = len(self.world.layout.chunks)
+        size = self.world.layout.num_files
         for manifest in node.manifests.values():
             held = Bitfield.from_indices(size, node.complete[manifest.update])
             known = old.machine.registry.get(manifest.update)

@@ -19,6 +19,10 @@ from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS, MIN_SUM_ME
 
 _NOISE = {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
 _REDUCE = {"federate.mode": "reduce"}
+_PROGRESSIVE = [  # it works with few other settings, and so would seldom be drawn
+    {"chunk.compression": "progressive", "chunk.progressive_share": share}
+    for share in (0.0, 0.0, 0.03, 1.0)
+]
 _ROUTES: Sequence[Settings] = (
     *[{"federate.mode": mode} for mode in ("swarm", *MODES) if mode != "distributed"],
     _REDUCE,
@@ -26,7 +30,7 @@ _ROUTES: Sequence[Settings] = (
     {**_REDUCE, "federate.secure_sums": True},
 )
 _CHOICES: Sequence[Sequence[Settings]] = (
-    [{}, *({"chunk.compression": name} for name in CODECS)],
+    [{}, *({"chunk.compression": name} for name in CODECS), *_PROGRESSIVE],
     [{}, {}, {"chunk.delta": True}],
     [{}, {}, {}, {"chunk.zstd_level": 1} if find_spec("zstandard") else {}],
     [{}, {}, {"federate.overlap": True}],

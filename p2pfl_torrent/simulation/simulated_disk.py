@@ -40,7 +40,7 @@ def restore_updates(
 ) -> list[ev.Restored]:
     """Take over the updates of a peer's previous process, and return an event for each."""
     process.manifests, process.blocks, process.complete = old.manifests, old.blocks, old.complete
-    size = len(process.machine.layout.chunks)
+    size = process.machine.layout.num_files
     events = []
     for update, manifest in list(process.manifests.items()):
         held = Bitfield.from_indices(size, process.complete[update])

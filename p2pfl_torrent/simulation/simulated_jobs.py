@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs.progressive import average_depth
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -31,7 +32,8 @@ async def do_job(job: ev.Job, node: SimulatedNode, merger: RoundMerger) -> list[
     if job.round != node.machine.round or node.start is None:
         return []
     if node.cheat == "omit" and job.level is not Level.COPY:
-        job = replace(job, tasks=tuple(ev.ChunkTask(t.chunk, t.sources[1:]) for t in job.tasks))
+        tasks = (task._replace(sources=task.sources[1:], check=None) for task in job.tasks)
+        job = replace(job, tasks=tuple(tasks))
     start = node.start
     averages, start_hash = await merger.average(job, node.start_hash)
     versions = [averages] if node.cheat != "shift" or not averages else []
@@ -50,5 +52,7 @@ def shifted(
             means = decode_chunk_file(files, chunk, average.file, start)
             pairs = zip(means, files.slices(start, chunk), strict=True)
             slices = [np.add(mean, SHIFT * np.subtract(mean, before)) for mean, before in pairs]
-            result[chunk] = average._replace(file=encode_average(files, chunk, slices, start))
+            depth = average_depth(average.depths.values())
+            file = encode_average(files, chunk, slices, start, depth)
+            result[chunk] = average._replace(file=file)
     return result

@@ -44,7 +44,11 @@ class KeptInMemory:
     by_round: dict[int, Arrays] = field(default_factory=dict)
 
     def load_before(self, round: int) -> Arrays | None:
-        return self.by_round.get(max((each for each in self.by_round if each < round), default=-1))
+        last = self.last_before(round)
+        return None if last is None else self.by_round[last]
+
+    def last_before(self, round: int) -> int | None:
+        return max((each for each in self.by_round if each < round), default=None)
 
     @contextmanager
     def draft(self, round: int) -> Iterator[SliceWriter]:

@@ -22,11 +22,15 @@ class StoredArrays:
 
     def load_before(self, round: int) -> Arrays | None:
         """Return the arrays of the last earlier round; None if there is none, or it is damaged."""
-        earlier = [saved for saved in self._checkpoints.rounds() if saved < round]
+        last = self.last_before(round)
         try:
-            return self._checkpoints.load(earlier[-1]) if earlier else None
+            return None if last is None else self._checkpoints.load(last)
         except StoreError:  # losing them costs some accuracy; failing here would end the run
             return None
+
+    def last_before(self, round: int) -> int | None:
+        """Return the last earlier round that has arrays; None if there is none."""
+        return max((saved for saved in self._checkpoints.rounds() if saved < round), default=None)
 
     @contextmanager
     def draft(self, round: int) -> Iterator[SliceWriter]:

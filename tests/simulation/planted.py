@@ -19,10 +19,12 @@ from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.sync_scheduler import SyncScheduler
-from p2pfl_torrent.core.model import aggregation, averaging
+from p2pfl_torrent.core.model import aggregation, averaging, layered_files
 from p2pfl_torrent.core.model.codecs.int8 import Int8
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer
 from p2pfl_torrent.core.pipeline import carry_over, jobs, overlapped_rounds
+from p2pfl_torrent.core.pipeline.layered_updates import LayeredUpdates
+from p2pfl_torrent.core.pipeline.unsent import Unsent
 from p2pfl_torrent.core.privacy import private_change
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
@@ -38,6 +40,7 @@ from p2pfl_torrent.simulation.simulated_run import Case, Result
 
 PEERS, ROUNDS = 5, 3
 REDUCE = {"federate.mode": "reduce"}
+LAYERS = {**REDUCE, "chunk.compression": "progressive", "chunk.progressive_share": 0.03}
 
 
 @dataclass(frozen=True)
@@ -183,8 +186,8 @@ BUGS = (
         (averaging, "weighted_mean_float64"),
         lambda right: lambda tiles, *buffers: right([(1.0, each) for _, each in tiles], *buffers)),
     Bug("encode the average: it is a tenth too large", "calm", 0, (jobs, "encode_average"),
-        lambda right: lambda layout, chunk, slices, start:
-            right(layout, chunk, slices and [1.1 * each for each in slices], start),
+        lambda right: lambda layout, chunk, slices, *rest:
+            right(layout, chunk, slices and [1.1 * each for each in slices], *rest),
         {**REDUCE, "chunk.compression": "int8"}),
     Bug("step: the first moment is forgotten", "calm", 0, (ServerOptimizer, "step"),
         lambda right: lambda self, start, mean, moments, largest:
@@ -195,13 +198,20 @@ BUGS = (
             0 * right(self, start, mean, moments, largest) + start + moments[0],
         {"federate.aggregator": "nesterov"}),
     Bug("carry over: a change that has counted is kept", "calm", 0, (carry_over, "counted_chunks"),
-        lambda right: lambda context, round, close: (), REDUCE),
+        lambda right: lambda context, round, close: {}, REDUCE),
     Bug("carry over: a change that has not counted is dropped", "slow", 0,
         (carry_over, "_add_missed"),
         lambda right: lambda context, update, chunks, start, aggregate: aggregate, REDUCE),
     Bug("carry over: what topk left out is forgotten", "calm", 0,
-        (carry_over.Unsent, "load_before"),
+        (Unsent, "load_before"),
         lambda right: lambda self, round: None, {"chunk.compression": "topk"}),
+    Bug("carry over: layers that have counted stay in the remainder", "calm", 0,
+        (LayeredUpdates, "settle"),
+        lambda right: lambda self, update, depths, start: right(self, update, {}, start), LAYERS),
+    Bug("carry over: the remainder is dropped", "calm", 0, (LayeredUpdates, "settle"),
+        lambda right: lambda self, update, depths, start: None, LAYERS),
+    Bug("encode the average: its layers are not stretched", "calm", 0,
+        (layered_files, "encode_stretched"), lambda right: layered_files.encode_layers, LAYERS),
     Bug("ending: a peer does not warn of another final model", "farewell", 14,
         (FinalHandover, "_warn_of_other_models"), lambda right: lambda self, is_restart: None),
     Bug("ending: a peer keeps a final model that few have", "farewell", 7,

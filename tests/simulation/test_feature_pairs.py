@@ -22,6 +22,7 @@ FEATURES = {
     "int8": {"chunk.compression": "int8"},
     "fp16": {"chunk.compression": "fp16"},
     "topk": {"chunk.compression": "topk"},
+    "progressive": {"chunk.compression": "progressive", "chunk.progressive_share": 0.1},
     "delta": {"chunk.delta": True},
     "zstd": {"chunk.zstd_level": 3},
     "overlap": {"federate.overlap": True},
@@ -59,7 +60,7 @@ ACCEPTED = [name for name, case in CASES.items() if isinstance(case, Case)]
 def test_few_pairs_are_refused_and_each_with_its_reason():
     refused = [str(case) for case in CASES.values() if isinstance(case, ConfigError)]
 
-    assert (len(CASES), len(refused)) == (210, 32)
+    assert (len(CASES), len(refused)) == (229, 40)
     assert all(" needs " in reason and "change one of them" in reason for reason in refused)
 
 

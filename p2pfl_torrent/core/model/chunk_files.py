@@ -9,8 +9,22 @@ from blake3 import blake3
 
 from p2pfl_torrent.core.errors import CompressionError, LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model import zstd_frames
-from p2pfl_torrent.core.model.chunking import BASE_HASH_BYTES, Layout, TensorSlice, slice_of
+from p2pfl_torrent.core.model.chunking import (
+    BASE_HASH_BYTES,
+    Layout,
+    TensorSlice,
+    decode_plain_chunk,
+    encode_plain_slices,
+    slice_of,
+)
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.compression import decode_slice, encode_slice, unsent_change
+from p2pfl_torrent.core.model.layered_files import (
+    add_layers,
+    encode_changes,
+    find_changes,
+    is_exact_file,
+)
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, Role, array_bytes
 from p2pfl_torrent.core.model.tiles import is_mean_of, widened
 
@@ -46,27 +60,43 @@ def encode_chunk_file(
                 f"{tensor.name!r} is {array.dtype}{array.shape}, not {tensor.dtype}{tensor.shape}"
             )
         slices.append(slice_of(array, part))
-    bases = _base_slices(layout, index, base)
+    bases = base_slices(layout, index, base)
     return iter(_encode(layout, index, slices, bases, unsent, write_unsent))
 
 
 def encode_average(
-    layout: Layout, index: int, slices: Sequence[Array] | None, start: Arrays
+    layout: Layout, index: int, slices: Sequence[Array] | None, start: Arrays, depth: int = EXACT
 ) -> bytes:
     """Return the file of a chunk's average.
 
     Args:
         layout: of averages.
         slices: None for the average of no updates, which has the same bytes at all members.
+        depth: of the file, if the codec has layers.
 
     Raises:
         CompressionError: the codec cannot represent a value.
     """
-    if slices is not None:
-        return b"".join(_encode(layout, index, slices, _base_slices(layout, index, start)))
-    forms = layout.chunk_format(index).slices
-    zeros = [np.zeros(form.shape, NUMPY_DTYPES[form.dtype]) for form in forms]
-    return b"".join(_encode(layout, index, zeros, zeros))
+    if slices is None:
+        forms = layout.chunk_format(index).slices
+        slices = [np.zeros(form.shape, NUMPY_DTYPES[form.dtype]) for form in forms]
+        bases: Sequence[Array | None] = slices
+        depth = 1
+    else:
+        bases = base_slices(layout, index, start)
+    if not layout.compression.is_layered:
+        return b"".join(_encode(layout, index, slices, bases))
+    if depth == EXACT:
+        return encode_plain_slices(layout, index, slices)
+    layers = encode_changes(find_changes(layout, index, slices, bases), depth, is_stretched=True)
+    return b"".join([encode_head(layout, index, slices, bases), *layers])
+
+
+def encode_head(
+    layout: Layout, index: int, slices: Sequence[Array], bases: Sequence[Array | None]
+) -> bytes:
+    """Return what a file of layers begins with."""
+    return b"".join(_encode(layout, index, slices, bases))
 
 
 def _encode(
@@ -81,6 +111,8 @@ def _encode(
     arrays: dict[tuple[int, str], Array] = {}
     for position, part in enumerate(layout.chunks[index].slices):
         form, rows, base = file_format.slices[position], slices[position], bases[position]
+        if not form.fields:
+            continue
         name = layout.spec.tensors[part.tensor].name
         left_out = slice_of(unsent[name], part) if unsent is not None and form.delta else None
         fields = encode_slice(form, rows, base, left_out)
@@ -104,7 +136,7 @@ def _encode(
     return parts
 
 
-def _base_slices(layout: Layout, index: int, base: Arrays | None) -> list[Array | None]:
+def base_slices(layout: Layout, index: int, base: Arrays | None) -> list[Array | None]:
     """Return the base of each slice that is stored as a change, and None for the others."""
     pairs = zip(layout.chunks[index].slices, layout.chunk_format(index).slices, strict=True)
     return [
@@ -133,30 +165,29 @@ def decode_chunk_file(
     Raises:
         RemoteProtocolError: the file does not have the format of the layout.
     """
+    is_layered = layout.compression.is_layered
+    if is_layered and is_exact_file(layout, index, data):
+        return decode_plain_chunk(layout, index, data)
     try:
         view = _content(layout, index, data)
-        bases = _base_slices(layout, index, base)
+        bases = base_slices(layout, index, base)
         if layout.compression.names_base and view[-BASE_HASH_BYTES:] != _base_hash(bases):
             raise RemoteProtocolError("changes of other weights than this peer's")
-        return _decode(layout, index, view, bases)
+        slices = _decode(layout, index, view, bases)
+        if is_layered:
+            add_layers(layout, index, memoryview(data)[len(view) :], slices)
     except RemoteProtocolError as error:
         raise RemoteProtocolError(f"chunk {index} has {error.reason}") from error
-
-
-def has_other_base(layout: Layout, index: int, data: bytes | memoryview, base: Arrays) -> bool:
-    """Whether a valid file names other values than these as its base."""
-    try:
-        named = _content(layout, index, data)[-BASE_HASH_BYTES:]
-    except RemoteProtocolError:
-        return False
-    return named != _base_hash(_base_slices(layout, index, base))
+    return slices
 
 
 def _content(layout: Layout, index: int, data: bytes | memoryview) -> memoryview:
-    """Unpack a file, and check its size and header."""
+    """Unpack a file, or take the head of one with layers, and check its size and header."""
     file_format, view = layout.chunk_format(index), memoryview(data).cast("B").toreadonly()
     if layout.compression.zstd_level:
         view = memoryview(zstd_frames.unpack(view, file_format.size))
+    if layout.compression.is_layered:
+        view = view[: file_format.size]
     if len(view) != file_format.size:
         raise RemoteProtocolError(f"{len(view)} bytes in place of {file_format.size}")
     if view[: len(file_format.header)] != file_format.header:

@@ -20,6 +20,7 @@ import numpy as np
 from p2pfl_torrent.core.errors import ConfigError, LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.codecs.codec import Field, SliceFormat, widen
+from p2pfl_torrent.core.model.codecs.progressive import layer_sizes
 from p2pfl_torrent.core.model.compression import PLAIN, Compression, slice_format
 from p2pfl_torrent.core.model.tensors import (
     NUMPY_DTYPES,
@@ -97,6 +98,8 @@ class Layout:
         is_masked: whether the chunks of updates are masked for secure sums. Averages are not.
         has_wide_means: whether means of half-precision parameters are float32, because a server
             optimizer takes its step from them, or the state keeps what rounding loses.
+        num_layers: how many layers of each chunk an update can have as files of their own, beside
+            the exact file; 0 if a chunk is always one file.
     """
 
     spec: ModelSpec
@@ -105,6 +108,12 @@ class Layout:
     compression: Compression = PLAIN
     is_masked: bool = False
     has_wide_means: bool = False
+    num_layers: int = 0
+
+    @property
+    def num_files(self) -> int:
+        """Number of files that an update can have. The transfer handles each like a chunk."""
+        return (self.num_layers + 1) * len(self.chunks)
 
     @cached_property
     def averages(self) -> Layout:
@@ -144,7 +153,8 @@ class Layout:
     @cached_property
     def max_blocks(self) -> int:
         """Number of blocks in an update with every chunk at its largest."""
-        return sum(self.count_blocks(self.file_bounds(chunk.index)[1]) for chunk in self.chunks)
+        largest = (self.file_bounds(chunk.index)[1] for chunk in self.chunks)
+        return (self.num_layers + 1) * sum(map(self.count_blocks, largest))
 
     def count_blocks(self, file_bytes: int) -> int:
         """Return the number of blocks in a chunk file of this size."""
@@ -225,6 +235,10 @@ class Layout:
         """Return the smallest and the largest possible size of a chunk's file, in bytes."""
         if self.compression.zstd_level:
             return 1, zstd_frames.largest_frame(self.chunk_format(index).size)
+        if self.compression.is_layered:
+            chunk = self.chunks[index]
+            layers = len(chunk.slices) + sum(layer_sizes(self.count_values(index)))
+            return 1, max(chunk.max_file_bytes, self.chunk_format(index).size + layers)
         if not self.compression.is_plain:
             return self.chunk_format(index).size, self.chunk_format(index).size
         chunk = self.chunks[index]

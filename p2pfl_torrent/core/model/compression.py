@@ -18,6 +18,7 @@ from p2pfl_torrent.core.model.codecs.codec import (
     narrow,
     widen,
 )
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH, depth_for
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array
 
 MAX_ZSTD_LEVEL = 19  # higher levels may need 128 MiB of memory to decompress
@@ -36,6 +37,7 @@ class Compression:
             version 0.1.0 started do; their genesis has ``int8`` without a number.
         names_base: whether a file ends with a hash of the values that it changes. Then only the
             slices that the codec makes smaller are changes.
+        progressive_share: share of the bytes that ``progressive`` sends; 0 if the links decide.
     """
 
     codec: str = "none"
@@ -44,6 +46,7 @@ class Compression:
     zstd_level: int = 0
     one_scale: bool = False
     names_base: bool = False
+    progressive_share: float = 0.0
 
     @property
     def name(self) -> str:
@@ -83,6 +86,24 @@ class Compression:
     def keeps_rounding(self) -> bool:
         """Whether the common model keeps what rounding to half precision takes from it."""
         return CODECS[self.codec].keeps_rounding
+
+    @property
+    def is_layered(self) -> bool:
+        """Whether files have layers, of which any prefix can be read."""
+        return CODECS[self.codec].is_layered
+
+    @property
+    def asked_depth(self) -> int | None:
+        """The depth of updates that the settings ask for; None if the links decide."""
+        return depth_for(self.progressive_share) if self.progressive_share else None
+
+    @property
+    def layers_for_leads(self) -> int:
+        """How many layers of each chunk a lead may fetch one by one; 0 if the codec has none."""
+        if not self.is_layered:
+            return 0
+        asked = self.asked_depth
+        return USUAL_DEPTH if asked is None or asked == EXACT else asked
 
     def for_averages(self) -> Compression:
         """Return the compression of averages in the mode ``reduce``.
@@ -177,6 +198,8 @@ def decode_slice(form: SliceFormat, arrays: Sequence[Array], base: Array | None 
     """
     if form.codec == "none" and not form.delta:
         return arrays[0]
+    if not form.fields:  # its change is in the layers that follow
+        return np.asarray(_require_base(base))
     with np.errstate(over="ignore", invalid="ignore"):  # non-finite values are refused later
         wide = CODECS[form.codec].decode(form, arrays)
         if form.delta:

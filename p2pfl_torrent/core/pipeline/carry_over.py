@@ -3,63 +3,29 @@
 What a codec leaves out is added to the owner's next update (`Unsent`). In the mode ``reduce``, a
 chunk that missed its average is added to the owner's model (`carry_over`), because nobody merges it
 late. The two never hold the same change: the second is only what the update's files contain.
+A progressive update has a single remainder for both; see ``layered_updates``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 
 import numpy as np
 
-from p2pfl_torrent.core.model.chunk_files import UnsentWriter, decode_chunk_file, restore_frozen
-from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of, write_tensors
+from p2pfl_torrent.core.errors import DiskFullError
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, restore_frozen
+from p2pfl_torrent.core.model.chunking import slice_of, write_tensors
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.control_variates import controls_spec
 from p2pfl_torrent.core.model.delayed_average import add_progress
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.context import Context
+from p2pfl_torrent.core.pipeline.layered_updates import LayeredUpdates
+from p2pfl_torrent.core.reduce.receipts import confirmed_chunks, counted_depths
 from p2pfl_torrent.core.rounds.exchange_events import CloseRound
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-
-
-class Unsent:
-    """What this peer's codec has left out. It is stored before the update is published."""
-
-    def __init__(self, context: Context) -> None:
-        spec = context.plan.layout.spec
-        trained = [k for k, tensor in enumerate(spec.tensors) if spec.is_trained(tensor)]
-        self._positions = {index: position for position, index in enumerate(trained)}
-        wide = tuple(
-            TensorSpec(t.name, "F64" if t.dtype == "F64" else "F32", t.shape)
-            for t in (spec.tensors[index] for index in trained)
-        )
-        is_kept = context.plan.layout.compression.keeps_unsent
-        self._kept = context.storage.kept("unsent", ModelSpec(wide)) if is_kept else None
-
-    def load_before(self, round: int) -> Arrays | None:
-        """Return what the updates before ``round`` have left out; None if nothing.
-
-        Values that are not finite are replaced by 0: they would make every later update invalid.
-        """
-        left_out = None if self._kept is None else self._kept.load_before(round)
-        if left_out is None:
-            return None
-        return {
-            name: array if np.isfinite(array).all() else np.where(np.isfinite(array), array, 0)
-            for name, array in left_out.items()
-        }
-
-    @contextmanager
-    def draft(self, round: int) -> Iterator[UnsentWriter | None]:
-        """Yield a function that stores what one slice of this round's update leaves out."""
-        if self._kept is None:
-            yield None
-            return
-        with self._kept.draft(round) as write:
-            yield lambda part, rows: write(
-                TensorSlice(self._positions[part.tensor], part.start, part.stop), rows
-            )
 
 
 class OwnControls:
@@ -103,33 +69,34 @@ async def carry_over(
     own = context.registry.find(context.local, round)
     if not context.plan.carries_over or own is None or not own.held.complete:
         return None
-    missed = set(range(len(own.held))).difference(counted_chunks(context, round, close))
+    counted = counted_chunks(context, round, close)
+    if own.manifest.num_layers:
+        settle = partial(LayeredUpdates(context).settle, own.manifest, counted, start)
+        with suppress(DiskFullError):  # the remainder is then lost, and the run goes on
+            await context.storage.compute(settle, shield=True)
+        return None
+    missed = set(range(len(own.held))).difference(counted)
     if not missed:
         return None
     add = partial(_add_missed, context, own.manifest.update, missed, start, aggregate)
     return await context.storage.compute(add, shield=True)
 
 
-def counted_chunks(context: Context, round: int, close: CloseRound | None) -> Collection[int]:
-    """Return the receipt of a round: the chunks of this peer's update that are in its averages.
+def counted_chunks(context: Context, round: int, close: CloseRound | None) -> dict[int, int]:
+    """Return the chunks of this peer's update that are in a round's averages, with their depths.
 
-    Without ``close``, chunks of which no average is known are included: it is better to lose a
-    change than to count it twice.
+    Without ``close``, chunks without a known, confirmed average count as exact: it is better to
+    lose a change than to count it twice.
     """
     if close is not None:
         own = (each for each in close.contributions if each.manifest.owner == context.local)
-        return next((each.chunks for each in own), ())
+        return next(({k: each.depths.get(k, EXACT) for k in each.chunks} for each in own), {})
     known = context.registry.find(context.local, round)
-    averaged: set[int] = set()
-    counted: set[int] = set()
-    for manifest in (each.manifest for each in context.registry if each.manifest.round == round):
-        averaged.update(manifest.sources)
-        counted.update(
-            chunk
-            for chunk, updates in manifest.sources.items()
-            if known is not None and known.manifest.update in updates
-        )
-    return set(range(len(context.plan.layout.chunks))) - (averaged - counted)
+    counted = counted_depths(context.registry, round)
+    depths = {} if known is None else counted.get(known.manifest.update, {})
+    confirmed = confirmed_chunks(context.registry, round)
+    unknown = set(range(len(context.plan.layout.chunks))) - confirmed
+    return {**depths, **dict.fromkeys(unknown, EXACT)}
 
 
 def _add_missed(

@@ -35,6 +35,10 @@ class KeptArrays(Protocol):
         """Return those of the last round before this one; None if there are none."""
         ...
 
+    def last_before(self, round: int) -> int | None:
+        """Return the round whose arrays ``load_before`` returns; None if there is none."""
+        ...
+
     def draft(self, round: int) -> AbstractContextManager[SliceWriter]:
         """Store those of a round, when all slices were written and the block ends."""
         ...
@@ -162,3 +166,24 @@ class Context:
     emit: Callable[[PeerEvent], None]
     sums: SecureRounds | None = None
     count_update: Callable[[int], Awaitable[None]] = _count_nothing
+
+
+async def hold_chunks(
+    context: Context, depths: Mapping[tuple[UpdateId, int], int]
+) -> dict[tuple[UpdateId, int], File] | None:
+    """Return stored chunks, each to a depth as one file; None if one was deleted already."""
+    if any(update not in context.registry for update, _ in depths):
+        return None
+    files = {
+        (update, chunk): context.registry[update].manifest.files(chunk, depth)
+        for (update, chunk), depth in depths.items()
+    }
+    held = await context.storage.hold((key[0], file) for key in files for file in files[key])
+    if held is None:
+        return None
+    return {key: join_layers([held[key[0], file] for file in files[key]]) for key in files}
+
+
+def join_layers(files: Sequence[File]) -> File:
+    """Return the files of a chunk's first layers as one. A single file is not copied."""
+    return files[0] if len(files) == 1 else b"".join(files)

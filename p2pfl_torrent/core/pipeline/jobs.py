@@ -14,11 +14,12 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunk_values import ChunkReader, RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, average_depth
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.check_sums import RandomSums
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
-from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Sums
 
 
@@ -35,14 +36,14 @@ class JobResult:
     refused: list[RefusedChunk] = field(default_factory=list)
 
 
-def files_read_by(job: ev.AverageChunks) -> list[tuple[UpdateId, int]]:
-    """The stored chunks that ``average_chunks`` reads for a job."""
-    files = []
+def files_read_by(job: ev.AverageChunks) -> dict[tuple[UpdateId, int], int]:
+    """The stored chunks that ``average_chunks`` reads for a job, each with its depth."""
+    files: dict[tuple[UpdateId, int], int] = {}
     for task in job.tasks:
         updates = updates_of(task)
         if task.check is not None:
             updates = [task.check.average, *(u for u in updates if u not in task.check.sums)]
-        files += [(update, task.chunk) for update in updates]
+        files |= {(update, task.chunk): task.depths.get(update, EXACT) for update in updates}
     return files
 
 
@@ -83,15 +84,17 @@ def average_chunks(
         if task.check is not None and passes(task, task.check):
             file = read(task.check.average, task.chunk)
             result.averages[task.chunk] = AveragedChunk(file, tuple(updates_of(task)))
-    sources = {task.chunk: task.sources for task in job.tasks if task.check is None}
+    computed = [task for task in job.tasks if task.check is None]
+    sources = {task.chunk: task.sources for task in computed}
     rule = make_aggregator(terms.aggregator, terms.aggregation)
     plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
     combiner = Combiner(plan, read, start, lambda _: start)
-    for chunk, listed in sources.items():
+    for chunk, listed, _, depths in computed:
         slices = combiner.merge(chunk)
         left_out = {each.owner for each in combiner.refused() if each.chunk == chunk}
         counted = tuple(u for owner, u, _ in listed if u is not None and owner not in left_out)
-        result.averages[chunk] = averaged_chunk(layout, chunk, slices, start, counted)
+        depths = {update: depths[update] for update in counted if update in depths}
+        result.averages[chunk] = averaged_chunk(layout, chunk, slices, start, counted, 0.0, depths)
     result.refused = combiner.refused()
     return result
 
@@ -103,12 +106,14 @@ def averaged_chunk(
     start: Arrays,
     counted: tuple[UpdateId, ...],
     weight: float = 0.0,
+    depths: Depths = ALL_EXACT,
 ) -> AveragedChunk:
     """Encode the average of some updates; that of none if it has no values that can be encoded."""
     if slices is not None:
         with suppress(CompressionError):
-            file = encode_average(layout.averages, chunk, slices, start)
-            return AveragedChunk(file, counted, weight)
+            depth = average_depth(depths.values())
+            file = encode_average(layout.averages, chunk, slices, start, depth)
+            return AveragedChunk(file, counted, weight, depths)
     return AveragedChunk(encode_average(layout.averages, chunk, None, start), ())
 
 
@@ -119,6 +124,7 @@ def copy_averages(job: ev.AverageChunks, read: ChunkReader) -> dict[int, Average
             read(task.check.average, task.chunk),
             tuple(updates_of(task)),
             sum(weight for _, _, weight in task.sources),
+            task.depths,
         )
         for task in job.tasks
         if task.check is not None

@@ -6,6 +6,7 @@ from collections.abc import Container, Iterable
 
 from p2pfl_torrent.core.model.chunk_values import RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import OwnerReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -34,6 +35,7 @@ def owner_reports(
             total=total,
             status=_status(merged, refused, baseless),
             critical=merged.critical_completeness,
+            depth=_depth(merged, layout),
         )
         for merged in close.contributions
     ]
@@ -67,3 +69,13 @@ def _status(merged: ev.Contribution, refused: set[PeerId], baseless: Container[U
     if merged.manifest.update in baseless:
         return "another base"
     return "refused" if merged.manifest.owner in refused else merged.status
+
+
+def _depth(merged: ev.Contribution, layout: Layout) -> float:
+    """Return ``OwnerReport.depth``."""
+    if not layout.compression.is_layered or not merged.chunks:
+        return 1.0
+    manifest = merged.manifest
+    files = (f for k in merged.chunks for f in manifest.files(k, merged.depths.get(k, EXACT)))
+    exact = sum(layout.chunks[chunk].payload_bytes for chunk in merged.chunks)
+    return min(1.0, sum(manifest.entries[file].size for file in files) / max(1, exact))

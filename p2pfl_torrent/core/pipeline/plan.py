@@ -52,11 +52,12 @@ class Plan:
 
     @property
     def carries_over(self) -> bool:
-        """Whether a change that has not counted stays in its owner's model.
+        """Whether an owner keeps a change that has not counted, usually in its model.
 
-        A hidden one does not: it would add mostly noise, or go into two sums.
+        A hidden one does not: it would add mostly noise, or go into two sums. With layers it goes
+        into the remainder instead, also with noise, of which it is only a function.
         """
-        return self.shares_averages and not self.hides_updates
+        return self.shares_averages and (not self.hides_updates or self.layout.num_layers > 0)
 
     @property
     def averages_need_start(self) -> bool:

@@ -197,7 +197,8 @@ class RoundExchange:
 
     async def make_update(self, arrays: Arrays, num_samples: int) -> Manifest | None:
         """Protect, encode, sign and store this round's update; None if it cannot be masked."""
-        return await self.publisher.publish(self.round, self.base_hash, arrays, num_samples)
+        offer = partial(self._machine.route.choose_offer, self.now())
+        return await self.publisher.publish(self.round, self.base_hash, arrays, num_samples, offer)
 
     async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
         """The second half: wait until the round is over, merge it, and begin the next.

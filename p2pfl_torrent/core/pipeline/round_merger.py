@@ -8,8 +8,9 @@ from functools import partial
 
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.core.pipeline.context import Context, File
+from p2pfl_torrent.core.pipeline.context import Context, File, hold_chunks
 from p2pfl_torrent.core.pipeline.jobs import (
     average_chunks,
     copy_averages,
@@ -145,7 +146,7 @@ class RoundMerger:
             The averages to sign, and the hash of the start weights that they belong to.
         """
         needed = files_read_by(job)
-        files, sums = await self._storage.hold(needed), self._context.sums
+        files, sums = await hold_chunks(self._context, needed), self._context.sums
         if files is None or not self._storage.has_checkpoint(job.round - 1):
             return {}, base_hash  # the round is over, and nobody waits for the result
 
@@ -189,7 +190,7 @@ class RoundMerger:
     async def sum(self, job: ev.SumChunks) -> ev.ChunksSummed:
         """Answer a member's request for sums of this peer's update or copies."""
         update, chunks = UpdateId(job.request.update), job.request.chunks
-        held = await self._storage.hold((update, chunk) for chunk in chunks)
+        held = await hold_chunks(self._context, {(update, chunk): EXACT for chunk in chunks})
         known = self._registry.get(update)
         if not held or known is None or not self._storage.has_checkpoint(known.manifest.round - 1):
             return ev.ChunksSummed(job.peer, Sums(update, job.request.seed, {}))

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from functools import cache, partial
+from typing import TypeVar
 
 from p2pfl_torrent.core.errors import CompressionError, UpdateError
 from p2pfl_torrent.core.model.chunk_files import UnsentWriter, decode_chunk_file, encode_chunk_file
 from p2pfl_torrent.core.model.chunk_values import all_finite, has_diverged
 from p2pfl_torrent.core.model.compression import slice_format
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
-from p2pfl_torrent.core.pipeline.carry_over import OwnControls, Unsent
+from p2pfl_torrent.core.pipeline.carry_over import OwnControls
 from p2pfl_torrent.core.pipeline.context import Context, FileParts, LastDelivered, Storage
+from p2pfl_torrent.core.pipeline.layered_updates import LayeredUpdates
+from p2pfl_torrent.core.pipeline.unsent import Unsent
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
+from p2pfl_torrent.core.rounds.depths import Offer
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import Manifest, hash_blocks, make_manifest
 from p2pfl_torrent.core.user_events import WarningIssued
 
+_T = TypeVar("_T")
 _Encode = Callable[[int, UnsentWriter | None], FileParts]
 """Makes one chunk's file, given its index and a callback that stores what the codec leaves out."""
 
@@ -52,7 +58,8 @@ class UpdatePublisher:
         self._plan = context.plan
         self._layout = context.plan.layout
         self._storage = context.storage
-        self._unsent = Unsent(context)
+        compression = self._layout.compression
+        self._unsent = Unsent(context, "unsent") if compression.keeps_unsent else None
         self.controls = OwnControls(context)
 
     async def check(self, round: int, arrays: Arrays, num_samples: int) -> None:
@@ -104,12 +111,20 @@ class UpdatePublisher:
         return slice_format(compression, tensor.dtype, tensor.shape).codec != "none"
 
     async def publish(
-        self, round: int, base_hash: bytes, arrays: Arrays, num_samples: int
+        self,
+        round: int,
+        base_hash: bytes,
+        arrays: Arrays,
+        num_samples: int,
+        choose_offer: Callable[[], Offer],
     ) -> Manifest | None:
         """Sign and store the update of a round; None if it cannot be masked in this round.
 
         The manifest of a hidden update has neither the number of samples nor ranks by importance:
         they reveal data.
+
+        Args:
+            choose_offer: returns how deep to code, if the codec has layers.
 
         Raises:
             UpdateError: a stage cannot take the update.
@@ -120,10 +135,13 @@ class UpdatePublisher:
         if privacy is not None:
             shared, num_samples = await self._add_noise(privacy, round, arrays, start), 1
         encode: _Encode | None
-        if sums is None:
-            encode = partial(self._encode, shared, start, self._unsent.load_before(round))
-        else:
+        if sums is not None:
             encode = await self._mask(sums, shared, None if privacy else start, num_samples)
+        elif self._layout.compression.is_layered:
+            encode = await self._encode_layers(round, shared, start, choose_offer())
+        else:
+            unsent = None if self._unsent is None else self._unsent.load_before(round)
+            encode = partial(self._encode, shared, start, unsent)
         if encode is None:
             return None
         ranks: Sequence[int] = range(len(self._layout.chunks))
@@ -181,16 +199,29 @@ class UpdatePublisher:
     ) -> FileParts:
         return list(encode_chunk_file(self._layout, index, arrays, start, unsent, keep))
 
+    async def _encode_layers(
+        self, round: int, arrays: Arrays, start: Arrays, offer: Offer
+    ) -> _Encode:
+        encode = partial(LayeredUpdates(self._context).encode, round, arrays, start, offer)
+        make_file = await self._write_encoded(encode)
+        return lambda index, _: make_file(index)
+
+    async def _write_encoded(self, function: Callable[[], _T]) -> _T:
+        try:
+            return await self._storage.write(function)
+        except CompressionError as error:
+            raise UpdateError(f"{error} This update was not shared.") from error
+
     async def _rank(self, round: int, arrays: Arrays, start: Arrays) -> list[int]:
         last = await self._last_delivered(round, start)
         ranks = partial(self._context.ranker.ranks, round, arrays, last, lambda: start)
         return await self._storage.compute(ranks)
 
     async def _last_delivered(self, round: int, start: Arrays) -> LastDelivered:
-        """Return this peer's update of the round before, or the start if there is none."""
+        """Return this peer's update of the round before, or the start if it has no single one."""
         layout, storage = self._layout, self._storage
         known = self._context.registry.find(self._context.local, round - 1)
-        if known is not None and known.held.complete:
+        if known is not None and known.held.complete and not layout.num_layers:
             update, needed = known.manifest.update, layout.compression.needs_base
             base = (await storage.bases([known.manifest], fetch=False))[update] if needed else None
             if base is not None or not needed:
@@ -205,12 +236,9 @@ class UpdatePublisher:
         Chunks are encoded here for their hashes, and again for the disk: the manifest must be
         stored first, and memory never holds the whole update a second time.
         """
-        try:
-            sizes, hashes = await self._storage.write(
-                partial(self._hash_chunks_and_keep_unsent, round, encode)
-            )
-        except CompressionError as error:
-            raise UpdateError(f"{error} This update was not shared.") from error
+        sizes, hashes = await self._write_encoded(
+            partial(self._hash_chunks_and_keep_unsent, round, encode)
+        )
         return make_manifest(
             layout=self._layout,
             swarm=self._plan.swarm,
@@ -229,8 +257,8 @@ class UpdatePublisher:
     ) -> tuple[list[int], list[bytes]]:
         """Return the sizes and block hashes of all files, and keep what the codec leaves out."""
         sizes, hashes = [], []
-        with self._unsent.draft(round) as keep:
-            for index in range(len(self._layout.chunks)):
+        with nullcontext() if self._unsent is None else self._unsent.draft(round) as keep:
+            for index in range(self._layout.num_files):
                 parts = encode(index, keep)
                 sizes.append(sum(map(len, parts)))
                 hashes.append(hash_blocks(parts, self._layout.block_size))

@@ -22,11 +22,13 @@ from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.reduce.collecting import LayerCollector
 from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.reduce.tally import Average
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Sums
 
 GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked
@@ -50,9 +52,11 @@ def is_linear(terms: Terms, layout: Layout) -> bool:
     """Whether sums can check a swarm's averages.
 
     Sums of a single masked update would reveal it. And in a rounded average, a lead could hide any
-    error behind a coarse scale.
+    error behind a coarse scale. Of progressive averages, they can check the exact ones.
     """
-    return is_mean(terms) and not layout.is_masked and layout.compression.is_exact
+    compression = layout.compression
+    can_be_exact = compression.is_exact or compression.is_layered
+    return is_mean(terms) and not layout.is_masked and can_be_exact
 
 
 @dataclass(slots=True)
@@ -78,12 +82,16 @@ class _Duty:
     Attributes:
         collecting_since: when it began to lead; infinite while it checks or recomputes.
         needs: the updates and manifests of averages of which it needs this chunk.
+        depths: to which it needs them.
+        collector: decides these depths while it leads, if layers are files of their own.
         task: what to compute, once all of those are here.
         failed: averages that did not pass the check.
     """
 
     collecting_since: float = math.inf
     needs: list[UpdateId] = field(default_factory=list)
+    depths: Depths = field(default_factory=dict)
+    collector: LayerCollector | None = None
     task: ev.ChunkTask | None = None
     check: _Check | None = None
     failed: set[Average] = field(default_factory=set)
@@ -128,10 +136,16 @@ class Duties:
         self._began_at = math.inf
         self._job_due = self._asking_due = math.inf
 
-    def needs(self, chunk: int) -> list[UpdateId]:
-        """The updates and manifests of averages of which this peer needs a chunk for its work."""
-        duty = self._duties.get(chunk)
-        return [] if duty is None else duty.needs
+    def needs(self, chunk: int) -> list[tuple[UpdateId, int]]:
+        """The files of updates and of averages that this peer needs for its work on a chunk."""
+        duty, registry = self._duties.get(chunk), self._state.registry
+        if duty is None:
+            return []
+        return [
+            (update, file)
+            for update in duty.needs
+            for file in registry[update].manifest.files(chunk, duty.depths.get(update, EXACT))
+        ]
 
     def mark_signed(self, chunks: Iterable[int]) -> None:
         """Record that this peer has signed averages, also before a restart. It signs no others."""
@@ -149,7 +163,8 @@ class Duties:
         usable = [a for a in self._state.averages(chunk) if self._is_usable(a, chunk, now)]
         if self._is_masked:  # a sum that one member could not open may be opened by another
             usable = [average for average in usable if average.sources]
-        unchecked = [a for a in usable if self._is_linear and a not in duty.failed]
+        unchecked = [a for a in usable if self._is_linear and not a.depths and a not in duty.failed]
+        duty.depths = {}
         duty.collecting_since = math.inf if usable else min(duty.collecting_since, now)
         if unchecked:
             self._check(chunk, duty, unchecked[0], now)
@@ -184,6 +199,9 @@ class Duties:
         contributors = {state.contributor_of(update, chunk) for update in known}
         if None in contributors or len(contributors) < len(known):
             return False
+        depths = {update: average.depths.get(update, EXACT) for update in known}
+        if not all(state.offers(update, chunk, depth) for update, depth in depths.items()):
+            return False
         if len(known) < len(average.sources):
             return True  # the other manifests are probably on the way
         lacking = set(state.awaited()) - contributors
@@ -192,7 +210,7 @@ class Duties:
         if state.is_robust and known and len(lacking) >= len(known):
             return False  # the lead may have chosen them so that dishonest owners are most
         return any(signer in state.live for signer in average.signatures) or all(
-            state.can_get(update, chunk) for update in average.sources
+            state.can_get(update, chunk, depth) for update, depth in depths.items()
         )
 
     def _check(self, chunk: int, duty: _Duty, average: Average, now: float) -> None:
@@ -222,7 +240,8 @@ class Duties:
         duty.needs, duty.task, duty.check = [copy], None, _Check(average, NO_SEED)
         if state.holds(copy, chunk) and all(update in state.registry for update in average.sources):
             check = ev.SumsCheck(copy, NO_SEED, dict.fromkeys(average.sources, b""))
-            duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk), check)
+            sources = self._sources(average.sources, chunk)
+            duty.task = ev.ChunkTask(chunk, sources, check, average.depths)
 
     def _can_ask(self, update: UpdateId) -> bool:
         owner = self._state.registry[update].manifest.owner
@@ -230,9 +249,11 @@ class Duties:
 
     def _recompute(self, chunk: int, duty: _Duty, average: Average) -> None:
         duty.needs = [update for update in average.sources if update in self._state.registry]
-        duty.task = duty.check = None
-        if self._holds_all(average.sources, chunk):
-            duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk))
+        duty.task, duty.check, duty.depths = None, None, average.depths
+        holds = self._state.holds
+        if all(holds(u, chunk, average.depths.get(u, EXACT)) for u in average.sources):
+            sources = self._sources(average.sources, chunk)
+            duty.task = ev.ChunkTask(chunk, sources, depths=average.depths)
 
     def _lead(self, chunk: int, duty: _Duty, now: float) -> None:
         """Collect a chunk of all updates, and plan its average once all are here or time is up."""
@@ -241,11 +262,25 @@ class Duties:
         duty.needs = list(updates.values())
         duty.task = duty.check = None
         awaited = {*state.awaited(), *(updates.keys() & state.live.keys())}
-        is_complete = all(peer in updates and state.holds(updates[peer], chunk) for peer in awaited)
+        known = [update for contributor, update in updates.items() if contributor in awaited]
+        is_complete = self._collect(chunk, duty, known, now, has_all=len(known) == len(awaited))
         ends_at = max(state.collect_end, duty.collecting_since + state.grace_period)
         if is_complete or state.has_passed(ends_at, now):
-            here = [update for update in duty.needs if state.holds(update, chunk)]
-            duty.task = ev.ChunkTask(chunk, self._sources(here, chunk))
+            here = state.held_depths(duty.needs, chunk)
+            depths = {update: depth for update, depth in here.items() if depth != EXACT}
+            duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), depths=depths)
+
+    def _collect(
+        self, chunk: int, duty: _Duty, awaited: list[UpdateId], now: float, *, has_all: bool
+    ) -> bool:
+        """Choose how deep to fetch the updates, and return whether enough of them is here."""
+        if self._level is not Level.GROUP or not self._layout.num_layers:
+            return has_all and self._holds_all(awaited, chunk)
+        if duty.collector is None:
+            duty.collector = LayerCollector(self._state, chunk, self._layout.compression)
+        depths, is_enough = duty.collector.review(awaited, now, has_all=has_all)
+        duty.depths = {**dict.fromkeys(duty.needs, 1), **depths}
+        return is_enough
 
     def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:
         return all(self._state.holds(update, chunk) for update in updates)

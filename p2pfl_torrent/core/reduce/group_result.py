@@ -11,7 +11,7 @@ from p2pfl_torrent.core.reduce.round_result import RoundResult
 from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.reduce.tally import Average
 from p2pfl_torrent.core.reduce.totals import TotalState
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Depths, Manifest, UpdateId
 from p2pfl_torrent.core.user_events import AverageRejected
 
 WRONG_COPY = "as a delegate it passed on another average than its group's"
@@ -33,9 +33,9 @@ class GroupResult(RoundResult):
                 return self._totals.registry[copy].manifest
         return None
 
-    def _updates_in(self, average: Average, chunk: int) -> tuple[UpdateId, ...]:
+    def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:
         copy = self._own_copy(average, chunk)
-        return () if copy is None else copy.sources[chunk]
+        return ((), {}) if copy is None else (copy.sources[chunk], copy.depths[chunk])
 
     def _awaited_members(self) -> list[PeerId]:
         return self._group.awaited_members()

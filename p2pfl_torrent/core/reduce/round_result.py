@@ -8,30 +8,16 @@ from collections.abc import Collection, Iterator
 
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.reduce.tally import Average
 from p2pfl_torrent.core.rounds.exchange_events import Contribution
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress
-from p2pfl_torrent.core.transfer.manifest import Level, UpdateId
-from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+from p2pfl_torrent.core.transfer.manifest import Depths, UpdateId
 from p2pfl_torrent.core.user_events import AverageRejected
 
 STALLED_AFTER = 0.5  # grace periods in which no average has arrived
-
-
-def punctual_members(registry: UpdateRegistry, round: int) -> set[PeerId]:
-    """The members whose updates are in at least half of a round's known averages."""
-    counted: defaultdict[UpdateId, set[int]] = defaultdict(set)
-    averaged: set[int] = set()
-    for known in registry:
-        if known.manifest.round == round and known.manifest.level is Level.GROUP:
-            averaged.update(known.manifest.sources)
-            for chunk, sources in known.manifest.sources.items():
-                for update in sources:
-                    counted[update].add(chunk)
-    owners = (registry.owner_of(u) for u in counted if 2 * len(counted[u]) >= len(averaged))
-    return {owner for owner in owners if owner is not None}
 
 
 class RoundResult:
@@ -98,15 +84,16 @@ class RoundResult:
     def _awaited_members(self) -> list[PeerId]:
         return self._state.awaited_members()
 
-    def _updates_in(self, average: Average, chunk: int) -> tuple[UpdateId, ...]:
-        return average.sources
+    def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:
+        return average.sources, average.depths
 
-    def _counted(self) -> dict[UpdateId, list[int]]:
-        """For each update, the chunks of it that are in the averages that are here."""
-        counted = defaultdict(list)
+    def _counted(self) -> dict[UpdateId, dict[int, int]]:
+        """For each update, the chunks that are in the averages that are here, with their depths."""
+        counted: defaultdict[UpdateId, dict[int, int]] = defaultdict(dict)
         for chunk, (average, _) in sorted(self._here.items()):
-            for update in self._updates_in(average, chunk):
-                counted[update].append(chunk)
+            updates, depths = self._updates_in(average, chunk)
+            for update in updates:
+                counted[update][chunk] = depths.get(update, EXACT)
         return counted
 
     def contributions(self, dead: Collection[PeerId]) -> tuple[Contribution, ...]:
@@ -118,7 +105,8 @@ class RoundResult:
             known = registry.find(owner, self._state.round)
             if known is None or known.manifest.update not in counted:
                 continue
-            chunks = tuple(counted[known.manifest.update])
+            depths = counted[known.manifest.update]
+            chunks = tuple(depths)
             critical = registry.top_ranked(known.manifest, everything)
             partial = "dead" if owner in dead else "partial"
             result.append(
@@ -130,6 +118,7 @@ class RoundResult:
                     status="complete" if chunks == everything else partial,
                     critical_completeness=len(critical.intersection(chunks)) / len(critical),
                     wanted=everything,
+                    depths={chunk: depth for chunk, depth in depths.items() if depth != EXACT},
                 )
             )
         return tuple(result)

@@ -17,8 +17,9 @@ If all members are on time, nobody waits for any of these times.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.committees import Signers
 from p2pfl_torrent.core.reduce.tally import Average, Tally
@@ -40,6 +41,7 @@ class RoundState:
         is_robust: whether the swarm's rule limits what one member can change.
 
     Attributes:
+        opened_at: when the round began here.
         live: the live members, each with the round from which it takes part.
         spread_seconds: the part of the exchange window after collecting.
         collect_end: when leads stop waiting for updates; infinite until the window has opened.
@@ -52,6 +54,7 @@ class RoundState:
         *,
         local: PeerId,
         round: int,
+        opened_at: float,
         registry: UpdateRegistry,
         downloader: Downloader,
         live: Mapping[PeerId, int],
@@ -64,6 +67,7 @@ class RoundState:
         self.is_robust = is_robust
         self.spread_seconds = spread_seconds
         self.round = round
+        self.opened_at = opened_at
         self.registry = registry
         self.downloader = downloader
         self.live = live
@@ -116,17 +120,39 @@ class RoundState:
         known = None if owner is None else self.registry.find(owner, self.round)
         return owner if known is not None and known.manifest.update == update else None
 
-    def holds(self, update: UpdateId, chunk: int) -> bool:
-        """Whether a chunk of an update, or of a manifest of averages, is here."""
-        known = self.registry.get(update)
-        return known is not None and chunk in known.held
+    def offers(self, update: UpdateId, chunk: int, depth: int) -> bool:
+        """Whether a chunk of a known update can be read to a depth."""
+        return depth in self.registry[update].manifest.offered_depths(chunk)
 
-    def can_get(self, update: UpdateId, chunk: int) -> bool:
+    def holds(self, update: UpdateId, chunk: int, depth: int = EXACT) -> bool:
+        """Whether a chunk of an update, or of a manifest of averages, is here to a depth."""
+        known = self.registry.get(update)
+        if known is None or not known.manifest.num_layers:
+            return known is not None and chunk in known.held
+        files, entries = known.manifest.files(chunk, depth), known.manifest.entries
+        return all(file in known.held and entries[file].size for file in files)
+
+    def held_depths(self, updates: Iterable[UpdateId], chunk: int) -> dict[UpdateId, int]:
+        """The updates of which a chunk is here, each with the depth to average.
+
+        Exact files count only if all are here. Otherwise the average is coded in any case, and a
+        checker would have to fetch them for nothing.
+        """
+        held: dict[UpdateId, list[int]] = {}
+        for update in updates:
+            offered = self.registry[update].manifest.offered_depths(chunk)
+            if depths := [depth for depth in offered if self.holds(update, chunk, depth)]:
+                held[update] = depths
+        if all(EXACT in depths for depths in held.values()):
+            return dict.fromkeys(held, EXACT)
+        return {u: max(set(depths) - {EXACT}, default=EXACT) for u, depths in held.items()}
+
+    def can_get(self, update: UpdateId, chunk: int, depth: int = EXACT) -> bool:
         """Whether a chunk of a known update is here, or its owner or another peer can send it."""
-        return (
-            self.holds(update, chunk)
-            or self.registry[update].manifest.owner in self.live
-            or self.downloader.is_announced(update, chunk)
+        known = self.registry[update]
+        return known.manifest.owner in self.live or all(
+            file in known.held or self.downloader.is_announced(update, file)
+            for file in known.manifest.files(chunk, depth)
         )
 
     # --- averages ----------------------------------------------------------------------------
@@ -185,7 +211,7 @@ class RoundState:
     def _is_credible(self, average: Average, chunk: int) -> bool:
         """Whether nothing that this peer knows speaks against an average with one signature."""
         for other in self.tally.averages(chunk):
-            is_refuted = self.local in other.signatures and other.sources == average.sources
+            is_refuted = self.local in other.signatures and other.has_inputs_of(average)
             has_same_signer = not other.signatures.keys().isdisjoint(average.signatures)
             if other is not average and (is_refuted or has_same_signer):
                 return False

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.committees import Signers
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Depths, Manifest, UpdateId
 
 SIGNATURES_NEEDED = 2  # so that no member decides alone, and no single death loses an average
 
@@ -21,6 +21,7 @@ class Average:
     Attributes:
         blocks: the hashes of its file.
         sources: the updates that it was computed from.
+        depths: with which they have counted.
         seen_at: when its first signer's first average of the chunk arrived. So a member gains no
             time by signing one after another.
         signatures: the members whose signatures count, each with its manifest, the earliest first.
@@ -28,6 +29,7 @@ class Average:
 
     blocks: bytes
     sources: tuple[UpdateId, ...]
+    depths: Depths
     seen_at: float
     signatures: dict[PeerId, UpdateId] = field(default_factory=dict)
 
@@ -35,6 +37,10 @@ class Average:
     def is_confirmed(self) -> bool:
         """Whether enough members have signed it."""
         return len(self.signatures) >= SIGNATURES_NEEDED
+
+    def has_inputs_of(self, other: Average) -> bool:
+        """Whether both were computed from the same values, and so must be equal."""
+        return self.sources == other.sources and self.depths == other.depths
 
 
 class Tally:
@@ -62,13 +68,12 @@ class Tally:
         if not committees.may_sign(manifest.owner, chunk):
             self._uncounted.append((chunk, manifest))
             return
-        blocks, sources = manifest.entries[chunk].blocks, manifest.sources[chunk]
-        averages = self._averages[chunk]
-        average = next((a for a in averages if (a.blocks, a.sources) == (blocks, sources)), None)
         first_at = self._first_at[chunk].setdefault(manifest.owner, now)
-        if average is None:
-            average = Average(blocks, sources, first_at)
-            averages.append(average)
+        blocks, averages = manifest.entries[chunk].blocks, self._averages[chunk]
+        new = Average(blocks, manifest.sources[chunk], manifest.depths[chunk], first_at)
+        average = next((a for a in averages if a.blocks == blocks and a.has_inputs_of(new)), new)
+        if average is new:
+            averages.append(new)
         average.signatures.setdefault(manifest.owner, manifest.update)
 
     def averages(self, chunk: int) -> list[Average]:
@@ -90,7 +95,7 @@ class Tally:
             for peer in average.signatures if average is not confirmed else ():
                 if peer in seen:
                     yield peer, "it signed two different averages"
-                elif average.sources == confirmed.sources:
+                elif average.has_inputs_of(confirmed):
                     yield peer, "two other members got another result from the same updates"
                 elif set(average.sources) < set(confirmed.sources):
                     yield peer, "it left out an update that two other members counted"

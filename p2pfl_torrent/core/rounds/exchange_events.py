@@ -11,7 +11,7 @@ from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.attendance import Absentees
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import GetSums, Message, Sums
 from p2pfl_torrent.core.transfer.transfer_effects import (
     Drop,
@@ -265,6 +265,7 @@ class ChunkTask(NamedTuple):
     chunk: int
     sources: tuple[ChunkSource, ...]
     check: SumsCheck | None = None
+    depths: Depths = ALL_EXACT
 
 
 class AverageChunks(msgspec.Struct, frozen=True):
@@ -306,6 +307,8 @@ class Contribution(msgspec.Struct, frozen=True):
         status: as in ``OwnerReport``.
         critical_completeness: share of its critical chunks that are here, 0-1.
         wanted: the chunks that this peer fetches of it; in most modes, all.
+        depths: if its layers are files of their own, the depth with which each of ``chunks`` has
+            counted. Exact ones are left out.
     """
 
     manifest: Manifest
@@ -315,6 +318,7 @@ class Contribution(msgspec.Struct, frozen=True):
     status: str
     critical_completeness: float
     wanted: tuple[int, ...]
+    depths: Mapping[int, int] = {}
 
 
 class CloseRound(msgspec.Struct, frozen=True):

@@ -86,7 +86,7 @@ class ExchangeMachine:
         self.state = state = ExchangeState(local, terms, layout, policy, rng)
         self.route = route(state)
         self.announcer = state.announcer = Announcer(
-            state.registry, state.num_chunks, self.route.fetcher_view, self.route.is_for
+            state.registry, state.num_files, self.route.fetcher_view, self.route.is_for
         )
         self.local, self.terms, self.layout = local, state.terms, layout
         self.registry, self.reputation = state.registry, state.reputation
@@ -152,7 +152,7 @@ class ExchangeMachine:
         # which updates arrived in time for it.
         last_round = state.round - 1 if self._was_left_behind else state.round
         state.round, self._was_left_behind = event.round, False
-        state.phase, self._leaves_out_late = "training", False
+        state.phase, state.opened_at, self._leaves_out_late = "training", now, False
         state.clock = RoundClock(self.terms, state.round, now, state.agreed.least_updates())
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
@@ -216,7 +216,7 @@ class ExchangeMachine:
             self._leaves_out_late = not missed and self._have_others_closed()
             self.inbox.record_header(manifest.signed, now)
             wanted = self.route.chunks_to_fetch(self.local, manifest.round)
-            self.registry.add(manifest, Bitfield.full(state.num_chunks), wanted)
+            self.registry.add(manifest, Bitfield.full(state.num_files), wanted)
             self.route.update_published(manifest, now)
             effects.append(ev.StoreManifest(manifest))
         known = self.registry[manifest.update]

@@ -56,6 +56,7 @@ class ExchangeState:
     Attributes:
         agreed: the swarm's terms, with today's schedule and the whole topology.
         round: number of the current round; 0 before the first.
+        opened_at: when it began here.
         clock: sets the deadline of the current round; None before the first.
         live: the live members, each with the round from which it takes part.
         dead: the members that were declared dead, or whose access was revoked.
@@ -86,21 +87,23 @@ class ExchangeState:
         self.terms = agreed.rounds
         self.layout = layout
         self.num_chunks = len(layout.chunks)
+        self.num_files = layout.num_files
         self.policy = policy
         self.rng = rng
         self.round = 0
+        self.opened_at = 0.0
         self.phase: Phase = "training"
         self.clock: RoundClock | None = None
         self.live: Mapping[PeerId, int] = MappingProxyType({local: 1})
         self.dead: frozenset[PeerId] = frozenset()
         self.members: set[PeerId] = {local}
-        self.registry = UpdateRegistry(self.num_chunks, self.terms.critical_share)
+        self.registry = UpdateRegistry(self.num_files, self.terms.critical_share)
         self.picker = Picker(layout=layout, policy=policy.picker, rng=rng)
         self.reputation = Reputation()
         queue = UploadQueue(policy.uploads, rng, self.picker.bytes_received, self.registry.owner_of)
         self.uploader = Uploader(self.registry, queue, layout.block_size)
         self.downloader = Downloader(
-            self.registry, self.picker, self.reputation, layout.block_size, self.num_chunks
+            self.registry, self.picker, self.reputation, layout.block_size, self.num_files
         )
         self.gossip = GossipScheduler(policy.gossip_interval)
         self.restored_blocks: dict[UpdateId, Mapping[int, Bitfield]] = {}

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.attendance import Attendance
+from p2pfl_torrent.core.rounds.depths import Offer
 from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -117,6 +118,10 @@ class Route(ABC):
     @abstractmethod
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         """Pass on the manifest of another member's new update."""
+
+    @abstractmethod
+    def choose_offer(self, now: float) -> Offer:
+        """Choose what this peer's next update has, if the codec has layers."""
 
     def update_published(self, manifest: Manifest, now: float) -> None:  # noqa: B027
         """Prepare to upload this peer's new update."""

@@ -11,6 +11,7 @@ from typing import ClassVar
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.committees import (
     SLOW,
@@ -19,10 +20,12 @@ from p2pfl_torrent.core.reduce.committees import (
     rate_candidates,
 )
 from p2pfl_torrent.core.reduce.duties import Duties, is_linear, is_mean
-from p2pfl_torrent.core.reduce.round_result import RoundResult, punctual_members
+from p2pfl_torrent.core.reduce.receipts import counted_depths, punctual_members
+from p2pfl_torrent.core.reduce.round_result import RoundResult
 from p2pfl_torrent.core.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import importance_factor
+from p2pfl_torrent.core.rounds.depths import Offer, offer_of_layers
 from p2pfl_torrent.core.rounds.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress, should_extend
@@ -70,7 +73,9 @@ class CommitteeRoute(Route):
     has_committees = True
     needs_direct_links = True
     # In order, so that some averages can spread while others are still collected.
-    picker_settings = MappingProxyType({"in_order": True, "request_seconds": REQUEST_SECONDS})
+    picker_settings = MappingProxyType(
+        {"in_order": True, "random_first": 0, "request_seconds": REQUEST_SECONDS}
+    )
     decode_manifest = staticmethod(decode_update_or_average)
     grace_periods: ClassVar[int] = GRACE_PERIODS_AFTER_COLLECTING
 
@@ -98,6 +103,7 @@ class CommitteeRoute(Route):
         self.state = RoundState(
             local=self.local,
             round=exchange.round,
+            opened_at=exchange.opened_at,
             registry=self.registry,
             downloader=exchange.downloader,
             live=self.group,
@@ -116,14 +122,14 @@ class CommitteeRoute(Route):
         )
         self.levels, self._duties = [self.state], {Level.GROUP: duties}  # groups add levels
         self._result = RoundResult(self.state, exchange.layout)
-        self._wanted: dict[int, set[UpdateId]] = {}  # by chunk
+        self._wanted: dict[int, set[tuple[UpdateId, int]]] = {}  # files, by chunk
         self._to_review: set[int] = set()
         self._are_committees_stale = False
 
     def _weight(self, update: Manifest, chunk: int) -> float:
         weight = float(update.header.num_samples)
         if self.exchange.agreed.aggregation.importance_weighting:
-            weight *= importance_factor(update.entries[chunk].rank, len(update.entries))
+            weight *= importance_factor(update.ranks[chunk], len(update.ranks))
         return weight
 
     def _choose_committees(self) -> Committees:
@@ -192,16 +198,16 @@ class CommitteeRoute(Route):
         added: defaultdict[UpdateId, list[int]] = defaultdict(list)
         removed: defaultdict[UpdateId, list[int]] = defaultdict(list)
         for chunk in sorted(self._to_review):
-            wanted = set(self._result.review(chunk, now))
+            wanted = {(copy, chunk) for copy in self._result.review(chunk, now)}
             for duties in self._duties.values():
                 duties.review(chunk, now)
                 wanted.update(duties.needs(chunk))
             before, self._wanted[chunk] = self._wanted.get(chunk, set()), wanted
-            for update in wanted - before:
-                added[update].append(chunk)
-            for update in before - wanted:
-                if not self.state.holds(update, chunk):
-                    removed[update].append(chunk)
+            for update, file in wanted - before:
+                added[update].append(file)
+            for update, file in before - wanted:
+                if file not in self.registry[update].held:
+                    removed[update].append(file)
         self._to_review.clear()
         self.exchange.may_close |= self._result.is_complete
         effects: list[TransferEffect] = []
@@ -262,7 +268,16 @@ class CommitteeRoute(Route):
     # --- manifests ---------------------------------------------------------------------------
 
     def chunks_to_fetch(self, owner: PeerId, round: int) -> Bitfield:
-        return Bitfield(self.exchange.num_chunks)  # ``_review`` decides that
+        return Bitfield(self.exchange.num_files)  # ``_review`` decides that
+
+    def choose_offer(self, now: float) -> Offer:
+        layout, last_round = self.exchange.layout, self.exchange.round - 1
+        if (asked := layout.compression.asked_depth) is not None:
+            return Offer(layout.num_layers, has_exact=asked == EXACT)
+        last = self.registry.find(self.local, last_round)
+        counted = counted_depths(self.registry, last_round)
+        depths = counted.get(last.manifest.update, {}) if last is not None else {}
+        return offer_of_layers(layout.num_layers, depths.values())
 
     def take_manifest(
         self, manifest: Manifest, via: PeerId, now: float
@@ -286,8 +301,8 @@ class CommitteeRoute(Route):
         if manifest.level not in self._duties or manifest.owner in self._revoked:
             return False
         signed = self._signed[manifest.round, manifest.owner, manifest.level]
-        is_too_much = sum(signed) + len(manifest.sources) > MAX_SIGNATURES * len(manifest.entries)
-        return not is_too_much and len(signed) < MAX_MANIFESTS
+        most = MAX_SIGNATURES * self.exchange.num_chunks
+        return sum(signed) + len(manifest.sources) <= most and len(signed) < MAX_MANIFESTS
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         """Announce a manifest to the followers. Its signer sends it to all that it can reach."""
@@ -338,15 +353,17 @@ class CommitteeRoute(Route):
         """Announce the collected chunks, for a checker that cannot get them from their owners."""
         for chunk, sources in averages.sources.items():
             for update in sources:
+                depth = averages.depths[chunk].get(update, EXACT)
                 is_own = self.registry.owner_of(update) == self.local
-                if self.state.holds(update, chunk) and not is_own:
+                if self.state.holds(update, chunk, depth) and not is_own:
                     committee = self._committee(averages.level, chunk)
-                    self.exchange.announcer.add_chunks_for(committee, update, chunk)
+                    files = self.registry[update].manifest.files(chunk, depth)
+                    self.exchange.announcer.add_chunks_for(committee, update, *files)
 
     # --- chunks and messages -----------------------------------------------------------------
 
     def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
-        self._to_review.add(chunk)
+        self._to_review.add(known.manifest.chunk_of(chunk))
         if known.manifest.has_averages:
             recipients = self._next_recipients(known.manifest, chunk)
             self.exchange.announcer.add_chunks_for(recipients, known.manifest.update, chunk)
@@ -405,12 +422,12 @@ class CommitteeRoute(Route):
         exchange = self.exchange
         if any(chunk >= exchange.num_chunks for chunk in message.chunks):
             raise RemoteProtocolError("requested sums of a chunk the layout does not have", fetcher)
-        known = self.registry.get(UpdateId(message.update))
-        is_own = known is not None and known.manifest.owner == self.local
-        if known is not None and is_own and fetcher in exchange.live and self._is_linear:
+        update = UpdateId(message.update)
+        is_own = self.registry.owner_of(update) == self.local
+        if is_own and fetcher in exchange.live and self._is_linear:
             self._num_summed[fetcher] += len(message.chunks)
             if self._num_summed[fetcher] <= MAX_SUMS * exchange.num_chunks:
-                held = tuple(chunk for chunk in message.chunks if chunk in known.held)
+                held = tuple(chunk for chunk in message.chunks if self.state.holds(update, chunk))
                 return [ev.SumChunks(fetcher, replace(message, chunks=held))]
         return [ev.ToFetcher(fetcher, Sums(message.update, message.seed, {}))]
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.rounds.delivery_times import DeliveryTimes
+from p2pfl_torrent.core.rounds.depths import Offer
 from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
 from p2pfl_torrent.core.rounds.round_closing import (
     RoundProgress,
@@ -56,6 +58,8 @@ class EverybodyRoute(Route):
         self._all = Bitfield.full(exchange.num_chunks)  # returned to callers, so never changed
         self._caught_up_round = 0  # the last round whose start weights came from other members
         self._awaited: PeerId | None = None  # one of the members that the round waits for
+        is_layered = exchange.layout.compression.is_layered
+        self._deliveries = DeliveryTimes(exchange) if is_layered else None
 
     @staticmethod
     def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
@@ -88,6 +92,15 @@ class EverybodyRoute(Route):
 
     def streams_work(self, since: float) -> bool:
         return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
+
+    def choose_offer(self, now: float) -> Offer:
+        assert self._deliveries is not None
+        return Offer.of_depth(self._deliveries.choose_depth(now))
+
+    def advance(self, now: float) -> list[ev.ExchangeEffect]:
+        if self._deliveries is not None:
+            self._deliveries.measure(now)
+        return []
 
     def update_published(self, manifest: Manifest, now: float) -> None:
         if self.exchange.agreed.topology.type in MESHED_TOPOLOGIES:

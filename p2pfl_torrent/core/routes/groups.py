@@ -76,6 +76,7 @@ class GroupRoute(CommitteeRoute):
         self.totals = TotalState(
             local=self.local,
             round=exchange.round,
+            opened_at=exchange.opened_at,
             registry=self.registry,
             downloader=exchange.downloader,
             live=exchange.live,

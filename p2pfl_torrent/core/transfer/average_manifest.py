@@ -15,12 +15,15 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, ROW_BITS
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import (
+    ALL_EXACT,
     HASH_BYTES,
     SIGNING_CONTEXT,
     ChunkEntry,
+    Depths,
     EncodedManifest,
     Hash,
     Level,
@@ -53,13 +56,19 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     Attributes:
         counted: one bit for each of the table's updates.
-        size: of the file if zstd has packed it; otherwise 0, which is not encoded.
+        size: of the file if it has layers or zstd has packed it; otherwise 0, which is not encoded.
+        depths: with layers, one byte for each counted update; otherwise not encoded.
     """
 
     chunk: Annotated[int, msgspec.Meta(ge=0)]
     blocks: bytes
     counted: bytes
     size: Annotated[int, msgspec.Meta(ge=0)] = 0
+    depths: bytes = b""
+
+    def encoded_fields(self) -> tuple[object, ...]:
+        """Return the fields without the last ones that have their default."""
+        return msgspec.structs.astuple(self)[: 5 if self.depths else 4 if self.size else 3]
 
 
 class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -67,10 +76,9 @@ class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     rows: Annotated[tuple[_Row, ...], msgspec.Meta(min_length=1)]
 
     def encode(self) -> bytes:
-        """Return the canonical encoding, in which a row has no size of 0."""
+        """Return the canonical encoding."""
         updates, rows, *weights = msgspec.structs.astuple(self)
-        short = [msgspec.structs.astuple(row)[: 4 if row.size else 3] for row in rows]
-        return msgspec.msgpack.encode([updates, short, *weights])
+        return msgspec.msgpack.encode([updates, [row.encoded_fields() for row in rows], *weights])
 
 
 class _CopyTable(_Table, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -84,11 +92,13 @@ class AveragedChunk(NamedTuple):
 
     Attributes:
         weight: of these updates together; only a delegate's copy and a secure sum have it.
+        depths: with which they have counted.
     """
 
     file: bytes | memoryview
     sources: tuple[UpdateId, ...]
     weight: float = 0.0
+    depths: Depths = ALL_EXACT
 
 
 _header_decoder = msgspec.msgpack.Decoder(prepared(AverageHeader))
@@ -98,7 +108,8 @@ _copy_table_decoder = msgspec.msgpack.Decoder(prepared(_CopyTable))
 
 def max_average_bytes(layout: Layout) -> int:
     """Upper bound on the size of an encoded manifest of averages."""
-    sources = MAX_SOURCES * (HASH_BYTES + 2) + len(layout.chunks) * MAX_SOURCES // 8
+    row = MAX_SOURCES // 8 + MAX_SOURCES * layout.compression.is_layered
+    sources = MAX_SOURCES * (HASH_BYTES + 2) + len(layout.chunks) * row
     return max(max_wire_bytes(layout), max_wire_bytes(layout.averages)) + sources
 
 
@@ -122,9 +133,10 @@ def make_average_manifest(
             chunk,
             block_hashes(file, layout.block_size),
             Bitfield.from_indices(len(updates), map(index.__getitem__, sources)).to_bytes(),
-            len(file) if compression.zstd_level else 0,
+            len(file) if _has_sizes(layout) else 0,
+            bytes(depths.get(u, EXACT) for u in sorted(sources) if compression.is_layered),
         )
-        for chunk, (file, sources, _) in sorted(averages.items())
+        for chunk, (file, sources, _, depths) in sorted(averages.items())
     )
     table = _Table(tuple(updates), rows)
     if level is Level.COPY:
@@ -185,8 +197,8 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
         raise RemoteProtocolError("averages of chunks that are unknown, or not in order")
     if list(table.updates) != sorted(set(table.updates)):
         raise RemoteProtocolError("averages of updates that are not in order")
-    entries = [ChunkEntry((), 0, 0, b"")] * len(layout.chunks)
-    sources = {}
+    entries = [ChunkEntry((), 0, 0, b"")] * layout.num_files
+    sources, depths = {}, {}
     for row in table.rows:
         chunk = layout.chunks[row.chunk]
         size = _file_size(layout.averages, row)
@@ -195,14 +207,29 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
         entries[row.chunk] = ChunkEntry(chunk.slices, size, 0, row.blocks)
         counted = Bitfield.from_bytes(row.counted, len(table.updates))
         sources[row.chunk] = tuple(UpdateId(table.updates[place]) for place in counted)
+        depths[row.chunk] = _depths(layout, row, sources[row.chunk])
     if sum(entry.size for entry in entries) != signed.header.payload_bytes:
         raise RemoteProtocolError("payload_bytes is not the sum of the averages")
     weights = dict(zip(chunks, table.weights, strict=True)) if isinstance(table, _CopyTable) else {}
-    return Manifest(signed, tuple(entries), wire, sources, weights)
+    return Manifest(signed, tuple(entries), wire, sources, weights, depths)
+
+
+def _depths(layout: Layout, row: _Row, sources: tuple[UpdateId, ...]) -> Depths:
+    pairs = zip(sources, row.depths, strict=False)
+    depths = {update: depth for update, depth in pairs if depth != EXACT}
+    has_all = len(row.depths) == len(sources) * layout.compression.is_layered
+    if not has_all or not all(1 <= depth <= len(ROW_BITS) for depth in depths.values()):
+        raise RemoteProtocolError(f"average {row.chunk} has impossible depths")
+    return depths
+
+
+def _has_sizes(layout: Layout) -> bool:
+    """Whether the size of an average's file depends on its values."""
+    return layout.compression.is_layered or layout.compression.zstd_level > 0
 
 
 def _file_size(layout: Layout, row: _Row) -> int:
-    least, most = layout.file_bounds(row.chunk) if layout.compression.zstd_level else (0, 0)
+    least, most = layout.file_bounds(row.chunk) if _has_sizes(layout) else (0, 0)
     if not least <= row.size <= most:
         raise RemoteProtocolError(f"average {row.chunk} claims {row.size} bytes")
     return row.size or layout.chunk_format(row.chunk).size

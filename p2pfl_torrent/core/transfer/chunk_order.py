@@ -55,6 +55,13 @@ class _Scores:
     tie_break: list[float]
 
 
+def _layer_by_layer(manifest: Manifest) -> list[float]:
+    """Scores from 0 to 1 for an update's files: earlier layers first, and in each by importance."""
+    count, total = len(manifest.ranks), len(manifest.entries)
+    layers = range(manifest.num_layers, -1, -1)
+    return [(layer * count + rank) / total for layer in layers for rank in manifest.ranks]
+
+
 class ChunkOrder:
     """Scores the missing chunks, and finds the best of each holder."""
 
@@ -81,6 +88,8 @@ class ChunkOrder:
         tie_breaks = self._draw_tie_breaks(len(entries))
         if self._policy.in_order and not manifest.has_averages:
             tie_breaks.sort(reverse=True)
+        if manifest.num_layers:
+            priority = tie_breaks = _layer_by_layer(manifest)
         self._scores[manifest.update] = _Scores(priority, tie_breaks)
 
     def _draw_tie_breaks(self, chunks: int) -> list[float]:

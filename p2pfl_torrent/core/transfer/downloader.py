@@ -337,8 +337,8 @@ class Downloader:
             effects.append(StoreComplete(request.update, request.chunk, peer))
             entry = known.manifest.entries[request.chunk]
             received = ChunkReceived(
-                known.manifest.owner, known.manifest.round, request.chunk, entry.size, entry.rank,
-                peer,
+                known.manifest.owner, known.manifest.round, known.manifest.chunk_of(request.chunk),
+                entry.size, entry.rank, peer,
             )  # fmt: skip
             effects.append(ReportEvent(received))
         return effects, result.chunk_complete

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import cached_property
+from itertools import cycle
+from types import MappingProxyType
 from typing import Annotated, NewType, TypeVar
 
 import msgspec
@@ -21,6 +23,7 @@ from blake3 import blake3
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, average_depth
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
 
 VERSION = 2
@@ -33,6 +36,11 @@ SIGNING_CONTEXT = b"p2pfl-torrent manifest v2\x00"
 
 UpdateId = NewType("UpdateId", bytes)
 """Identifies an update: the SHA-256 of its manifest's header."""
+
+Depths = Mapping[UpdateId, int]
+"""The depths with which updates count in the average of a chunk; those left out are exact."""
+
+ALL_EXACT: Depths = MappingProxyType({})
 
 Hash = Annotated[bytes, msgspec.Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
 
@@ -108,6 +116,18 @@ class ChunkEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         return len(self.blocks) // HASH_BYTES
 
 
+class _LayerTable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The table of an update whose layers are files: ranks by chunk, sizes and blocks by file."""
+
+    ranks: Annotated[tuple[int, ...], msgspec.Meta(min_length=1)]
+    files: tuple[tuple[int, bytes], ...]
+
+    def entries(self) -> tuple[ChunkEntry, ...]:
+        """Return an entry for each file, with the rank of its chunk."""
+        pairs = zip(self.files, cycle(self.ranks))
+        return tuple(ChunkEntry((), size, rank, blocks) for (size, blocks), rank in pairs)
+
+
 class EncodedManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The three parts of a manifest on the wire."""
 
@@ -149,6 +169,11 @@ class Manifest:
         sources: empty for an update. In a manifest of averages (``average_manifest``), for each
             chunk that it has, the updates that the average was computed from.
         weights: in a manifest of copies, for each chunk, the sum of the weights of these updates.
+        depths: in a manifest of averages, for each chunk, the depth with which each of these
+            updates has counted. Those with their exact values are left out.
+        num_layers: in an update whose layers are files of their own, ``Layout.num_layers``. Its
+            entries are then the first layers of all chunks, the second ones, and so on, and at last
+            the exact files. Files that the owner does not offer have the size 0.
     """
 
     signed: SignedHeader
@@ -156,6 +181,8 @@ class Manifest:
     wire: bytes
     sources: Mapping[int, tuple[UpdateId, ...]] = field(default_factory=dict, compare=False)
     weights: Mapping[int, float] = field(default_factory=dict, compare=False)
+    depths: Mapping[int, Depths] = field(default_factory=dict, compare=False)
+    num_layers: int = 0
 
     @cached_property
     def update(self) -> UpdateId:
@@ -180,7 +207,32 @@ class Manifest:
     @cached_property
     def ranks(self) -> tuple[int, ...]:
         """The importance rank of each chunk; 0 is the least important."""
-        return tuple(entry.rank for entry in self.entries)
+        return tuple(entry.rank for entry in self.entries[: self._layer_length])
+
+    @cached_property
+    def _layer_length(self) -> int:
+        return len(self.entries) // (self.num_layers + 1)
+
+    def files(self, chunk: int, depth: int = EXACT) -> range:
+        """The indices of the entries that hold a chunk to a depth."""
+        if not self.num_layers:
+            return range(chunk, chunk + 1)
+        step = self._layer_length
+        if depth == EXACT:
+            return range(self.num_layers * step + chunk, len(self.entries), step)
+        return range(chunk, depth * step, step)
+
+    def chunk_of(self, file: int) -> int:
+        """The chunk to which an entry belongs."""
+        return file % self._layer_length
+
+    def offered_depths(self, chunk: int) -> Sequence[int]:
+        """The depths to which a chunk can be read, in the mode ``reduce``; the least first."""
+        if not self.num_layers:
+            return (average_depth(self.depths.get(chunk, {}).values()),)
+        depths = *range(1, self.num_layers + 1), EXACT
+        entries = self.entries[chunk :: self._layer_length]
+        return [depth for depth, entry in zip(depths, entries, strict=True) if entry.size]
 
     @cached_property
     def level(self) -> Level:
@@ -205,7 +257,7 @@ class Manifest:
 def max_wire_bytes(layout: Layout) -> int:
     """Upper bound on the size of an encoded manifest, with every chunk at its largest."""
     slices = sum(len(chunk.slices) for chunk in layout.chunks)
-    return 2048 + HASH_BYTES * layout.max_blocks + 24 * slices + 32 * len(layout.chunks)
+    return 2048 + HASH_BYTES * layout.max_blocks + 24 * slices + 32 * layout.num_files
 
 
 def block_hashes(data: bytes | memoryview, block_size: int) -> bytes:
@@ -247,13 +299,18 @@ def make_manifest(
     """Create and sign the manifest of an update.
 
     Args:
-        blocks: for each chunk, the result of ``block_hashes``.
+        sizes, blocks: for each file, its size and the result of ``block_hashes``.
+        ranks: for each chunk.
     """
-    entries = tuple(
-        ChunkEntry(chunk.slices, size, rank, hashes)
-        for chunk, size, rank, hashes in zip(layout.chunks, sizes, ranks, blocks, strict=True)
-    )
-    table = msgspec.msgpack.encode(entries)
+    if layout.num_layers:
+        layers = _LayerTable(tuple(ranks), tuple(zip(sizes, blocks, strict=True)))
+        entries, table = layers.entries(), msgspec.msgpack.encode(layers)
+    else:
+        entries = tuple(
+            ChunkEntry(chunk.slices, size, rank, hashes)
+            for chunk, size, rank, hashes in zip(layout.chunks, sizes, ranks, blocks, strict=True)
+        )
+        table = msgspec.msgpack.encode(entries)
     header = ManifestHeader(
         version=VERSION,
         swarm=swarm,
@@ -268,13 +325,14 @@ def make_manifest(
     raw = header.encode()
     signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))
     wire = msgspec.msgpack.encode(EncodedManifest(raw, signed.signature, table))
-    return Manifest(signed, entries, wire)
+    return Manifest(signed, entries, wire, num_layers=layout.num_layers)
 
 
 _T = TypeVar("_T")
 _wire_decoder = msgspec.msgpack.Decoder(prepared(EncodedManifest))
 _header_decoder = msgspec.msgpack.Decoder(prepared(ManifestHeader))
 _table_decoder = msgspec.msgpack.Decoder(prepared(tuple[ChunkEntry, ...]))
+_layer_table_decoder = msgspec.msgpack.Decoder(prepared(_LayerTable))
 
 
 def decode_canonical(
@@ -341,9 +399,16 @@ def decode_manifest(
             f"chunks compressed by {signed.header.compression}, the swarm agreed on "
             f"{layout.compression.name}"
         )
-    entries = decode_canonical(_table_decoder, wire.table, "chunk table")
-    _check_entries(entries, layout, signed.header.payload_bytes)
-    return Manifest(signed, entries, data)
+    if layout.num_layers:
+        layers = decode_canonical(_layer_table_decoder, wire.table, "table of layers")
+        _check_layers(layers, layout)
+        entries = layers.entries()
+    else:
+        entries = decode_canonical(_table_decoder, wire.table, "chunk table")
+        _check_chunks(entries, layout)
+    manifest = Manifest(signed, entries, data, num_layers=layout.num_layers)
+    _check_entries(manifest, layout)
+    return manifest
 
 
 def claimed_update(data: bytes) -> UpdateId | None:
@@ -380,7 +445,7 @@ def decode_manifest_gossip(
     )
 
 
-def _check_entries(entries: tuple[ChunkEntry, ...], layout: Layout, payload: int) -> None:
+def _check_chunks(entries: tuple[ChunkEntry, ...], layout: Layout) -> None:
     if len(entries) != len(layout.chunks):
         raise RemoteProtocolError(
             f"{len(entries)} chunks, the swarm agreed on {len(layout.chunks)}"
@@ -391,9 +456,27 @@ def _check_entries(entries: tuple[ChunkEntry, ...], layout: Layout, payload: int
         least, most = layout.file_bounds(chunk.index)
         if not least <= entry.size <= most:
             raise RemoteProtocolError(f"chunk {chunk.index} claims {entry.size} bytes")
+
+
+def _check_layers(table: _LayerTable, layout: Layout) -> None:
+    """Check that each chunk has a first layer, no gap between layers, and a possible size."""
+    count = len(layout.chunks)
+    if len(table.ranks) != count or len(table.files) != layout.num_files:
+        raise RemoteProtocolError("a table of layers with other chunks or layers than agreed")
+    for chunk in range(count):
+        *layers, exact = (size for size, _ in table.files[chunk::count])
+        if not layers[0] or layers != sorted(layers, key=lambda size: size == 0):
+            raise RemoteProtocolError(f"chunk {chunk} lacks a layer")
+        if min(*layers, exact) < 0 or max(sum(layers), exact) > layout.file_bounds(chunk)[1]:
+            raise RemoteProtocolError(f"chunk {chunk} claims {sum(layers) + exact} bytes")
+
+
+def _check_entries(manifest: Manifest, layout: Layout) -> None:
+    for index, entry in enumerate(manifest.entries):
         if len(entry.blocks) != HASH_BYTES * layout.count_blocks(entry.size):
-            raise RemoteProtocolError(f"chunk {chunk.index} has a wrong number of block hashes")
-    if sorted(entry.rank for entry in entries) != list(range(len(entries))):
+            chunk = manifest.chunk_of(index)
+            raise RemoteProtocolError(f"chunk {chunk} has a wrong number of block hashes")
+    if sorted(manifest.ranks) != list(range(len(layout.chunks))):
         raise RemoteProtocolError("importance ranks are not a permutation")
-    if sum(entry.size for entry in entries) != payload:
+    if sum(entry.size for entry in manifest.entries) != manifest.header.payload_bytes:
         raise RemoteProtocolError("payload_bytes is not the sum of the chunks")

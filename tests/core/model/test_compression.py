@@ -31,11 +31,12 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import finite_arrays, same_bits, specs
 
+SLICE_CODECS = [name for name, codec in CODECS.items() if not codec.is_layered]
 COMPRESSIONS = [
-    *(Compression(codec) for codec in CODECS),
-    *(Compression(codec, delta=True) for codec in CODECS),
+    *(Compression(codec) for codec in SLICE_CODECS),
+    *(Compression(codec, delta=True) for codec in SLICE_CODECS),
     *(Compression(codec, topk_share=0.1) for codec in ("topk",)),
-    *(Compression(codec, zstd_level=3) for codec in CODECS),
+    *(Compression(codec, zstd_level=3) for codec in SLICE_CODECS),
     Compression("int8", delta=True, zstd_level=19),
     Compression("int8", one_scale=True),
 ]

@@ -9,6 +9,9 @@ from __future__ import annotations
 from p2pfl_torrent.core.model.codecs.codec import Codec
 from p2pfl_torrent.core.model.codecs.floats import Bf16, Fp16, Plain
 from p2pfl_torrent.core.model.codecs.int8 import Int8
+from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.core.model.codecs.topk import TopK
 
-CODECS: dict[str, Codec] = {each.name: each() for each in (Plain, Fp16, Bf16, Int8, TopK)}
+CODECS: dict[str, Codec] = {
+    each.name: each() for each in (Plain, Fp16, Bf16, Int8, TopK, Progressive)
+}

@@ -34,6 +34,9 @@ class CodecSettings(Protocol):
     def topk_share(self) -> float: ...
 
     @property
+    def progressive_share(self) -> float: ...
+
+    @property
     def one_scale(self) -> bool: ...
 
 
@@ -81,6 +84,7 @@ class Codec(ABC):
         keeps_unsent: whether an owner adds what was left out to its next update.
         keeps_rounding: whether the state keeps what rounding to half precision takes from the
             common model, see ``remainders``.
+        is_layered: whether a chunk's parameters are coded together, by ``layered_files``.
         for_averages: the codec of averages in the mode ``reduce``; None for this one.
         reads: the keys of the configuration that only it reads.
     """
@@ -91,6 +95,7 @@ class Codec(ABC):
     needs_base: ClassVar[bool] = False
     keeps_unsent: ClassVar[bool] = False
     keeps_rounding: ClassVar[bool] = False
+    is_layered: ClassVar[bool] = False
     for_averages: ClassVar[str | None] = None
     reads: ClassVar[tuple[str, ...]] = ()
 
