@@ -14,7 +14,12 @@ from enum import Enum, auto
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, MAX_EXTENSIONS, quorum_round
+from p2pfl_torrent.core.rounds.state_votes import (
+    ASK_PATIENCE,
+    MAX_ASKED,
+    MAX_EXTENSIONS,
+    quorum_round,
+)
 from p2pfl_torrent.core.user_events import WaitingForMembers
 
 PAUSE = 0.2  # seconds between two checks of the members
@@ -155,6 +160,7 @@ class Gatherer:
         self.is_restart = False
         self._asked_at = -math.inf
         self._is_answered = False
+        self._none_has_begun = False  # whether all that were last asked are in no round
         self._sent = runtime.bytes_sent(), -math.inf  # and when that number last grew
         self._reported = (0, -math.inf)  # number of members in the last report, and its time
 
@@ -177,6 +183,8 @@ class Gatherer:
             step, left = Step.WAIT, patience
         if step is Step.WAIT:
             self.is_restart |= not gathering.ready and any(gathering.waiting)
+            # Members that were ready before this peer saw them may be waiting for it.
+            self.is_restart |= self._none_has_begun and gathering.is_restart
             self._report(gathering, now, left)
         return step
 
@@ -228,7 +236,9 @@ class Gatherer:
         self._asked_at = now
         claims = await self._runtime.ask_claims(others, ASK_PATIENCE)
         self._is_answered = bool(claims)
-        return quorum_round(claims, self._terms.quorum)
+        furthest = quorum_round(claims, self._terms.quorum)
+        self._none_has_begun = not furthest and len(claims) >= min(len(others), MAX_ASKED)
+        return furthest
 
     def _report(self, gathering: Gathering, now: float, seconds_left: float) -> None:
         """Report the number of members when it changes, and again from time to time."""

@@ -14,6 +14,7 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, P2PFLError, PeerConfig, RoundReport
+from p2pfl_torrent.core.lifecycle.gathering import Gatherer, Step
 from p2pfl_torrent.core.user_events import DeadlineSet, Joined, WaitingForMembers
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.peer.joining.test_several_bootstraps import bootstrap_node
@@ -157,6 +158,28 @@ async def test_a_member_without_its_rounds_takes_part_in_the_next_one(
         [report] = [report for report in site.reports if report.round == FIRST_ROUNDS + 1]
         assert {owner.trained_round for owner in report.owners} == {FIRST_ROUNDS + 1}
         assert len(report.owners) == len(sites)
+
+
+async def test_a_member_without_its_weights_takes_part_although_the_other_was_ready_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    next_step = Gatherer.next_step
+
+    async def after_the_other(gatherer: Gatherer, own_round: int) -> Step:
+        while not own_round and not gatherer.here(own_round).ready:  # noqa: ASYNC110
+            await trio.sleep(0.01)
+        return await next_step(gatherer, own_round)
+
+    sites = [Site(tmp_path, number) for number in (1, 2)]
+    await run_first_rounds(sites)
+    shutil.rmtree(sites[1].state_dir / "checkpoints")
+    monkeypatch.setattr(Gatherer, "next_step", after_the_other)
+    await run_first_rounds(sites, until=ROUNDS)
+    for site in sites:
+        assert [(report.round, len(report.owners)) for report in site.reports[2:]] == [
+            (3, 2),
+            (4, 2),
+        ]
 
 
 @pytest.mark.timeout(60)
