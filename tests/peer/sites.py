@@ -58,6 +58,11 @@ async def nudge(site, round):
                 parameter += 0.01 * torch.randn(parameter.shape, generator=generator)
 
 
+def no_linger(number):
+    """``changes`` for a finished site that is started again alone, and need not wait for others."""
+    return {"bittorrent": {"linger": 0}}
+
+
 def stopping_in(last, *, after_training=False):
     """Return a ``train`` that ends the loop in this round."""
 

@@ -12,7 +12,7 @@ from tests.peer.sites import (
     Sites,
     are_equal,
     mean,
-    merged,
+    no_linger,
     nudge,
     stopping_in,
     weights,
@@ -141,12 +141,12 @@ def with_batch_norm():
 
 
 async def test_a_finished_site_that_is_started_again_recomputes_its_statistics(tmp_path):
-    settings = {"chunk": {"norm_policy": "recalibrate"}, "bittorrent": {"linger": 0}}
+    settings = {"chunk": {"norm_policy": "recalibrate"}}
     sites, batches = Sites(tmp_path, 2, settings), [5 * torch.randn(16, 8)]
 
     first, _ = await sites.run(with_batch_norm(), options=lambda _: {"calibration": batches})
     [again] = await sites.run(
-        with_batch_norm(), only=[0], options=lambda _: {"calibration": batches}
+        with_batch_norm(), only=[0], changes=no_linger, options=lambda _: {"calibration": batches}
     )
 
     assert are_equal(again.final, first.final)
@@ -158,11 +158,11 @@ async def test_a_finished_site_that_is_started_again_recomputes_its_statistics(t
     [({"norm_policy": "local"}, "1.running_var"), ({"exclude": ["2.*"]}, "2.bias")],
 )
 async def test_a_restart_names_the_tensors_that_it_cannot_restore(tmp_path, chunk, name):
-    sites = Sites(tmp_path, 2, merged({"chunk": chunk, "bittorrent": {"linger": 0}}))
+    sites = Sites(tmp_path, 2, {"chunk": chunk})
     await sites.run(with_batch_norm())
     assert sites.warnings == []
 
-    await sites.run(with_batch_norm(), only=[0])
+    await sites.run(with_batch_norm(), only=[0], changes=no_linger)
 
     [warning] = sites.warned("not restored")
     assert name in warning

@@ -9,7 +9,17 @@ from torch import nn
 
 from p2pfl_torrent import ConfigError, GenesisMismatchError, PeerConfig
 from p2pfl_torrent.cli.command_line import main
-from tests.peer.sites import NOISE, OVERLAP, REDUCE, SECURE, Sites, are_equal, merged, nudge
+from tests.peer.sites import (
+    NOISE,
+    OVERLAP,
+    REDUCE,
+    SECURE,
+    Sites,
+    are_equal,
+    merged,
+    no_linger,
+    nudge,
+)
 
 SHARED = {"federate": {"shared_metrics": ["loss", "rare"]}}
 STOPPING = {
@@ -63,7 +73,7 @@ async def test_the_swarm_stops_together_and_keeps_its_best_round(settings, tmp_p
     def metrics(number, round):  # site 0 alone would never stop
         return {"loss": abs(round - 3) if number else -0.1 * round}
 
-    run = Sites(tmp_path, 2, STOPPING, settings, {"bittorrent": {"linger": 0.5}})
+    run = Sites(tmp_path, 2, STOPPING, settings)
     sites = await run.run(nn.Linear(8, 8), passing(metrics), samples=samples)
     for site in sites:
         assert [report.best_round for report in site.reports.values()] == [0, 1, 2, 2, 2, 2]
@@ -72,7 +82,7 @@ async def test_the_swarm_stops_together_and_keeps_its_best_round(settings, tmp_p
         assert main(["export", str(run.state_dir(site.number)), str(file), "--best"]) == 0
         torch.testing.assert_close(load_file(file), site.after[2], rtol=0, atol=0)
     assert run.warnings == []
-    [again] = await run.run(nn.Linear(8, 8), only=[0])
+    [again] = await run.run(nn.Linear(8, 8), only=[0], changes=no_linger)
     assert not again.reports
     assert are_equal(again.final, sites[0].final)
     assert run.warned("stopped early after round 6")
