@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import Field, dataclass, field, fields, is_dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any, Literal, cast, get_type_hints
 
 from p2pfl_torrent.core.genesis import CRITICAL_SHARE
@@ -125,9 +125,13 @@ def section(kind: type[Any]) -> Any:
     return field(default_factory=kind)
 
 
+key_types: Callable[[Any], Mapping[str, Any]] = cache(get_type_hints)
+"""Returns the type of each key in a section."""
+
+
 def iterate_keys(kind: type[Any], prefix: str = "") -> Iterator[tuple[str, Field[Any], Any]]:
     """Yield the dotted name, field and type of every key in a section, in order."""
-    hints = get_type_hints(kind)
+    hints = key_types(kind)
     for item in fields(kind):
         if item.name.startswith("_"):
             continue

@@ -6,9 +6,9 @@ import difflib
 import re
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
-from typing import Any, cast, get_args, get_type_hints
+from typing import Any, cast, get_args
 
-from p2pfl_torrent.config.config_schema import iterate_keys
+from p2pfl_torrent.config.config_schema import iterate_keys, key_types
 from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
 from p2pfl_torrent.core.quantities import QuantityKind, parse_quantity
@@ -43,7 +43,7 @@ def _check_section(root: type[Any], kind: type[Any], data: object, prefix: str) 
     if not isinstance(data, Mapping):
         where = prefix.rstrip(".") or "the file"
         raise ConfigError(f"{where} must hold keys with values, as in 'key: value'.")
-    hints = get_type_hints(kind)
+    hints = key_types(kind)
     metadata = {item.name: item.metadata for item in fields(kind)}
     result: dict[str, Any] = {}
     for name, value in data.items():
@@ -79,7 +79,7 @@ def merge_keys(
     kind: type[Any], first: Mapping[str, Any], second: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Merge two sections; where both have a key, the value of ``second`` is used."""
-    hints = get_type_hints(kind)
+    hints = key_types(kind)
     merged = {**first, **second}
     for name in first.keys() & second.keys():
         if is_dataclass(hints[name]):
