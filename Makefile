@@ -11,8 +11,9 @@ STAMP := $(VENV)/.setup-done
 TORCH_ARGS ?=
 ARGS ?=
 PYTEST := $(BIN)/python -m pytest -rfEs
-# Two processes share the fast tests, a file at a time. Slow ones start many processes, and measure.
+# Two processes share the tests, a file at a time, except for slow ones that need a quiet machine.
 SHARED := --numprocesses 2 --dist loadfile
+ALONE := quiet or netns or docker
 # All chosen tests may be slow, or none: pytest's exit code is 5 then.
 OR_NONE := || [ $$? -eq 5 ]
 
@@ -38,7 +39,8 @@ test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)
 	$(PYTEST) $(SHARED) -m "not slow" $(ARGS) $(OR_NONE)
 
 test-all: test  ## those, then the slow ones: fleets, kills, learning runs
-	$(PYTEST) -m slow $(ARGS) $(OR_NONE)
+	$(PYTEST) $(SHARED) -m "slow and not ($(ALONE))" $(ARGS) $(OR_NONE)
+	$(PYTEST) -m "slow and ($(ALONE))" $(ARGS) $(OR_NONE)
 
 check: setup  ## lint, format and types
 	$(BIN)/ruff check .

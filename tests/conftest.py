@@ -1,10 +1,14 @@
-"""Settings for all tests: hypothesis, the number of threads, and Ctrl-C."""
+"""Settings for all tests: hypothesis, threads, bytecode, garbage collection and Ctrl-C."""
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
+import sys
+from collections.abc import Generator
 
+import pytest
 from hypothesis import settings
 
 # No deadline, as a busy machine can be slow. In CI, hypothesis tries the same examples every time,
@@ -18,7 +22,27 @@ settings.load_profile("ci" if os.environ.get("CI") else "here")
 for variable in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(variable, "1")
 
+# Many container images set this variable. Each program that a test starts would then compile the
+# whole package again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+
 # A shell starts a background command (`make test &`) with SIGINT ignored. The programs that tests
 # interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the imported modules, which stay until the end.
+
+    One pass over them takes half a second, during which all peers of a test would stand still.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()

@@ -35,6 +35,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from testnet.processes import forkserver
+
 ROOT = Path(__file__).resolve().parent.parent
 FENCED = re.compile(
     r"^(?:<!-- (?P<mark>(?:(?!-->).)*?) ?-->\n)?^```(?P<language>[^\n]*)\n(?P<text>.*?)^```$",
@@ -45,7 +47,7 @@ INTERRUPTED = 130
 SECONDS = 200.0
 """Time limit for each block; the machine may be busy."""
 
-PRELOADED = ["p2pfl_torrent.peer", "p2pfl_torrent.cli.commands.join_command", "sklearn.datasets"]
+PRELOADED = [*forkserver.PRELOADED, "torch._dynamo"]  # an optimizer's first step imports the latter
 """Programs are forked from one process that has imported these, which takes five seconds."""
 
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")

@@ -16,7 +16,10 @@ from pathlib import Path
 
 import torch
 
-HEAVY = ["torch", "transformers.trainer", "lightning.pytorch", "sklearn.datasets"]
+from tests.page_reader import PRELOADED
+
+# multiprocessing has one fork server, which the tests of the pages may use afterwards.
+HEAVY = [*PRELOADED, "transformers.trainer", "lightning.pytorch"]
 SECONDS = 400.0  # time limit; the machine may be busy
 INTERVAL = 0.05  # seconds between two reads of an example's output
 

@@ -86,6 +86,7 @@ def test_an_environment_without_a_package_that_it_borrows_is_an_error(tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_two_peers_average_with_ours_the_floor_and_gloo(tmp_path: Path) -> None:
     file = tmp_path / "result.json"
     command = "--peers 2 --megabytes 0.1 --repeats 1 --systems ours,floor,gloo --json"

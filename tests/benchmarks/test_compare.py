@@ -103,6 +103,7 @@ def test_a_missing_python_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_other_systems_are_measured_if_one_cannot_be_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +121,7 @@ def test_other_systems_are_measured_if_one_cannot_be_installed(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_failed_system_is_listed_as_missing(tmp_path: Path) -> None:
     work = Workload(peers=2, topology="full", directory=tmp_path)  # without updates
     results = compare.Results()
@@ -129,6 +131,7 @@ def test_a_failed_system_is_listed_as_missing(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.parametrize("topology", ["full", "ring"])
 def test_ours_and_plain_sockets_exchange_the_same_updates(tmp_path: Path, topology: str) -> None:
     file = tmp_path / "result.json"

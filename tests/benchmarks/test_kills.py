@@ -16,6 +16,7 @@ A = PeerId("a")
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.timeout(400)
 def test_killed_peers_lose_nothing_and_do_nothing_twice() -> None:
     found = kills.measure(4, 8, every=0.5, away=0.5, seed=1)

@@ -14,6 +14,7 @@ from benchmarks.speed import secure_sums
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_secure_sums_give_the_average_for_little_more_traffic(tmp_path: Path) -> None:
     sizes = ["--peers", "3", "--megabytes", "2", "--repeats", "1"]
     systems = ["--systems", "reduce", "secure_sums"]

@@ -82,6 +82,7 @@ def test_a_transfer_lasts_from_the_manifest_to_the_last_chunk() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_both_variants_exchange_updates_during_training(tmp_path: Path) -> None:
     file = tmp_path / "result.json"
     command = "--megabytes 20 --pace 20 --repeats 1 --json"

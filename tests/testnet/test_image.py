@@ -97,6 +97,7 @@ def client() -> Iterator[Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.docker
 @needs_image
 def test_an_interrupted_build_leaves_nothing(
@@ -130,6 +131,7 @@ def test_an_interrupted_build_leaves_nothing(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.docker
 @needs_image
 def test_the_image_contains_nothing_about_its_builder(client: Any) -> None:

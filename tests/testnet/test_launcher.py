@@ -130,6 +130,7 @@ def begun(run: RunDir, round: int) -> Callable[[], bool]:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_fleet_runs_to_its_end_and_its_logs_agree(
     run: RunDir, start: Start, backend: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -167,6 +168,7 @@ def test_a_fleet_runs_to_its_end_and_its_logs_agree(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root unmounts")
 def test_a_fleet_without_limits_runs_and_reports_it(run: RunDir, start: Start) -> None:
     here = ("unshare", "--mount", "sh", "-c", WITHOUT_GROUPS, "sh")
@@ -180,6 +182,7 @@ def test_a_fleet_without_limits_runs_and_reports_it(run: RunDir, start: Start) -
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_an_interrupted_launcher_removes_its_run(run: RunDir, start: Start) -> None:
     launcher = start(3)
     while_running(launcher, begun(run, 1), "round 1 begins")
@@ -192,6 +195,7 @@ def test_an_interrupted_launcher_removes_its_run(run: RunDir, start: Start) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_an_active_run_keeps_its_name_and_down_ends_its_launcher(
     run: RunDir, start: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -206,6 +210,7 @@ def test_an_active_run_keeps_its_name_and_down_ends_its_launcher(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.parametrize("moment", ["while it starts", "in a round"])
 def test_a_killed_launcher_leaves_a_run_that_down_removes(
     run: RunDir, start: Start, moment: str, capsys: pytest.CaptureFixture[str]
@@ -234,6 +239,7 @@ def test_a_killed_launcher_leaves_a_run_that_down_removes(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_second_down_lets_the_first_one_finish(
     run: RunDir, start: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -255,6 +261,7 @@ def test_a_second_down_lets_the_first_one_finish(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_killed_down_can_be_repeated(run: RunDir, start: Start) -> None:
     launcher = start(3)
     while_running(launcher, begun(run, 1), "round 1 begins")

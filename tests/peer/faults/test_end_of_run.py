@@ -128,6 +128,7 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 async def test_a_peer_that_trained_past_the_end_gets_the_final_model(tmp_path: Path) -> None:
     """Only one of the others starts again, which would be too few for an exchange."""
     slow, *others = sites = [Site(tmp_path, number) for number in (1, 2, 3, 4)]
@@ -167,6 +168,7 @@ async def test_a_finished_run_can_be_extended(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 async def test_members_that_finish_the_run_among_themselves_are_warned(tmp_path: Path) -> None:
     """They cannot know whether the other half has finished it before, or will do so later."""
     sites = [Site(tmp_path, number) for number in (1, 2, 3, 4)]

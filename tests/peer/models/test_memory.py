@@ -10,6 +10,7 @@ MEGABYTES = 80.0
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_an_exchange_does_not_copy_the_model() -> None:
     result = exchange(2, MEGABYTES, rounds=1)
     assert result.complete

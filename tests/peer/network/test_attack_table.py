@@ -15,7 +15,7 @@ import trio
 from benchmarks.attacks.attack_table import ATTACKS
 from benchmarks.harness.child_process import ChildProcess
 
-pytestmark = pytest.mark.slow  # test_attacks.py has the fast ones
+pytestmark = [pytest.mark.slow, pytest.mark.quiet]  # test_attacks.py has the fast ones
 
 MEMORY = 150e6  # bytes that all attacks together may cost three peers at any moment
 ATTACK_SECONDS = 1.0  # seconds that each attack lasts; it is repeated if it ends sooner

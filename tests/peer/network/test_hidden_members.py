@@ -96,6 +96,7 @@ async def test_two_hidden_members_of_a_closed_swarm_train_through_the_bootstrap_
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 async def test_a_round_ends_through_another_relay_when_one_stops() -> None:
     async with bootstrap_nodes(2, MODEL_BYTES) as nodes:  # a round takes two seconds
         first, second = (hidden_member(number, list(nodes)) for number in (1, 2))
@@ -128,6 +129,7 @@ async def test_an_unmodified_py_libp2p_relay_carries_the_rounds_of_a_closed_swar
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 async def test_a_member_relays_if_it_is_asked_to() -> None:
     public = Member(config(3, [], "", {"network": {"relay": True}}), 1)
     async with running(public):
@@ -140,6 +142,7 @@ async def test_a_member_relays_if_it_is_asked_to() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 async def test_edges_move_to_a_direct_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     may_punch, begin = trio.Event(), HolePuncher._begin
 
@@ -167,6 +170,7 @@ async def test_edges_move_to_a_direct_connection(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 async def test_members_that_cannot_reach_each_other_say_what_to_do(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -65,6 +65,7 @@ def groups() -> set[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.netns
 @pytest.mark.skipif(bool(reason()), reason=reason())
 @pytest.mark.parametrize("moment", ["switch", "queue", "peer-1", "peer-4", "the end"])

@@ -81,6 +81,7 @@ def start(backend: RayBackend, node: str) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @needs_ray
 def test_a_stopped_node_has_an_exit_code(backend: RayBackend) -> None:
     assert backend.status() == {
@@ -95,6 +96,7 @@ def test_a_stopped_node_has_an_exit_code(backend: RayBackend) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @needs_ray
 def test_a_node_can_be_frozen_thawed_killed_and_restarted(backend: RayBackend) -> None:
     start(backend, "peer-2")
@@ -113,6 +115,7 @@ def test_a_node_can_be_frozen_thawed_killed_and_restarted(backend: RayBackend) -
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @needs_ray
 def test_ray_reserves_resources_and_other_processes_find_the_nodes(backend: RayBackend) -> None:
     ray_cluster.connect(backend.run_dir)
@@ -139,6 +142,7 @@ print(before, seen.status()["peer-1"].exit_code)
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @needs_ray
 def test_an_existing_cluster_keeps_its_other_actors(
     backend: RayBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -168,6 +172,7 @@ def test_an_existing_cluster_keeps_its_other_actors(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @needs_ray
 def test_ray_links_cannot_be_shaped_or_partitioned(backend: RayBackend) -> None:
     with pytest.raises(BackendError, match="cannot be shaped"):

@@ -81,6 +81,7 @@ def test_a_wrong_file_is_an_error_before_anything_starts(
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_detached_fleet_runs_in_the_background(
     tiny: Tiny, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -123,6 +124,7 @@ def test_an_error_while_cleaning_up_does_not_stop_other_steps(tiny: Tiny) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_bootstrap_node_that_fails_ends_the_run(tiny: Tiny) -> None:
     job = a_job(tiny.run.name, "process", 2)
     job = replace(job, plan=replace(job.plan, bootstrap="203.0.113.9"))  # belongs to no machine
@@ -136,6 +138,7 @@ class Hasty(FleetJob):
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_fleet_that_takes_too_long_is_stopped(
     tiny: Tiny, capsys: pytest.CaptureFixture[str]
 ) -> None:

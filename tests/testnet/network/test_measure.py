@@ -180,6 +180,7 @@ def test_measurements_are_printed_and_written() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.netns
 @pytest.mark.skipif(bool(reason()), reason=reason())
 def test_measuring_finds_a_link_that_differs_from_the_plan(
