@@ -33,7 +33,7 @@ $(STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 	@touch $(STAMP)
 
 demo: setup  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)
-	$(BIN)/p2pfl-torrent demo --peers 6 --rounds 8 --topology mesh $(ARGS)
+	$(BIN)/p2pfl-torrent demo --peers 6 --rounds 8 $(ARGS)
 
 test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)
 	$(PYTEST) $(SHARED) -m "not slow" $(ARGS) $(OR_NONE)

@@ -25,7 +25,7 @@ data = [{"input_ids": window, "labels": window} for window in windows[place % 2 
 model = GPT2LMHeadModel(
     GPT2Config(vocab_size=128, n_positions=WINDOW, n_embd=64, n_layer=2, n_head=4)
 )
-federate = {"client_num": 2, "total_round_num": ROUNDS}
+federate = {"mode": "auto", "client_num": 2, "total_round_num": ROUNDS}
 config = PeerConfig.from_mapping({"federate": federate, "network": {"bootstrap": bootstrap}})
 with tempfile.TemporaryDirectory() as folder:
     arguments = TrainingArguments(

@@ -40,7 +40,7 @@ class Digits(LightningModule):
 
 
 module = Digits()
-federate = {"client_num": 2, "total_round_num": ROUNDS}
+federate = {"mode": "auto", "client_num": 2, "total_round_num": ROUNDS}
 config = PeerConfig.from_mapping({"federate": federate, "network": {"bootstrap": bootstrap}})
 callback = LightningCallback(config, on_address=print)
 trainer = Trainer(

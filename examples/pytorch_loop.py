@@ -25,7 +25,7 @@ def digits(place: int) -> tuple[torch.Tensor, ...]:
 
 def swarm(bootstrap: list[str]) -> PeerConfig:
     """What both peers agree on, and the address of one that is there already."""
-    federate = {"client_num": 2, "total_round_num": ROUNDS}
+    federate = {"mode": "auto", "client_num": 2, "total_round_num": ROUNDS}
     return PeerConfig.from_mapping({"federate": federate, "network": {"bootstrap": bootstrap}})
 
 

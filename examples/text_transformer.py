@@ -55,7 +55,7 @@ def write(model: nn.Module, start: str, count: int) -> str:
 
 config = PeerConfig.from_mapping(
     {
-        "federate": {"client_num": 2, "total_round_num": ROUNDS},
+        "federate": {"mode": "auto", "client_num": 2, "total_round_num": ROUNDS},
         "chunk": {"compression": "bf16"},  # half the bytes
         "network": {"bootstrap": bootstrap},
     }

@@ -99,7 +99,7 @@ KRUM = MEDIAN.replace("fedmedian", "krum")
         ("swarm: {name: }", "swarm.name has no value: give it one, or leave the key out."),
         ("federate: 3", "federate must hold keys"),
         ("- a", "the file must hold keys"),
-        ("federate: {mode: standalone}", "neighbour or fragment or reduce."),
+        ("federate: {mode: standalone}", "fragment or reduce or auto."),
         ("chunk: {importance_method: snipp}", "may not be 'snipp'"),
         ("chunk: {importance_config: {fisher: {dampin: 1}}}", "did you mean chunk.importance_con"),
         ("chunk: {importance_config: {adaptive: {slow: 0}}}", "slow is 0.0: it must be above 0"),

@@ -71,9 +71,10 @@ trainer = SFTTrainer(
     eval_dataset=tickets(list(TEAMS), ["Sorry, but"]),
     peft_config=LoraConfig(r=8, lora_alpha=16, task_type="CAUSAL_LM"),
 )
+federate = {"mode": "auto", "client_num": 3, "total_round_num": ROUNDS, "join_timeout": 600}
 config = PeerConfig.from_mapping(
     {
-        "federate": {"client_num": 3, "total_round_num": ROUNDS, "join_timeout": 600},
+        "federate": federate,
         "network": {"bootstrap": options.bootstrap},
         "storage": {"state_dir": str(folder / "state")},
     }

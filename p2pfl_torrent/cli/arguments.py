@@ -16,7 +16,7 @@ from p2pfl_torrent.core.quantities import RATE, SIZE, TIME, parse_quantity
 from p2pfl_torrent.core.user_input import parse_float, parse_int
 from p2pfl_torrent.learning.recipes import RECIPES
 
-MODES = ("swarm", "reduce", "neighbour", "fragment")
+MODES = ("auto", "swarm", "reduce", "neighbour", "fragment")
 TOPOLOGIES = ("star", "ring", "mesh", "tree", "full", "groups", "custom")
 MAX_MEMBERS = 1024  # of a swarm; as in core.membership, whose imports would slow down --help
 MAX_SIMULATED = 1000
@@ -136,8 +136,8 @@ def _init(commands: Any) -> None:
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds")
     add("--uplink", type=_megabits, metavar="MBIT",
-        help="Mbit/s that a typical peer can send; init then chooses the mode")  # fmt: skip
-    add("--mode", choices=MODES, help="who receives what")
+        help="Mbit/s that a typical peer can send")  # fmt: skip
+    add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")
     add("--topology", choices=TOPOLOGIES[:-1], help="how the peers are connected")
     add("--recipe", metavar="NAME", choices=tuple(RECIPES),
         help=f"what `join` trains: {', '.join(RECIPES)}")  # fmt: skip
@@ -177,15 +177,15 @@ def _doctor(commands: Any) -> None:
 def _demo(commands: Any) -> None:
     command = _add_command(
         commands, "demo", "train a swarm on this machine, and compare it with training alone",
-        "p2pfl-torrent demo --peers 6 --rounds 8 --topology mesh --json demo.json",
+        "p2pfl-torrent demo --peers 6 --rounds 8 --json demo.json",
     )  # fmt: skip
     add = command.add_argument
     add("--peers", type=_whole_number(2, MAX_DEMO_PEERS), metavar="N",
         help="number of peers, one process each (6)")  # fmt: skip
     add("--rounds", type=_whole_number(1), metavar="R",
         help="number of rounds (the recipe's; 8 for digits)")  # fmt: skip
-    add("--mode", choices=MODES, help="who receives what, as federate.mode (swarm)")
-    add("--topology", choices=TOPOLOGIES, help="how the peers are connected (mesh; full in reduce)")
+    add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")
+    add("--topology", choices=TOPOLOGIES, help="how the peers are connected (as the mode needs)")
     add("--graph", metavar="FILE",
         help="YAML with each peer's neighbours, such as 1: [2, 3]; "
         "sets --topology custom and the number of peers")  # fmt: skip

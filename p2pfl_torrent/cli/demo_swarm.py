@@ -40,7 +40,8 @@ def demo_config(arguments: Namespace) -> PeerConfig:
         {
             "swarm": {"name": "demo", "seed": arguments.seed},
             "federate": {
-                **_given(aggregator=arguments.aggregator, mode=arguments.mode),
+                **_given(aggregator=arguments.aggregator),
+                "mode": arguments.mode or "auto",
                 "client_num": peers,
                 "total_round_num": arguments.rounds or recipe.rounds,
                 # All processes start at once and slow each other down, so allow time per peer.
@@ -48,9 +49,8 @@ def demo_config(arguments: Namespace) -> PeerConfig:
                 "train_timeout": 60.0 + 5.0 * peers + training,
             },
             "topology": {
-                "type": topology,
                 "custom_graph": graph,
-                **_given(connections=arguments.connections),
+                **_given(type=topology, connections=arguments.connections),
             },
             "bittorrent": {"timeout": 30.0 + peers + training, "linger": 5.0},
             "task": task,
@@ -98,7 +98,10 @@ def read_graph(path: Path) -> dict[int, list[int]]:
 
 
 def _topology(arguments: Namespace) -> tuple[str, dict[int, list[int]]]:
+    """Return the type of the overlay, empty if the mode chooses it, and a custom graph."""
     usual = "full" if arguments.mode == "reduce" else "mesh"
+    if arguments.mode in (None, "auto") and not arguments.connections:
+        usual = ""
     topology = arguments.topology or ("custom" if arguments.graph else usual)
     if arguments.graph and topology != "custom":
         raise ConfigError(

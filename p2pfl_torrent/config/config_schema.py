@@ -177,10 +177,11 @@ class FederateSection:
     total_round_num: int = shared_key(
         10, "rounds of the run", "enough to see learning", Bounds(1, MAX_COUNT)
     )
-    mode: Literal["distributed", "swarm", "neighbour", "fragment", "reduce"] = shared_key(
+    mode: Literal["distributed", "swarm", "neighbour", "fragment", "reduce", "auto"] = shared_key(
         "swarm",
-        "who receives what: `swarm` or `distributed`: everybody every update; `reduce`: everybody "
-        "the average, of which each peer computes a part; `neighbour`: the neighbours' updates; "
+        "who receives what: `auto` chooses, also `topology.type` and `chunk.compression` if they "
+        "are not set; `swarm` or `distributed`: everybody every update; `reduce`: everybody the "
+        "average, of which each peer computes a part; `neighbour`: the neighbours' updates; "
         "`fragment`: random chunks of them",
         "one common model, with every topology; docs/how-to/slow-links.md has the others, which "
         "send less",
@@ -641,7 +642,7 @@ class ChunkSection:
         "auto",
         "parameters that need no gradient: `send` them like others, keep them and `compare` their "
         "hash, or keep them `local`; `auto`: `compare` in a callback that gets the configuration, "
-        "else `send`",
+        "and with `federate.mode: auto` without `include`, else `send`",
         "a loop of your own may unfreeze layers later",
     )
     compression: Literal["none", "progressive", "fp16", "bf16", "int8", "topk"] = shared_key(

@@ -11,6 +11,7 @@ from typing import Any, get_args
 import yaml
 
 from p2pfl_torrent.config.config_schema import GENESIS, iterate_keys
+from p2pfl_torrent.config.open_keys import AUTO, MODE, is_auto, with_settings
 from p2pfl_torrent.config.peer_config import PeerConfig
 
 WIDTH = 100
@@ -33,9 +34,11 @@ def annotated_yaml(config: PeerConfig, keys: Collection[str], commented: Collect
     lines = [HEADER]
     opened: list[str] = []
     default = PeerConfig()
+    as_written = with_settings(config, {MODE: AUTO}) if is_auto(config) else config
+    filled = dict(config._origin.filled).keys() - {MODE}
     for path, item, hint in iterate_keys(PeerConfig):
-        value = attrgetter(path)(config)
-        is_written = path in keys or value != attrgetter(path)(default)
+        value = attrgetter(path)(as_written)
+        is_written = path not in filled and (path in keys or value != attrgetter(path)(default))
         if not is_written and path not in commented:
             continue
         *groups, name = path.split(".")

@@ -16,7 +16,11 @@ from p2pfl_torrent.core.model.aggregators import defaults_of
 if TYPE_CHECKING:
     from p2pfl_torrent.config.peer_config import PeerConfig
 
-OPEN_KEYS = ("federate.server_lr", "federate.server_beta1")
+MODE, AUTO = "federate.mode", "auto"
+OPEN_KEYS = (
+    "federate.server_lr", "federate.server_beta1", "topology.type", "chunk.compression",
+    "chunk.frozen",
+)  # fmt: skip
 
 Settings = Mapping[str, Any]
 """Values by the dotted name of their key."""
@@ -38,11 +42,19 @@ class Origin:
 def given_in(data: Mapping[str, Any]) -> Origin:
     """Return the origin of a configuration that is read from nested dictionaries."""
     parts = (key.split(".") for key in OPEN_KEYS)
-    return Origin(frozenset(f"{name}.{key}" for name, key in parts if key in data.get(name, ())))
+    given = (f"{name}.{key}" for name, key in parts if data.get(name, {}).get(key, AUTO) != AUTO)
+    return Origin(frozenset(given))
+
+
+def is_auto(config: PeerConfig) -> bool:
+    """Whether the configuration's mode is the choice of ``federate.mode: auto``."""
+    return (MODE, config.federate.mode) in config._origin.filled
 
 
 def as_given(config: PeerConfig, data: dict[str, Any]) -> dict[str, Any]:
-    """Remove from the nested dictionaries of a configuration the open keys that were not given."""
+    """Undo in the nested dictionaries of a configuration what was filled in, and return them."""
+    if config._origin.filled and is_auto(config):
+        data["federate"]["mode"] = AUTO
     origin, defaults = config._origin, type(config)()
     for path in set(OPEN_KEYS) - origin.given:
         name, key = path.split(".")

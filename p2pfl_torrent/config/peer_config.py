@@ -15,6 +15,7 @@ import msgspec
 import yaml
 
 from p2pfl_torrent.config.address_validation import check_addresses
+from p2pfl_torrent.config.auto_mode import choose
 from p2pfl_torrent.config.config_schema import (
     BittorrentSection,
     ChunkSection,
@@ -32,7 +33,15 @@ from p2pfl_torrent.config.config_schema import (
 )
 from p2pfl_torrent.config.key_validation import check_keys, merge_keys, readable_error
 from p2pfl_torrent.config.metric_settings import check_metrics, metric_terms
-from p2pfl_torrent.config.open_keys import Origin, aggregator_defaults, as_given, fill, given_in
+from p2pfl_torrent.config.open_keys import (
+    AUTO,
+    Origin,
+    aggregator_defaults,
+    as_given,
+    fill,
+    given_in,
+    is_auto,
+)
 from p2pfl_torrent.config.privacy_settings import (
     check_privacy,
     privacy_terms,
@@ -75,7 +84,10 @@ SMALL_OUTER_RATE = 0.1  # with less, even a momentum of 0.9 moves a model less t
 
 @dataclass(frozen=True, slots=True)
 class PeerConfig:
-    """The configuration of a peer, built in code or loaded from YAML."""
+    """The configuration of a peer, built in code or loaded from YAML.
+
+    With ``federate.mode: auto``, its attributes have the chosen values.
+    """
 
     swarm: SwarmSection = section(SwarmSection)
     federate: FederateSection = section(FederateSection)
@@ -119,7 +131,8 @@ class PeerConfig:
             data = merge_keys(cls, check_keys(cls, data), replacing)
         plain, config = _convert(cls, data)
         config = replace(config, _origin=given_in(plain))
-        return fill(config, aggregator_defaults(config.federate.aggregator)).validated()
+        config = fill(config, aggregator_defaults(config.federate.aggregator))
+        return choose(config) if config.federate.mode == AUTO else config.validated()
 
     def with_values(self, **values: object) -> PeerConfig:
         """Return a copy with other values; keys are written ``section__key`` (two underscores).
@@ -152,10 +165,13 @@ class PeerConfig:
         return self.from_mapping(as_given(self, data))
 
     def to_mapping(self) -> dict[str, Any]:
-        """Return nested dictionaries, which ``from_mapping`` reads."""
+        """Return nested dictionaries, which ``from_mapping`` reads.
+
+        With ``federate.mode: auto`` they have that value, and lack the keys that it has chosen.
+        """
         data = cast("dict[str, Any]", msgspec.to_builtins(self, str_keys=False))
         data.pop("_origin", None)
-        return data
+        return as_given(self, data) if is_auto(self) else data
 
     def to_yaml(self) -> str:
         """Return YAML text, which ``load`` reads."""
@@ -166,6 +182,8 @@ class PeerConfig:
 
         Checks the bounds of each value and which settings can be combined.
         """
+        if self.federate.mode == AUTO:  # built from its sections
+            return self.checked()
         for path, item, _ in iterate_keys(PeerConfig):
             value = attrgetter(path)(self)
             bounds = item.metadata["bounds"]

@@ -152,7 +152,7 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
     if here != there:
         found.append(
             "the frozen weights differ (they need the same base model, dtype, and seed of new "
-            "layers, or chunk.frozen: local at every peer)"
+            "layers, or chunk.frozen: send or local at every peer)"
         )
     return found
 

@@ -25,6 +25,7 @@ class Joined:
         members: number of members known at that time, this peer included.
         mode: the swarm's ``federate.mode``; empty in logs of older versions.
         settings: this peer's settings for training and exchange that differ from the defaults.
+        choice: a sentence that says what ``federate.mode: auto`` has chosen; empty without it.
     """
 
     swarm: str
@@ -33,6 +34,7 @@ class Joined:
     members: int
     mode: str = ""
     settings: Mapping[str, str] = field(default_factory=dict, hash=False)
+    choice: str = ""
 
 
 @dataclass(frozen=True, slots=True)

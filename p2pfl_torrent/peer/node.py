@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 
 import trio
 
@@ -118,6 +119,8 @@ class Node:
                 self._on_address(address)
         assert self._search is not None
         swarm = await self._search.run(local)
+        self.config = self._search.setup.config  # `auto` has adopted the swarm's choice
+        self._local = replace(local, config=self.config)
         if self.config.bittorrent.enable:
             await local.traversal.wait_for_first_result()
         return swarm

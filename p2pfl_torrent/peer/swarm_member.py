@@ -9,6 +9,7 @@ from functools import partial
 
 import trio
 
+from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -207,7 +208,11 @@ class SwarmMember:
         if self._swarm.via is not None:
             connection.membership.record_received(self._swarm.statements, self._swarm.via)
         num_members = len(connection.neighbourhood.members) + 1
-        about = self.genesis.terms.mode, changed_settings(local.config)
+        about = (
+            self.genesis.terms.mode,
+            changed_settings(local.config),
+            describe_choice(local.config),
+        )
         local.feed.emit(Joined(self.genesis.swarm_id.hex(), local.id, 0, num_members, *about))
         own, damage = await self.runtime.load_own_state()
         if own is not None and self._decisions is not None:
@@ -320,6 +325,8 @@ class SwarmMember:
             terms, local, live = self.genesis.terms, self._local, self.life.machine.live
             for warning in round_warnings(report, terms, local.id, live, len(self.layout.chunks)):
                 local.feed.emit(warning)
+            if message := outgrown_warning(local.config, report.members):
+                local.feed.emit(WarningIssued("outgrown", message))
         return report
 
     def report_round(self, report: RoundReport) -> None:

@@ -41,7 +41,8 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
     match event:
         case events.Joined():
             members = counted(event.members, "member")
-            return f"joined swarm {event.swarm[:8]} with {members} as {event.peer}"
+            choice = event.choice and f"; {event.choice}"
+            return f"joined swarm {event.swarm[:8]} with {members} as {event.peer}{choice}"
         case events.WaitingForMembers() if event.members >= event.wanted:
             return "waits for the current model from the other members"
         case events.WaitingForMembers():

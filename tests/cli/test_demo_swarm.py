@@ -17,10 +17,12 @@ def config_of(*arguments: str) -> PeerConfig:
     return demo_config(parse_arguments(["demo", *arguments]))
 
 
-def test_the_defaults_are_six_peers_on_a_mesh() -> None:
+def test_the_defaults_are_six_peers_in_the_mode_auto() -> None:
     config = config_of()
     assert (config.federate.client_num, config.federate.total_round_num) == (6, 8)
-    assert topology_name(config) == "mesh of 3"
+    assert (config.to_mapping()["federate"]["mode"], topology_name(config)) == ("auto", "full")
+    for options in (["--mode", "swarm"], ["--topology", "mesh"], ["--connections", "3"]):
+        assert topology_name(demo_config(parse_arguments(["demo", *options]))) == "mesh of 3"
 
 
 def test_every_argument_is_in_the_configuration() -> None:

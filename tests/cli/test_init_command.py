@@ -13,7 +13,7 @@ import pytest
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.training_task import choose_part
-from p2pfl_torrent.config import annotated_yaml, list_keys
+from p2pfl_torrent.config import annotated_yaml, config_warnings, list_keys
 from p2pfl_torrent.peer.peer_identity import identity_of
 
 
@@ -55,7 +55,7 @@ def test_answers_at_a_terminal(
 ) -> None:
     # --peers is given; two invalid answers are asked for again; the last two are empty.
     monkeypatch.setattr(sys, "stdin", Keyboard("trees\nmany\n6\n\nmash\nring\n\n\n"))
-    assert main(["init", "garden.yaml", "--peers", "4"]) == 0
+    assert main(["init", "garden.yaml", "--peers", "4", "--mode", "swarm"]) == 0
     config = PeerConfig.load("garden.yaml")
     assert (config.swarm.name, config.federate.client_num) == ("trees", 4)
     assert (config.federate.total_round_num, config.topology.type) == (6, "ring")
@@ -69,8 +69,9 @@ def test_answers_at_a_terminal(
 @pytest.mark.parametrize(
     ("options", "mode", "topology"),
     [
-        ("--peers 12", "swarm", "mesh"),
-        ("--peers 5 --uplink 20", "swarm", "mesh"),
+        ("--peers 12", "reduce", "full"),
+        ("--peers 5 --mode swarm", "swarm", "mesh"),
+        ("--peers 200 --mode reduce", "reduce", "groups"),
         ("--peers 8 --uplink 1000", "reduce", "full"),
         ("--peers 8 --uplink 20", "reduce", "full"),
         ("--sites 8 --uplink 2.5", "reduce", "full"),
@@ -85,14 +86,25 @@ def test_the_mode_is_chosen_for_the_peers_and_their_links(options, mode, topolog
     assert (config.federate.mode, config.topology.type) == (mode, topology)
 
 
-def test_the_topology_is_not_asked_for_if_the_links_call_for_reduce(monkeypatch, capsys) -> None:
+def test_the_topology_is_not_asked_for_if_the_mode_is_auto(monkeypatch, capsys) -> None:
     monkeypatch.setattr(sys, "stdin", Keyboard("\n12\n\n7.5\n"))
     assert main(["init"]) == 0
     config = PeerConfig.load("swarm.yaml")
     assert (config.federate.mode, config.network.uplink) == ("reduce", 7.5)
     asked = capsys.readouterr().err
-    assert "two models each round instead of 11" in asked
+    assert "federate.mode: auto chose reduce" in asked
     assert "How are they connected" not in asked
+
+
+def test_secure_sums_for_five_sites_need_three_more_keys(folder: Path) -> None:
+    assert main(["init", "--sites", "5", "--yes"]) == 0
+    members = [identity_of(folder / f"state-{site}") for site in range(1, 6)]
+    (folder / "more.yaml").write_text(
+        f"federate: {{secure_sums: true}}\nsecurity: {{admission: allowlist, allow: {members}}}"
+    )
+    config = PeerConfig.load("swarm.yaml", "more.yaml", "site-1.yaml")
+    assert (config.federate.mode, config.chunk.compression) == ("reduce", "none")
+    assert not list(config_warnings(config))
 
 
 def test_every_commented_key_is_valid_without_its_comment_sign() -> None:
@@ -162,7 +174,7 @@ def test_not_all_of_many_sites_are_to_be_bootstrap_nodes(capsys) -> None:
 @pytest.mark.parametrize("is_asked", [False, True])
 def test_sites_at_one_address_get_ports_of_their_own(is_asked: bool, monkeypatch) -> None:
     address = "/ip4/198.18.0.1/tcp/5000/ws"
-    monkeypatch.setattr(sys, "stdin", Keyboard("\n" * 5 + address))
+    monkeypatch.setattr(sys, "stdin", Keyboard("\n" * 4 + address))
     assert main(["init", "--sites", "2", *([] if is_asked else ["--listen", address])]) == 0
     listen = PeerConfig.load("swarm.yaml", "site-2.yaml").network.listen
     assert listen == ["/ip4/198.18.0.1/tcp/5001/ws"]

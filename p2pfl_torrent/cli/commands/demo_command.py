@@ -26,6 +26,7 @@ from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directori
 from p2pfl_torrent.cli.training_method import choose_training_method
 from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.fleetlog import read_run
 from p2pfl_torrent.progress.display import Display, create_console
@@ -49,7 +50,7 @@ def run(arguments: Namespace) -> int:
     config = config.with_values(task__download=False)
     rounds = config.federate.total_round_num
     console = create_console(progress_stream(arguments.json))
-    for note in choose_training_method(config).notes:
+    for note in filter(None, (describe_choice(config), *choose_training_method(config).notes)):
         console.print(note, markup=False, soft_wrap=True)
     labels = [f"peer-{k}" for k in range(1, config.federate.client_num + 1)]
     began = time.monotonic()

@@ -14,6 +14,7 @@ from p2pfl_torrent.cli.command_output import STDOUT
 from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, list_keys
+from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.learning.recipes import RECIPES
@@ -45,9 +46,6 @@ QUESTIONS = (
         "Where does this peer listen (/ip4/0.0.0.0/tcp/4001 lets other machines in)?",
     ),
 )
-
-FEWEST_PEERS_FOR_REDUCE = 6  # with a lossy codec a peer moves three models, so fewer gain little
-MOST_PEERS_WITHOUT_GROUPS = 64
 
 PROGRAM = "train.py"
 
@@ -83,7 +81,7 @@ def run(arguments: Namespace) -> int:
     for question in QUESTIONS:
         if question.option == "topology":
             config = _with_mode(config, arguments)
-            if config.federate.mode == "reduce":
+            if arguments.mode in (None, "auto", "reduce"):
                 continue  # the number of peers decides its topology
         if question.option == "peers" and arguments.sites:
             continue
@@ -91,8 +89,9 @@ def run(arguments: Namespace) -> int:
             config = _ask(config, question)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
     keys = [question.key for question in QUESTIONS if question.option != "uplink"]
-    if config.network.uplink or arguments.mode:
-        keys += ["federate.mode", "network.uplink"]
+    keys += ["federate.mode", *(["network.uplink"] if arguments.mode == "reduce" else [])]
+    if choice := describe_choice(config):
+        print(choice, file=sys.stderr)
     if arguments.sites or arguments.all:
         # Whoever turns on secure sums in this file gets the setting that protects best.
         offered = [*offered, "federate.secure_sums"]
@@ -110,7 +109,7 @@ def run(arguments: Namespace) -> int:
 
 def _initial_config(arguments: Namespace) -> PeerConfig:
     """Return the configuration before the questions."""
-    values: dict[str, object] = dict(OTHER_DEFAULTS)
+    values: dict[str, object] = {**OTHER_DEFAULTS, "federate.mode": "auto"}
     if arguments.sites:
         values |= SITE_TIMEOUTS
         values["federate.client_num"] = arguments.sites
@@ -126,24 +125,12 @@ def _initial_config(arguments: Namespace) -> PeerConfig:
 
 
 def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
-    """Set the given mode. Without one, choose it if the links are known and the topology is not."""
-    mode = arguments.mode
-    if mode is None and config.network.uplink and arguments.topology is None:
-        mode, reason = choose_mode(config.federate.client_num)
-        print(f"Chose federate.mode: {mode}, {reason}.", file=sys.stderr)
-    if mode is None:
-        return config
-    topology = config.topology.type
-    if mode == "reduce":
-        topology = "groups" if config.federate.client_num > MOST_PEERS_WITHOUT_GROUPS else "full"
-    return config.with_values(federate__mode=mode, topology__type=arguments.topology or topology)
-
-
-def choose_mode(peers: int) -> tuple[str, str]:
-    """Return the mode for a number of peers, and the reason."""
-    if peers < FEWEST_PEERS_FOR_REDUCE:
-        return "swarm", f"since {peers} peers can each receive every update"
-    return "reduce", f"in which a peer receives about two models each round instead of {peers - 1}"
+    """Set the given mode, and for ``reduce`` the overlay that suits the number of peers."""
+    values = {"federate__mode": arguments.mode or "auto"}
+    if arguments.mode == "reduce" and arguments.topology is None:
+        is_large = config.federate.client_num > MOST_PEERS_WITHOUT_GROUPS
+        values["topology__type"] = "groups" if is_large else "full"
+    return config.with_values(**values)
 
 
 def _write_for_sites(

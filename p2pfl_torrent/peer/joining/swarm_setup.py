@@ -8,6 +8,7 @@ from itertools import product
 import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
+from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
@@ -31,6 +32,7 @@ class SwarmSetup:
     """The terms of a swarm, and what this peer derives from them.
 
     Attributes:
+        config: this peer's, with the swarm's choice for ``federate.mode: auto``.
         model: the exchanged tensors, in the swarm's order.
         architecture: of the model, in the same order; None if all chunks have the same size.
         spec: the tensors that a round starts from: the model, and what the swarm keeps beside it.
@@ -41,6 +43,7 @@ class SwarmSetup:
     """
 
     terms: Terms
+    config: PeerConfig
     model: ModelSpec
     architecture: Architecture | None
     spec: ModelSpec
@@ -74,15 +77,17 @@ def make_setup(
     spec.validate()
     state = first_state(spec, weights)
     start = StartWeights(state, model_hash(spec, state))
-    return SwarmSetup(terms, model, architecture, spec, layout, start, use_old_rules)
+    return SwarmSetup(terms, config, model, architecture, spec, layout, start, use_old_rules)
 
 
 def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSetup | None:
     """Adapt this peer's setup to the terms of an existing swarm; None if they are incompatible.
 
     They are compatible if they differ only in the order of the tensors, in the Unicode form of the
-    name, or in being an old swarm with other rules for buffers, ``int8`` and chunk sizes.
+    name, in what ``federate.mode: auto`` has chosen, or in being an old swarm with other rules for
+    buffers, ``int8`` and chunk sizes.
     """
+    config = adopt_choice(config, theirs)
     order = tensor_order_in_swarm(ours.model, theirs.model)
     if order is None:
         return None

@@ -50,6 +50,8 @@ LEVELS: Mapping[type[PeerEvent], int] = {
 }
 """The levels of events. All others happen many times a round: DEBUG."""
 
+_OPTIONAL = ("advice", "choice")  # fields that are left out of a line if they are empty
+
 
 def log_event(event: PeerEvent) -> None:
     """Log an event, if its level is enabled."""
@@ -63,5 +65,5 @@ def log_event(event: PeerEvent) -> None:
 def event_line(event: PeerEvent) -> str:
     """Format an event as its name and ``name=value`` pairs."""
     values = ((each.name, getattr(event, each.name)) for each in fields(event))
-    pairs = (f"{name}={value}" for name, value in values if (name, value) != ("advice", ""))
+    pairs = (f"{name}={value}" for name, value in values if value != "" or name not in _OPTIONAL)
     return exchange_line(event) or f"{type(event).__name__} {' '.join(pairs)}"

@@ -1,0 +1,122 @@
+"""``federate.mode: auto``: chooses the route, the overlay and the codec from the other settings.
+
+The choice is made when a configuration is read, so all other code sees only the chosen values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import product
+from typing import TYPE_CHECKING, get_args, get_type_hints
+
+from p2pfl_torrent.config.config_schema import TopologySection
+from p2pfl_torrent.config.open_keys import AUTO, MODE, Settings, fill, is_auto, with_settings
+from p2pfl_torrent.config.stages import unread_keys
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.model.aggregators import make_aggregator
+from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.routes import MODES
+
+if TYPE_CHECKING:
+    from p2pfl_torrent.config.peer_config import PeerConfig
+
+OVERLAY, CODEC = "topology.type", "chunk.compression"
+
+MOST_PEERS_WITHOUT_GROUPS = 64
+PREFERRED_CODECS = ("progressive", "none")
+
+
+def choose(config: PeerConfig) -> PeerConfig:
+    """Return the first valid candidate, of those that leave the fewest given keys without effect.
+
+    Raises:
+        ConfigError: no candidate is valid.
+    """
+    if config.chunk.frozen == AUTO and config.chunk.include == type(config)().chunk.include:
+        # This rule must stay as it is: it decides which tensors a peer has before it finds a swarm.
+        config = fill(config, {"chunk.frozen": "compare"})
+    valid, reasons = [], {}
+    for settings in _candidates(config):
+        try:
+            candidate = fill(config, settings).validated()
+        except ConfigError as error:
+            reasons[settings[MODE]] = str(error)  # the last candidate of a mode demands the least
+            continue
+        if not _count_unread(candidate):
+            return candidate
+        valid.append(candidate)
+    if valid:
+        return min(valid, key=_count_unread)
+    if len(distinct := set(reasons.values())) == 1:
+        raise ConfigError(distinct.pop())
+    listed = " ".join(f"With {mode}: {reason}" for mode, reason in reasons.items())
+    raise ConfigError(f"federate.mode is auto, and no mode fits the other settings. {listed}")
+
+
+def _candidates(config: PeerConfig) -> Iterator[Settings]:
+    """Yield the possible choices, the best one first."""
+    routes = [("reduce", "groups"), ("reduce", "full"), ("swarm", "mesh")]
+    is_large = config.federate.client_num > MOST_PEERS_WITHOUT_GROUPS
+    if not is_large and config.topology.group_size == TopologySection().group_size:
+        del routes[0]
+    if config.topology.type == "mesh" and config.topology.use and OVERLAY in config._origin.given:
+        del routes[:-1]  # reduce would replace the mesh by a full overlay
+    for (mode, overlay), codec in product(routes, PREFERRED_CODECS):
+        yield {MODE: mode, OVERLAY: overlay, CODEC: codec}
+
+
+def _count_unread(config: PeerConfig) -> int:
+    shared = with_settings(config, {"network.uplink": 0})  # a local key must not change the choice
+    return len(list(unread_keys(shared, make_aggregator(config.federate.aggregator))))
+
+
+def adopt_choice(config: PeerConfig, theirs: Terms) -> PeerConfig:
+    """Return the configuration with an existing swarm's choice in place of its own.
+
+    Another version may have chosen otherwise. Given keys stay, and the configuration is returned
+    unchanged if it does not have ``auto``, or if that choice does not fit it.
+    """
+    route, overlay = MODES.get(theirs.mode), theirs.topology.type
+    overlays = get_args(get_type_hints(TopologySection)["type"])
+    if not (is_auto(config) and route and route.has_common_model and overlay in overlays):
+        return config
+    names = (part.partition(":")[0] for part in theirs.compression.split("+"))
+    codec = next((name for name in names if name in CODECS), "none")
+    try:
+        adopted = fill(config, {MODE: theirs.mode, OVERLAY: overlay, CODEC: codec}).validated()
+    except ConfigError:
+        return config
+    if OVERLAY in config._origin.given and adopted.topology_type() != config.topology_type():
+        return config
+    return adopted
+
+
+def describe_choice(config: PeerConfig) -> str:
+    """Return a sentence that says what ``auto`` has chosen; an empty string for other modes."""
+    if not is_auto(config):
+        return ""
+    values = {OVERLAY: config.topology_type(), CODEC: config.chunk.compression}
+    chosen = [f"{key}: {value}" for key, value in values.items() if key not in config._origin.given]
+    details = f", with {' and '.join(chosen)}" if chosen else ""
+    return f"federate.mode: auto chose {config.federate.mode}{details}."
+
+
+def outgrown_warning(config: PeerConfig, members: int) -> str:
+    """Return a warning if ``auto`` would choose more groups for so many members, else ``""``."""
+    if not is_auto(config) or members <= MOST_PEERS_WITHOUT_GROUPS:
+        return ""
+    groups = config.topology_terms().groups
+    if members <= groups * MOST_PEERS_WITHOUT_GROUPS:
+        return ""
+    try:
+        larger = choose(with_settings(config, {"federate.client_num": members}))
+    except ConfigError:
+        return ""
+    if larger.topology_terms().groups <= groups:
+        return ""
+    return (
+        f"The swarm has {members} members, but federate.mode: auto chose its overlay for "
+        f"{config.federate.client_num}, so exchanges take longer than they need to. Set "
+        f"federate.client_num to about {members} for the next run."
+    )
