@@ -183,6 +183,7 @@ async def _exchange(node: Node, update: dict[str, Array]) -> dict[str, object]:
         "payload": report.bytes_payload,
         "duplicate": report.bytes_duplicate,
         "owners": {owner.owner: owner.completeness for owner in report.owners},
+        "depths": {owner.owner: owner.depth for owner in report.owners if owner.merged},
         "downloaded": after.bytes_down - before.bytes_down,
         "control_down": after.bytes_control_down - before.bytes_control_down,
         "relayed": after.bytes_relayed_down - before.bytes_relayed_down,

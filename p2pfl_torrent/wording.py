@@ -147,3 +147,14 @@ def describe_unsummed(names: Sequence[str]) -> str:
         f"sums lacked {named(sorted(names))}, and comparing sums with and without a member can "
         "reveal its update"
     )
+
+
+def byte_share(share: float) -> str:
+    """Format the depth of a progressive update: ``0.2%``, ``9.1%``, ``25%`` or ``exact``."""
+    return "exact" if share >= 1 else f"{share:.1%}" if share < 0.0995 else f"{share:.0%}"
+
+
+def describe_depths(depths: Sequence[float]) -> str:
+    """Say with which shares of their bytes some progressive updates have counted."""
+    shares = ("100%" if each >= 1 else byte_share(each) for each in (min(depths), max(depths)))
+    return f"updates counted with {' to '.join(dict.fromkeys(shares))} of their bytes"

@@ -5,7 +5,8 @@
 runs the server or a client. Every client sends its update to the server. In the mode ``spread`` the
 server passes each update on to all others as soon as it has it, as the swarm does. In the mode
 ``fedavg`` it waits for all updates and sends everybody the average, which is how a central server
-is normally used, and takes only a fraction of the bytes.
+is normally used, and takes only a fraction of the bytes. The mode ``fedavg_int8`` sends both ways
+in the codec ``int8``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 import trio
@@ -24,6 +26,14 @@ from benchmarks.harness.child_process import ProcessGroup
 from benchmarks.swarm_member import next_line
 from benchmarks.systems.central import average, receive, send
 from benchmarks.systems.child import print_json
+from p2pfl_torrent.core.model.codecs.codec import SliceFormat
+from p2pfl_torrent.core.model.compression import (
+    Compression,
+    decode_slice,
+    encode_slice,
+    slice_format,
+)
+from p2pfl_torrent.core.model.tensors import Array, array_bytes
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.stream import Stream
@@ -31,10 +41,10 @@ from testnet.link_namespaces import NetworkNamespace
 
 PROTOCOL = "/p2pfl-torrent/benchmark/star/1.0.0"
 PATIENCE = 60.0  # seconds to connect
-MODES = ("spread", "fedavg")
+MODES = ("spread", "fedavg", "fedavg_int8")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StarTask:
     """What one process does.
 
@@ -51,11 +61,32 @@ class StarTask:
     size: int
     listen: str = ""
 
+    @cached_property
+    def _format(self) -> SliceFormat:
+        codec = "int8" if self.mode == "fedavg_int8" else "none"
+        return slice_format(Compression(codec), "F32", (self.size // 4,))
+
     @property
-    def update(self) -> bytearray:
+    def sent_bytes(self) -> int:
+        """Return the bytes of an update or an average on the wire."""
+        return sum(field.nbytes for field in self._format.fields)
+
+    def make_update(self) -> Array:
         """Return random noise."""
-        rng = np.random.default_rng(self.place)
-        return bytearray(rng.standard_normal(self.size // 4, dtype=np.float32).tobytes())
+        return np.random.default_rng(self.place).standard_normal(self.size // 4, dtype=np.float32)
+
+    def encode(self, values: Array) -> bytearray:
+        """Return values as they are sent."""
+        return bytearray().join(map(array_bytes, encode_slice(self._format, values) or ()))
+
+    def decode(self, data: bytearray) -> bytearray:
+        """Return what was sent as float32."""
+        if self._format.codec == "none":
+            return data
+        steps, _ = self._format.fields
+        scales = np.frombuffer(data[steps.nbytes :], np.float32)
+        values = decode_slice(self._format, [np.frombuffer(data, np.int8, steps.nbytes), scales])
+        return bytearray(array_bytes(values))
 
     @property
     def expected(self) -> int:
@@ -76,12 +107,12 @@ class StarServer:
 
     def take(self, index: int, update: bytearray) -> None:
         """Store an update, and send what it makes available."""
-        self._updates[index] = update
+        self._updates[index] = self._task.decode(update)
         if self._task.mode == "spread":
             self._to_all_but(index, memoryview(update))
         elif len(self._updates) == self._task.peers:
             mean = average(list(self._updates.values()))
-            self._to_all_but(0, mean.data.cast("B"))
+            self._to_all_but(0, memoryview(self._task.encode(mean)))
 
     def _to_all_but(self, index: int, data: memoryview) -> None:
         for other, (to_client, _) in self._queues.items():
@@ -93,7 +124,7 @@ class StarServer:
         index = (await stream.read_exactly(1))[0]
 
         async def take() -> None:
-            self.take(index, await receive(stream, self._task.size))
+            self.take(index, await receive(stream, self._task.sent_bytes))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(take)
@@ -106,8 +137,8 @@ def _digest(data: memoryview | bytearray) -> bytes:
     return hashlib.sha256(data).digest()
 
 
-async def _client(task: StarTask, stream: Stream) -> None:
-    update = task.update
+async def _client(task: StarTask, stream: Stream, values: Array) -> None:
+    update = task.encode(values)
 
     async def give() -> None:
         await send(stream, memoryview(update), _digest(update))
@@ -115,19 +146,20 @@ async def _client(task: StarTask, stream: Stream) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(give)
         for _ in range(task.expected):
-            await receive(stream, task.size)
+            task.decode(await receive(stream, task.sent_bytes))
 
 
 async def main(task: StarTask) -> None:
     """Run the server, or a client that sends and receives once."""
     listen = (f"/ip4/{task.listen}/tcp/0",) if task.listen else ()
+    values = task.make_update()
     async with open_host(Identity.ephemeral(), listen) as host:
         if task.listen:
             server = StarServer(task)
             host.set_handler(PROTOCOL, server.serve)
             print_json(address=host.addrs()[0])
             await next_line()
-            server.take(0, task.update)
+            server.take(0, task.encode(values))
             await next_line()
             return
         address = (await next_line()).strip()
@@ -137,7 +169,7 @@ async def main(task: StarTask) -> None:
         await stream.write(bytes([task.place]), PATIENCE)
         print_json(ready=True)
         await next_line()
-        await _client(task, stream)
+        await _client(task, stream, values)
         print_json(ended=time.monotonic())
         await next_line()
 

@@ -9,8 +9,9 @@ with it, which ends at a deadline; one in the mode ``reduce``, also without it, 
 only the average; and a central server at the best link. Only rates are shaped: there is no extra
 delay or loss.
 
-With ``--devices N``, only the mode ``reduce`` and the FedAvg server run, with the same model and N
-devices of the same mix.
+With ``--devices N``, N devices of the same mix average the same model: in the mode ``reduce``, also
+with progressive updates, and through a FedAvg server, also with ``int8`` both ways. ``--slowest``
+runs only progressive updates, with all devices.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from statistics import fmean, median
 from typing import Any
 
-from benchmarks.harness import central_server
+from benchmarks.harness import central_server, progressive_rounds
 from benchmarks.harness.child_process import ChildProcess, joining_swarm
 from benchmarks.harness.links_bound import Bound, Goodput, average_bound, bound
 from benchmarks.harness.links_meter import measure as goodputs
@@ -54,6 +55,7 @@ SCENARIOS: dict[str, tuple[list[Device], list[Device]]] = {
 }
 """Devices that must complete the round, the best first, and those added in the second round."""
 
+SERVERS = ("fedavg", "fedavg_int8")  # that send only the average
 METER_SECONDS = 10.0
 SAMPLE_SECONDS = 0.25
 IDLE = 0.5  # a sample with less than this share of the mean rate counts as idle
@@ -360,17 +362,47 @@ def run_averages(scenario: str, seconds: float, count: int, run_dir: str) -> dic
         measured = goodputs(namespaces, hub, METER_SECONDS)
         of_kind = dict(zip(devices, measured, strict=True))
         size = _update_size(seconds, [of_kind[device] for device in mix if device in of_kind])
-        average = SwarmTrial(
-            namespaces, measured, 0, size, PATIENCE * seconds, {"type": "full"}, run_dir, "reduce"
-        ).run_average()
-        server_seconds = central_server.measure("fedavg", namespaces, size)
+        trial = _average_trial(namespaces, measured, size, seconds, run_dir and f"{run_dir}/reduce")
+        average = trial.run_average()
+        trial = replace(trial, run_dir=run_dir and f"{run_dir}/progressive")
+        progressive = progressive_rounds.measure(trial.specs(), namespaces)
+        server = {mode: central_server.measure(mode, namespaces, size) for mode in SERVERS}
     return {
         "scenario": scenario,
         "megabytes": size / 1e6,
         "reduce": asdict(average),
-        "reduce_over_fedavg": average.seconds / server_seconds,
-        "central": {"fedavg_seconds": server_seconds},
+        "reduce_over_fedavg": average.seconds / server["fedavg"],
+        "progressive": asdict(progressive),
+        **{f"progressive_over_{mode}": progressive.seconds / server[mode] for mode in SERVERS},
+        "central": {f"{mode}_seconds": server[mode] for mode in SERVERS},
     }
+
+
+def run_slowest(scenario: str, seconds: float, run_dir: str) -> dict[str, Any]:
+    """Run progressive updates with all devices, also the slowest; return the result.
+
+    Raises:
+        NetworkError: no namespaces can be created here.
+    """
+    good, crippled = SCENARIOS[scenario]
+    links = [link for _, link in (*good, *crippled)]
+    with shaped_namespaces([*links, LinkRates()]) as (*namespaces, hub):
+        measured = goodputs(namespaces, hub, METER_SECONDS)
+        size = _update_size(seconds, measured[: len(good)])
+        trial = _average_trial(namespaces, measured, size, seconds, run_dir)
+        progressive = progressive_rounds.measure(trial.specs(), namespaces)
+    return {"scenario": scenario, "megabytes": size / 1e6, "progressive": asdict(progressive)}
+
+
+def _average_trial(
+    places: Sequence[NetworkNamespace],
+    links: Sequence[Goodput],
+    size: int,
+    seconds: float,
+    run_dir: str,
+) -> SwarmTrial:
+    full: dict[str, object] = {"type": "full"}
+    return SwarmTrial(places, links, 0, size, PATIENCE * seconds, full, run_dir, "reduce")
 
 
 def _update_size(seconds: float, links: Sequence[Goodput]) -> int:
@@ -392,8 +424,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--topology", default="full", help="full, ring, star, tree or mesh")
     parser.add_argument("--connections", type=int, default=4, metavar="N", help="of a mesh")
     parser.add_argument("--run-dir", default="", metavar="DIR", help="keep the peers' logs")
-    only = "run only the mode reduce and the FedAvg server, with N devices"
-    parser.add_argument("--devices", type=int, metavar="N", help=only)
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--devices", type=int, metavar="N", help="only averages, with N devices")
+    only.add_argument("--slowest", action="store_true", help="only progressive, with all devices")
     add_json(parser)
     args = parser.parse_args(argv)
     if args.devices is not None and args.devices < 2:
@@ -403,12 +436,17 @@ def main(argv: Sequence[str]) -> int:
     try:
         if args.devices:
             result = run_averages(args.scenario, args.seconds, args.devices, args.run_dir)
+            lines = average_table(result)
+        elif args.slowest:
+            result = run_slowest(args.scenario, args.seconds, args.run_dir)
+            lines = [progressive_rounds.describe(result["progressive"])]
         else:
             result = run(args.scenario, args.seconds, topology, args.run_dir)
+            lines = table(result)
     except NetworkError as error:
         print(error, file=sys.stderr)
         return 1
-    write(args.json, result, [average_line(result)] if args.devices else table(result))
+    write(args.json, result, lines)
     return 0
 
 
@@ -435,11 +473,21 @@ def table(result: Mapping[str, Any]) -> list[str]:
         + f" of what its link carries; duplicates {limited['duplicate_ratio']:.2%}",
     ]
     lines += [
-        f"central {mode:8}{result['central'][f'{mode}_seconds']:7.1f} s, "
+        f"central {mode:12}{result['central'][f'{mode}_seconds']:7.1f} s, "
         f"{result['ratios'][f'central_{mode}']:.2f} times the swarm's"
         for mode in central_server.MODES
     ]
     return [*lines, average_line(result)]
+
+
+def average_table(result: Mapping[str, Any]) -> list[str]:
+    """Return the results of ``run_averages`` as a table."""
+    servers = [
+        f"{mode:16}{result['central'][f'{mode}_seconds']:7.1f} s with a server; progressive takes "
+        f"{result[f'progressive_over_{mode}']:.3f} times that"
+        for mode in SERVERS
+    ]
+    return [average_line(result), progressive_rounds.describe(result["progressive"]), *servers]
 
 
 def average_line(result: Mapping[str, Any]) -> str:

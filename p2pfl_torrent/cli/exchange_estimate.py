@@ -13,6 +13,7 @@ from pathlib import Path
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, SHARES, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.rounds.exchange_time import exchange_seconds, least_timeout
 from p2pfl_torrent.core.routes import MODES
@@ -109,7 +110,7 @@ def updates_received(config: PeerConfig, neighbours: Mapping[int, Sequence[int]]
         config.federate.fragment_share,
     )
     layout = _layout(config, EXAMPLE_MEGABYTES) if route.has_committees else None
-    if layout is None or layout.compression.is_exact:
+    if layout is None or layout.compression.is_exact or layout.compression.asked_depth == EXACT:
         return updates
     # Half of them are averages, which may have another codec. The other half goes to the leads, and
     # again to the checkers, as sums cannot check a rounded average.
@@ -127,7 +128,10 @@ def _layout(config: PeerConfig, megabytes: float) -> Layout:
     return config.plan_layout(ModelSpec((TensorSpec("weights", "F32", (rows, ROW_LENGTH)),)))
 
 
-def _file_bytes(layout: Layout) -> int:
+def _file_bytes(layout: Layout) -> float:
+    if layout.compression.is_layered:  # as much as a round waits for
+        depth = layout.compression.asked_depth or USUAL_DEPTH
+        return layout.spec.nbytes * (1.0 if depth == EXACT else SHARES[depth])
     return sum(layout.file_bounds(chunk.index)[1] for chunk in layout.chunks)
 
 

@@ -235,6 +235,16 @@ class RunHistory(Generic[P]):
         }
         return {number: sum(values) / len(values) for number, values in found.items() if values}
 
+    def depths(self) -> dict[str, dict[int, float]]:
+        """Return each owner's ``OwnerReport.depth`` by round; nothing if all were exact."""
+        found: defaultdict[str, dict[int, float]] = defaultdict(dict)
+        for peer in self.peers.values():
+            for report in peer.reports.values():
+                for own in (own for own in report.owners if own.merged):
+                    found[own.owner][own.trained_round] = own.depth
+        has_layers = any(depth < 1 for each in found.values() for depth in each.values())
+        return found if has_layers else {}
+
     def name_of(self, peer: str) -> str:
         """Return the label of a PeerId, or its last characters if the run has no such peer."""
         return self.label_of(peer) or short_id(peer)

@@ -9,6 +9,7 @@ from p2pfl_torrent.wording import (
     change,
     counted,
     describe_counted_updates,
+    describe_depths,
     describe_unsummed,
     duration,
     milliseconds,
@@ -142,6 +143,9 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
         missing = sorted(map(name_of, report.lacking))
         text = describe_counted_updates(len(report.counted), report.expected, missing)
         parts += [text] if text else []
+    depths = [own.depth for own in report.owners if own.merged]
+    if min(depths, default=1.0) < 1:
+        parts.append(describe_depths(depths))
     if len(parts) > 1 and report.closed_by == "complete":
         del parts[0]  # "everything arrived" would be misleading
     if report.accuracy_after is not None:

@@ -69,6 +69,12 @@ class PeerState(PeerHistory):
         return [score for score in scores if score is not None]
 
     @property
+    def depth(self) -> float | None:
+        """``OwnerReport.depth`` of its own update in its last round; None if it has not counted."""
+        owners = () if self.last_report is None else self.last_report.owners
+        return next((own.depth for own in owners if own.owner == self.peer and own.merged), None)
+
+    @property
     def other_updates(self) -> list[UpdateProgress]:
         """The progress of other peers' updates, without its own, which is always complete."""
         if self.snapshot is None:

@@ -13,7 +13,7 @@ from p2pfl_torrent.progress.header import PHASE_STYLES, phase_name
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, fitted
-from p2pfl_torrent.wording import mean, number, rate, size
+from p2pfl_torrent.wording import byte_share, mean, number, rate, size
 
 MIN_BAR, MAX_BAR = 10, 40  # columns of the progress bar
 GAP = 1  # columns between two table columns
@@ -214,6 +214,16 @@ def _trend(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
     return context.glyphs.sparkline(means, *context.accuracy_range, _TREND.width), "cyan"
 
 
+def _depth(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
+    """Return the mean share of the bytes with which the peers' last updates have counted."""
+    depth = mean(peer.depth for peer in peers)
+    return ("" if depth is None else byte_share(depth)), ""
+
+
+def _have_layers(swarm: SwarmState) -> bool:
+    return any(peer.depth is not None and peer.depth < 1 for peer in swarm.peers.values())
+
+
 def _gpu(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
     """Return the peers' mean share of a GPU."""
     shares = mean([context.swarm.seats[peer.label].gpu for peer in peers])
@@ -263,14 +273,15 @@ _ACCURACY = _Column(
     has_data=_are_scored,
 )  # fmt: skip
 _TREND = _Column("by round", 8, _trend, align_right=False, has_data=_are_scored)
+_DEPTH = _Column("depth", 5, _depth, has_data=_have_layers)
 _GPU = _Column("gpu", 4, _gpu, has_data=_have_gpus)
 _FAULTS = _Column("faults", 28, _faults, align_right=False, has_data=_have_faults)
 
 _ALWAYS = (_STATE, _BAR, _SHARE)
 _BY_IMPORTANCE = (
-    _ACCURACY, _DOWN, _UP, _TREND, _FAULTS, _ROUND, _LOSS, _GPU, _RECEIVED, _SENT,
+    _ACCURACY, _DOWN, _UP, _DEPTH, _TREND, _FAULTS, _ROUND, _LOSS, _GPU, _RECEIVED, _SENT,
 )  # fmt: skip
 _IN_ORDER = (
-    _GPU, _STATE, _ROUND, _BAR, _SHARE, _DOWN, _UP, _RECEIVED, _SENT, _LOSS, _ACCURACY,
-    _TREND, _FAULTS,
+    _GPU, _STATE, _ROUND, _BAR, _SHARE, _DOWN, _UP, _RECEIVED, _SENT, _DEPTH, _LOSS,
+    _ACCURACY, _TREND, _FAULTS,
 )  # fmt: skip

@@ -21,6 +21,7 @@ from p2pfl_torrent.wording import (
     ROUNDED_TO_ZERO,
     VALUES_CUT,
     counted,
+    describe_depths,
     describe_privacy_loss,
     describe_rounds,
     describe_unsummed,
@@ -72,6 +73,7 @@ def highlights(run: RunSummary) -> list[str]:
         *_learning(run),
         *_models(run),
         *_mode(run),
+        *_depths(run),
         *_privacy(run),
         *_secure_sums(run),
         *_links(run, links),
@@ -110,6 +112,11 @@ def _mode(run: RunSummary) -> Iterator[str]:
     if unconfirmed:
         averages = counted(sum(unconfirmed.values()), "average")
         yield f"No second member checked {averages} {in_rounds(unconfirmed)}."
+
+
+def _depths(run: RunSummary) -> Iterator[str]:
+    if depths := [depth for each in run.depths().values() for depth in each.values()]:
+        yield f"Progressive {describe_depths(depths)}; the rest was added to the next ones."
 
 
 def _learning(run: RunSummary) -> Iterator[str]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime, timezone
 from html import escape
 from importlib.resources import files
+from statistics import median_low
 
 from p2pfl_torrent.fleetlog.run_history import Attendance, score
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
@@ -27,7 +28,7 @@ from p2pfl_torrent.report.round_plots import (
 from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
 from p2pfl_torrent.report.timeline_plot import plot_timeline
 from p2pfl_torrent.report.traffic_plots import plot_memory, plot_speeds, plot_traffic
-from p2pfl_torrent.wording import duration, in_rounds, mean, named
+from p2pfl_torrent.wording import byte_share, duration, in_rounds, mean, named
 from p2pfl_torrent.wording import number as format_number
 
 MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
@@ -63,6 +64,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *(_figure(plot) for plot in drawn),
         "</main>",
         *_attendance(run, attended),
+        *_depths(run),
         *_rounds(run, attended),
         *_peers(run),
         *_settings(run),
@@ -103,6 +105,16 @@ def _attendance(run: RunSummary, rounds: Sequence[Attendance]) -> Iterator[str]:
     rows = attendance_rows(rounds_by_member(run, rounds))
     if rows:
         yield _table("Whose update was merged", HEADS, rows)
+
+
+def _depths(run: RunSummary) -> Iterator[str]:
+    rows = [
+        (run.name_of(owner), *(byte_share(f(depths.values())) for f in (min, median_low, max)))
+        for owner, depths in run.depths().items()
+    ]
+    if rows:
+        heads = ("member", "least", "median", "most")
+        yield _table("Share of each update's bytes that counted", heads, sorted(rows)[:MAX_ROWS])
 
 
 def _rounds(run: RunSummary, attended: Sequence[Attendance]) -> Iterator[str]:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
+from benchmarks.harness.central_server import StarTask
 from benchmarks.harness.links_bound import Goodput, average_bound, bound
+from benchmarks.harness.progressive_rounds import ProgressiveRounds
 from benchmarks.speed.links import LinkSampler, SwarmTrial
 from testnet.link_namespaces import LinkRates, NetworkNamespace
 
@@ -107,3 +110,25 @@ def test_a_link_below_half_of_its_mean_rate_is_idle() -> None:
     watch = LinkSampler([])
     watch.samples = [[(0.0, 0, 0), (1.0, 0, 100), (2.0, 0, 110), (3.0, 0, 210), (9.0, 0, 210)]]
     assert watch.idle([0], False, until=5.0) == pytest.approx(1 / 3)
+
+
+def test_progressive_rounds_take_their_median_and_notice_an_update_that_lacks() -> None:
+    def rows(seconds: float, share: float = 1.0) -> list[dict[str, object]]:
+        owners, depths = {"a": 1.0, "b": share}, {"a": 0.09, "b": seconds / 1000}
+        return [{"seconds": seconds, "owners": owners, "depths": depths, "hash": "h"}] * 2
+
+    found = ProgressiveRounds.of("ab", [rows(9.0), rows(4.0), rows(5.0)])
+
+    assert (found.seconds, found.depths) == (5.0, [0.09, 0.005])
+    assert found.complete
+    assert not ProgressiveRounds.of("ab", [rows(4.0), rows(4.0, 0.5)]).complete
+
+
+def test_a_server_with_int8_sends_a_quarter_of_nearly_the_same_values() -> None:
+    task = StarTask("fedavg_int8", 1, 2, 400_000)
+    values = task.make_update()
+
+    sent = task.encode(values)
+
+    assert len(sent) == task.sent_bytes < 0.26 * task.size
+    assert np.abs(np.frombuffer(task.decode(sent), np.float32) - values).max() < 0.03

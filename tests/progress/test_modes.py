@@ -2,9 +2,10 @@
 
 from dataclasses import replace
 
+from p2pfl_torrent.progress.event_text import describe_round
 from p2pfl_torrent.progress.frame import live_frame
 from p2pfl_torrent.statistics import Joined, RoundFinished
-from tests.progress.swarms import IDS, a_swarm, drawn, report, snapshot
+from tests.progress.swarms import IDS, a_swarm, drawn, owners, report, snapshot
 
 
 def swarm_in(mode, chunks="..++####", **values):
@@ -64,3 +65,18 @@ def test_without_evaluate_the_curve_shows_the_training_loss():
     lines = view(swarm)
     assert lines[11].startswith("loss in rounds 1-2: own")
     assert lines[12].startswith("4.000")
+
+
+def test_the_view_shows_how_deep_each_progressive_update_has_counted():
+    swarm = swarm_in("reduce")
+    assert "depth" not in view(swarm)[3]
+    depths = zip(owners(*["complete"] * 6), (0.002, 0.091, 1.0, 0.091, 0.091, 0.25), strict=True)
+    finished = report(2, owners=tuple(replace(own, depth=depth) for own, depth in depths))
+
+    for label in swarm.peers:
+        swarm.handle_event(label, RoundFinished(finished))
+
+    lines = view(swarm)
+    assert "depth" in lines[3]
+    assert all(text in lines[4 + k] for k, text in enumerate(("0.2%", "9.1%", "exact")))
+    assert "updates counted with 0.2% to 100% of their bytes" in describe_round(finished, str)

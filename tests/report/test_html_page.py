@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from html.parser import HTMLParser
 from itertools import pairwise
 from pathlib import Path
@@ -144,3 +145,17 @@ def test_waiting_for_a_slow_trainer_is_not_counted_as_exchange(tmp_path: Path) -
     run = load_run(write_demo(tmp_path, Written(hurried=frozenset({(1, 2)}))))
     _, _, published, closed, _ = run.peers["peer-1"].rounds[1].phase_times
     assert closed - published == pytest.approx(0.2, abs=0.01)
+
+
+def test_the_page_says_how_deep_each_progressive_update_has_counted(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(rounds=2, mode="reduce")))
+    assert "bytes that counted" not in html_page(run, [])
+    for peer in run.peers.values():
+        for round, report in peer.reports.items():
+            owners = tuple(replace(own, depth=0.02 * round) for own in report.owners)
+            peer.reports[round] = replace(report, owners=owners)
+
+    page = html_page(run, [])
+
+    assert "Progressive updates counted with 2.0% to 4.0% of their bytes" in page
+    assert "<td>peer-1</td><td>2.0%</td><td>2.0%</td><td>4.0%</td>" in page
