@@ -247,12 +247,25 @@ def test_a_tiny_model_has_fewer_chunks(rows: int, chunks: int) -> None:
     assert len(PeerConfig().plan_layout(spec).chunks) == chunks
 
 
-def test_with_reduce_there_are_enough_chunks_to_share_out() -> None:
-    spec = ModelSpec((TensorSpec("w", "F32", (1000, 1000)),))
-    config = PeerConfig.from_mapping(
-        {"federate": {"mode": "reduce", "client_num": 10}, "topology": {"type": "full"}}
-    )
-    assert len(config.plan_layout(spec).chunks) == 80
+@pytest.mark.parametrize(
+    ("members", "rows", "values", "chunks"),
+    [
+        (10, 10, {}, 4),
+        (10, 250, {}, 10),
+        (10, 6000, {}, 20),
+        (4, 60_000, {}, 32),
+        (7, 600_000, {}, 217),
+        (200, 6000, {}, 128),
+        (10, 250, {"chunk__num_chunks": 64}, 64),
+        (10, 6000, {"chunk__num_chunks": 4}, 10),
+        (10, 250, {"topology__type": "groups"}, 84),
+    ],
+)
+def test_with_reduce_the_chunks_suit_the_members_and_the_model(members, rows, values, chunks):
+    spec = ModelSpec((TensorSpec("w", "F32", (rows, 1000)),))
+    values = {"federate__client_num": members, "topology__type": "full", **values}
+    config = PeerConfig().with_values(federate__mode="reduce", **values)
+    assert len(config.plan_layout(spec).chunks) == chunks
 
 
 def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:

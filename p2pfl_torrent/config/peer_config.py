@@ -54,7 +54,7 @@ from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import RoundTerms, Terms, TopologyTerms
+from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.membership.groups import count_groups
 from p2pfl_torrent.core.membership.overlay_topology import min_neighbours
@@ -64,6 +64,7 @@ from p2pfl_torrent.core.model.chunking import (
     MAX_CHUNKS,
     MIN_CHUNK_BYTES,
     Layout,
+    cut_evenly,
     cut_model,
     cut_with_limit,
 )
@@ -72,7 +73,7 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
-from p2pfl_torrent.core.reduce.committees import chunks_to_share_out
+from p2pfl_torrent.core.reduce.committees import chunks_to_share_out, most_chunks
 from p2pfl_torrent.core.routes import MODES
 
 OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
@@ -320,18 +321,26 @@ class PeerConfig:
         )
 
     def plan_layout(
-        self, spec: ModelSpec, architecture: Architecture | None = None, *, has_limit: bool = True
+        self,
+        spec: ModelSpec,
+        architecture: Architecture | None = None,
+        *,
+        has_limit: bool = True,
+        is_even: bool = True,
     ) -> Layout:
         """Split a model into chunks as the section ``chunk`` says; a tiny model gets fewer chunks.
 
         Args:
             architecture: the model's layers; without it, all chunks get about the same size.
             has_limit: False for a swarm that was started before uniform chunks had a largest size.
+            is_even: False for a swarm in the mode ``reduce`` whose terms lack ``EVEN_CUT``.
         """
         spec = make_aggregator(self.federate.aggregator).update_spec(spec)
         for_members = 0
         if MODES[self.federate.mode].has_committees:
-            for_members = chunks_to_share_out(self.federate.client_num)
+            if is_even and self.topology.type != "groups":
+                return self.with_stages(self._cut_into_shares(spec))
+            for_members = most_chunks(self.federate.client_num)
         wanted = max(self.chunk.num_chunks, for_members)
         num_chunks = max(1, min(wanted, spec.nbytes // MIN_CHUNK_BYTES))
         block_size = self.chunk.block_size
@@ -348,6 +357,17 @@ class PeerConfig:
                 spec, architecture, num_chunks=num_chunks, block_size=block_size
             )
         return self.with_stages(plain)
+
+    def _cut_into_shares(self, spec: ModelSpec) -> Layout:
+        """Cut a model so that all members can lead equal shares of it."""
+        members = self.federate.client_num
+        wanted = chunks_to_share_out(members, spec.nbytes)
+        if self.chunk.num_chunks != ChunkSection().num_chunks:
+            wanted = max(self.chunk.num_chunks, min(wanted, members))
+        num_chunks = max(1, min(wanted, spec.nbytes // MIN_CHUNK_BYTES))
+        return cut_evenly(
+            spec, num_chunks=num_chunks, block_size=self.chunk.block_size, multiple=members
+        )
 
     def with_stages(self, cut: Layout) -> Layout:
         """Return a layout with the files that the configured stages write."""
@@ -420,7 +440,7 @@ class PeerConfig:
             else federate.fragment_share,
             collect_share=federate.collect_share if is_reduced else 0.0,
             aggregation=self._aggregation(),
-            architecture=self.chunk.architecture,
+            architecture=EVEN_CUT if layout.is_even else self.chunk.architecture,
             overlap=federate.overlap,
             clip_norm=federate.clip_norm,
             admission=self.admission_terms(),

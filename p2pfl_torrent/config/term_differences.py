@@ -9,7 +9,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import shorten
-from p2pfl_torrent.core.genesis import Terms, difference
+from p2pfl_torrent.core.genesis import EVEN_CUT, Terms, difference
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, ModelSpec, TensorSpec
 
@@ -109,11 +109,13 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     Of a layout only the hash is known. Its possible causes are listed if model and
     ``chunk.architecture`` are the same, as a difference in these explains it.
     """
+    is_even = EVEN_CUT in (ours.architecture, theirs.architecture)  # no key chooses that
     admission = msgspec.structs.replace(theirs.admission, allowed=ours.admission.allowed)
     alike = msgspec.structs.replace(
         theirs,
         model=ours.model,
         layout=ours.layout,
+        architecture=ours.architecture if is_even else theirs.architecture,
         compared=ours.compared,
         admission=admission,
         compression=_as_configured(theirs.compression),
@@ -134,6 +136,8 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
         found.append(_model_difference(ours.model, theirs.model))
     elif ours.layout != theirs.layout and ours.architecture == theirs.architecture:
         found.append(_layout_difference(ours.architecture))
+    elif is_even and ours != theirs and not found:
+        found.append(_layout_difference(EVEN_CUT))
     return "; ".join(found)
 
 
@@ -164,7 +168,7 @@ def _as_configured(compression: str) -> str:
 
 def _layout_difference(architecture: str) -> str:
     text = "chunk.num_chunks or chunk.block_size differs"
-    if architecture == "uniform":
+    if architecture in ("uniform", EVEN_CUT):
         return text
     return (
         f"{text}, or chunk.architecture: {architecture} finds other layers in the model there, "

@@ -30,6 +30,8 @@ CRITICAL_SHARE = 0.3  # config.schema explains this default
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
 
+EVEN_CUT = "even (version 2 of the mode reduce)"  # versions without it show this to their users
+
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=7 * 86400)]
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
@@ -122,7 +124,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         compression: ``Compression.name`` of the chunk files; ``none`` is not encoded.
         aggregation: the aggregator's settings; the defaults are not encoded.
         architecture: the structure along which the model is divided into chunks; ``auto`` is not
-            encoded.
+            encoded. ``EVEN_CUT`` stands for ``Layout.is_even``.
         fragment_share: for the mode ``fragment``, the share of an update's chunks that each peer
             fetches; 1 is not encoded.
         collect_share: for the mode ``reduce``, the share of the exchange window in which updates

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 
 from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError, MessageStream
@@ -34,15 +33,19 @@ class StreamAdapter:
 
     async def read_exactly(self, count: int, timeout: float | None = None) -> bytearray:
         """Read ``count`` bytes; EdgeClosedError if the stream ends or ``timeout`` passes first."""
-        with _as_edge_closed():
+        try:
             return await self._stream.read_exactly(count, timeout)
+        except StreamBroken as error:
+            raise EdgeClosedError(str(error)) from error
 
     async def write(
         self, data: bytes | bytearray | memoryview, timeout: float | None = None
     ) -> None:
         """Send all of ``data``."""
-        with _as_edge_closed():
+        try:
             await self._stream.write(data, timeout)
+        except StreamBroken as error:
+            raise EdgeClosedError(str(error)) from error
 
     @property
     def partial_bytes(self) -> int:
@@ -53,32 +56,30 @@ class StreamAdapter:
         self, head_bytes: int, body_bytes: Callable[[bytearray], int]
     ) -> tuple[bytearray, memoryview]:
         """Read the next frame as head and body. After the first call, only frames can be read."""
-        with _as_edge_closed():
+        try:
             return await self._stream.read_frame(head_bytes, body_bytes)
+        except StreamBroken as error:
+            raise EdgeClosedError(str(error)) from error
 
     async def write_frame(
         self, head: bytes, body: bytes | bytearray | memoryview, timeout: float | None = None
     ) -> None:
         """Send head and body as one message, without copying them into one buffer."""
-        with _as_edge_closed():
+        try:
             await self._stream.write_frame(head, body, timeout)
+        except StreamBroken as error:
+            raise EdgeClosedError(str(error)) from error
 
     async def close(self) -> None:
         """Close the writing side."""
-        with _as_edge_closed():
+        try:
             await self._stream.close()
+        except StreamBroken as error:
+            raise EdgeClosedError(str(error)) from error
 
     async def reset(self) -> None:
         """Abort both directions. Never raises."""
         await self._stream.reset()
-
-
-@contextmanager
-def _as_edge_closed() -> Iterator[None]:
-    try:
-        yield
-    except StreamBroken as error:
-        raise EdgeClosedError(str(error)) from error
 
 
 async def open_stream(

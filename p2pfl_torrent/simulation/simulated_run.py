@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import traceback
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
@@ -178,7 +178,8 @@ class SimulatedRun:
         self._config = config = case.config()
         spec = make_aggregator(config.federate.aggregator).update_spec(MODEL)
         cut = cut_model(spec, num_chunks=len(spec.tensors), block_size=BLOCK_SIZE)
-        self._layout = layout = config.with_stages(cut)
+        is_even = config.plan_layout(MODEL).is_even
+        self._layout = layout = config.with_stages(replace(cut, is_even=is_even))
         self._start = _noise(0, MODEL)
         start_hash = model_hash(MODEL, self._start).hex()
         genesis = Genesis(config.terms(MODEL, layout), "run", "bootstrap", start_hash)

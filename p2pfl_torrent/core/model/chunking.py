@@ -98,6 +98,7 @@ class Layout:
         is_masked: whether the chunks of updates are masked for secure sums. Averages are not.
         has_wide_means: whether means of half-precision parameters are float32, because a server
             optimizer takes its step from them, or the state keeps what rounding loses.
+        is_even: whether the chunks are those of ``cut_evenly``.
         num_layers: how many layers of each chunk an update can have as files of their own, beside
             the exact file; 0 if a chunk is always one file.
     """
@@ -108,6 +109,7 @@ class Layout:
     compression: Compression = PLAIN
     is_masked: bool = False
     has_wide_means: bool = False
+    is_even: bool = False
     num_layers: int = 0
 
     @property
@@ -296,6 +298,37 @@ def cut_with_limit(spec: ModelSpec, *, num_chunks: int, block_size: int) -> Layo
     """
     needed = -(-3 * spec.nbytes // (2 * MAX_CHUNK_BYTES))
     return cut_model(spec, num_chunks=max(num_chunks, needed), block_size=block_size)
+
+
+def cut_evenly(spec: ModelSpec, *, num_chunks: int, block_size: int, multiple: int = 1) -> Layout:
+    """Cut a model into ``num_chunks`` chunks of equal size, as exactly as whole rows allow.
+
+    Args:
+        multiple: if chunks would exceed ``MAX_CHUNK_BYTES``, their number is a multiple of this.
+
+    Raises:
+        ConfigError: see ``cut_model``.
+    """
+    needed = -(-3 * spec.nbytes // (2 * MAX_CHUNK_BYTES))
+    if needed > num_chunks:
+        num_chunks = needed + -needed % multiple
+    chunks: dict[int, list[TensorSlice]] = {}
+    offset, total = 0, max(1, spec.nbytes)
+    for index, tensor in enumerate(spec.tensors):
+        rows = tensor.shape[0] if tensor.shape else 1
+        if not tensor.nbytes:
+            chunks.setdefault(next(reversed(chunks), 0), []).append(TensorSlice(index, 0, rows))
+            continue
+        start, row_bytes = 0, tensor.nbytes // rows
+        while start < rows:  # a row belongs to the chunk of its middle byte
+            first_middle = offset + row_bytes // 2
+            chunk = (first_middle + start * row_bytes) * num_chunks // total
+            end = -(-(chunk + 1) * total // num_chunks)
+            stop = min(rows, -(-(end - first_middle) // row_bytes))
+            chunks.setdefault(chunk, []).append(TensorSlice(index, start, stop))
+            start = stop
+        offset += tensor.nbytes
+    return replace(checked_layout(spec, list(chunks.values()), block_size), is_even=True)
 
 
 def checked_layout(

@@ -10,8 +10,8 @@ from __future__ import annotations
 import functools
 import hashlib
 import math
-from collections import Counter
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean, median
 from typing import NamedTuple, Protocol
 
@@ -23,7 +23,10 @@ MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink
 SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
 DELEGATE_WEIGHT = 0.8  # times its weight; it sends about a fifth of a model as a delegate
 
-CHUNKS_PER_MEMBER = 8  # so that the work can be shared out evenly
+MAX_BALANCED_CHUNKS = 256  # balancing takes quadratic time, and more chunks even out without it
+
+CHUNKS_PER_MEMBER = 8  # at most, so that the work can be shared out evenly among unequal members
+SHARE_UNIT = 256 << 10  # bytes; a member's share of n * n times this is cut into n chunks
 ENOUGH_CHUNKS = 128  # each manifest lists all chunks, and goes to all members
 
 REGULAR, SLOW, BEHIND, NOT_STARTED = range(4)
@@ -42,8 +45,19 @@ class Candidate(NamedTuple):
     weight: float
 
 
-def chunks_to_share_out(members: int) -> int:
-    """Into at least how many chunks of equal size the model is cut for this many members."""
+def chunks_to_share_out(members: int, model_bytes: int) -> int:
+    """Return the number of chunks that suits a model and this many members.
+
+    Each chunk costs every member messages, while the time that uneven shares cost falls with the
+    size of a chunk. Their sum is least if the number grows as the root of a member's share.
+    """
+    by_size = math.isqrt(model_bytes // (members * SHARE_UNIT))
+    per_member = max(1, min(by_size, CHUNKS_PER_MEMBER, ENOUGH_CHUNKS // members))
+    return min(per_member * members, ENOUGH_CHUNKS)
+
+
+def most_chunks(members: int) -> int:
+    """Return the number of chunks for work that cannot be shared out exactly, as in groups."""
     return min(CHUNKS_PER_MEMBER * members, ENOUGH_CHUNKS)
 
 
@@ -92,12 +106,20 @@ class Signers(Protocol):
 class Committees:
     """The committees of all chunks in one round.
 
+    Args:
+        is_balanced: whether earlier chunks get other leads where that evens out the work.
+
     Attributes:
         candidates: by id.
     """
 
     def __init__(
-        self, seed: int, round: int, num_chunks: int, candidates: tuple[Candidate, ...]
+        self,
+        seed: int,
+        round: int,
+        num_chunks: int,
+        candidates: tuple[Candidate, ...],
+        is_balanced: bool = False,
     ) -> None:
         self.candidates = {candidate.peer: candidate for candidate in candidates}
         self._salt = f"committee {seed} {round}"
@@ -105,8 +127,11 @@ class Committees:
             sorted(candidates, key=functools.partial(self._rank, chunk))[:COMMITTEE_SIZE]
             for chunk in range(num_chunks)
         ]
-        load: Counter[PeerId] = Counter()
-        self._members = [_with_lead_first(ranked, load) for ranked in self._ranked]
+        leads = _choose_leads(self._ranked, is_balanced and num_chunks <= MAX_BALANCED_CHUNKS)
+        self._members = [
+            tuple(each.peer for each in sorted(ranked, key=leads[chunk].__ne__)) if ranked else ()
+            for chunk, ranked in enumerate(self._ranked)
+        ]
 
     def of(self, chunk: int) -> tuple[PeerId, ...]:
         """The members of a chunk's committee in the order in which they act, the lead first."""
@@ -131,15 +156,37 @@ class Committees:
         return candidate.tier, -math.log(uniform) / candidate.weight
 
 
-def _with_lead_first(ranked: list[Candidate], load: Counter[PeerId]) -> tuple[PeerId, ...]:
-    """Choose a committee's lead, and add the chunk to its ``load``."""
-    if not ranked:
-        return ()
-    lead = min(
-        ranked[:LEAD_CHOICES], key=lambda each: (each.tier, (load[each.peer] + 1) / each.weight)
-    )
-    load[lead.peer] += 1
-    return (lead.peer, *(each.peer for each in ranked if each is not lead))
+def _choose_leads(
+    committees: Sequence[Sequence[Candidate]], is_balanced: bool
+) -> dict[int, Candidate]:
+    """Give each chunk in turn to the least busy member that may lead it.
+
+    If ``is_balanced``, a busy member may take it and pass one of its chunks on, and so on. That
+    gives an optimal semi-matching (Harvey, Ladner, Lovász and Tamir, WADS 2003).
+    """
+    choices = [
+        [each for each in ranked[:LEAD_CHOICES] if each.tier == ranked[0].tier]
+        for ranked in committees
+    ]
+    leads: dict[int, Candidate] = {}
+    led: defaultdict[Candidate, list[int]] = defaultdict(list)
+    for chunk, first in enumerate(choices):
+        takes, reached = dict.fromkeys(first, chunk), list(first)
+        for member in reached if is_balanced else ():
+            for passed_on in sorted(led[member]):
+                for other in choices[passed_on]:
+                    if other not in takes:
+                        takes[other] = passed_on
+                        reached.append(other)
+        taker = min(reached, key=lambda each: (len(led[each]) + 1) / each.weight, default=None)
+        while taker is not None:
+            taken = takes[taker]
+            giver, leads[taken] = leads.get(taken), taker
+            led[taker].append(taken)
+            if giver is not None:
+                led[giver].remove(taken)
+            taker = giver
+    return leads
 
 
 choose_committees = functools.lru_cache(maxsize=16)(Committees)

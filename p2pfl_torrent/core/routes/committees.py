@@ -42,6 +42,7 @@ MAX_SIGNATURES = 2  # by one member in a round, times the chunks; a correct memb
 MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it checks each about once
 REQUEST_SECONDS = 4.0  # as in ``PickerPolicy``. Each holder is slow, since many share its uplink
 NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
+PASS_ON_AFTER = 2.0  # seconds after the last update; on fast links, all have the averages by then
 
 
 def followers(local: PeerId, members: Iterable[PeerId], count: int) -> list[PeerId]:
@@ -86,6 +87,8 @@ class CommitteeRoute(Route):
         self._revoked: frozenset[PeerId] = frozenset()
         self._neighbours: Set[PeerId] = {self.local}
         self._followers: list[PeerId] = []
+        self._to_pass_on: dict[UpdateId, list[int]] = {}  # to the followers, at ``_pass_on_at``
+        self._pass_on_at, self._last_update_at = math.inf, -math.inf
         self._num_summed: Counter[PeerId] = Counter()
         self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
         self._begin_round()
@@ -138,9 +141,8 @@ class CommitteeRoute(Route):
         candidates = rate_candidates(
             self.group, exchange.round, self._uplinks, punctual, self._delegates()
         )
-        return choose_committees(
-            exchange.agreed.seed, exchange.round, exchange.num_chunks, candidates
-        )
+        seed, is_balanced = exchange.agreed.seed, exchange.layout.is_even
+        return choose_committees(seed, exchange.round, exchange.num_chunks, candidates, is_balanced)
 
     def _delegates(self) -> Set[PeerId]:
         """The members that connect this peer's group with other groups."""
@@ -161,10 +163,18 @@ class CommitteeRoute(Route):
     def _review_all(self) -> None:
         self._to_review.update(range(self.exchange.num_chunks))
 
+    def _review_for_update(self) -> None:
+        """Review the chunks that a new update can affect."""
+        for chunk in range(self.exchange.num_chunks):
+            if self.local in self._committees.of(chunk) or self.state.tally.averages(chunk):
+                self._to_review.add(chunk)
+
     # --- after each event --------------------------------------------------------------------
 
     def advance(self, now: float) -> list[ExchangeEffect]:
         exchange = self.exchange
+        if self._to_pass_on:
+            self._pass_on(now)
         clock = exchange.clock
         if clock is None or exchange.phase == "closed" or exchange.round > exchange.terms.total:
             return []
@@ -192,6 +202,15 @@ class CommitteeRoute(Route):
             if job is not None:
                 effects.append(job)
         return effects
+
+    def _pass_on(self, now: float) -> None:
+        """Announce to the followers what has arrived, unless the signers may be quick enough."""
+        delay = min(PASS_ON_AFTER, self.state.grace_period / 4)
+        self._pass_on_at = min(self._pass_on_at, self._last_update_at + delay)
+        if now >= self._pass_on_at:
+            for update, chunks in self._to_pass_on.items():
+                self.exchange.announcer.add_chunks_for(self._followers, update, *chunks)
+            self._to_pass_on, self._pass_on_at = {}, math.inf
 
     def _review(self, now: float) -> list[TransferEffect]:
         """Decide again on the marked chunks, and change the downloads accordingly."""
@@ -232,9 +251,9 @@ class CommitteeRoute(Route):
         return effects
 
     def next_wakeup(self, now: float) -> float:
-        times = [state.review_at for state in self.levels]
+        times = [self._pass_on_at, *[state.review_at for state in self.levels]]
         times += [duties.next_wakeup() for duties in self._duties.values()]
-        return min((time for time in times if time > now), default=math.inf)
+        return min([time for time in times if time > now], default=math.inf)
 
     # --- members and rounds ------------------------------------------------------------------
 
@@ -286,7 +305,8 @@ class CommitteeRoute(Route):
             self.exchange.downloader.drop_manifest(manifest.update)
             return []
         if not manifest.has_averages:
-            self._review_all()
+            self._last_update_at = now
+            self._review_for_update()
             return None
         known = self._add_averages(manifest, (), now)
         self.exchange.downloader.add_manifest(known, [])
@@ -306,7 +326,7 @@ class CommitteeRoute(Route):
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         """Announce a manifest to the followers. Its signer sends it to all that it can reach."""
-        self.exchange.announcer.add_chunks_for(self._followers, known.manifest.update)
+        self._to_pass_on.setdefault(known.manifest.update, [])
         return []
 
     def _add_averages(self, manifest: Manifest, held: Iterable[int], now: float) -> KnownUpdate:
@@ -365,14 +385,14 @@ class CommitteeRoute(Route):
     def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
         self._to_review.add(known.manifest.chunk_of(chunk))
         if known.manifest.has_averages:
-            recipients = self._next_recipients(known.manifest, chunk)
-            self.exchange.announcer.add_chunks_for(recipients, known.manifest.update, chunk)
+            self._announce_average(known.manifest, chunk)
 
-    def _next_recipients(self, averages: Manifest, chunk: int) -> Iterable[PeerId]:
-        """The members to which this peer announces an average that it has fetched."""
+    def _announce_average(self, averages: Manifest, chunk: int) -> None:
+        """Announce an average that this peer has fetched to the members that may need it."""
         if averages.owner not in self.exchange.live:
-            return self.exchange.live
-        return () if self._has_slow_uplink() else self._followers
+            self.exchange.announcer.add_chunks_for(self.exchange.live, averages.update, chunk)
+        elif not self._has_slow_uplink():
+            self._to_pass_on.setdefault(averages.update, []).append(chunk)
 
     def streams_work(self, since: float) -> bool:
         others = self.exchange.live.keys() - {self.local}

@@ -99,6 +99,9 @@ class GroupRoute(CommitteeRoute):
         )
         self._result = GroupResult(self.totals, self.state, exchange.layout)
 
+    def _review_for_update(self) -> None:
+        self._review_all()
+
     def _choose_sections(self) -> SectionCommittees:
         exchange = self.exchange
         seed, num_chunks = exchange.agreed.seed, exchange.num_chunks
@@ -187,6 +190,10 @@ class GroupRoute(CommitteeRoute):
 
     def _committee(self, level: Level, chunk: int) -> tuple[PeerId, ...]:
         return (self.totals if level is Level.TOTAL else self.state).committees.of(chunk)
+
+    def _announce_average(self, averages: Manifest, chunk: int) -> None:
+        recipients = self._next_recipients(averages, chunk)
+        self.exchange.announcer.add_chunks_for(recipients, averages.update, chunk)
 
     def _next_recipients(self, averages: Manifest, chunk: int) -> Iterable[PeerId]:
         if averages.level is Level.COPY:

@@ -48,6 +48,9 @@ TIME_SLICE = 0.002
 """Seconds for which one connection is read before other tasks run. It is a time and not a number of
 bytes, because data in 12-byte frames takes a hundred times the CPU of data in large ones."""
 
+SHORT_READ = 4 << 10
+"""Bytes. After so few, the socket is nearly always empty, and another read would be wasted."""
+
 
 class Sink(Protocol):
     """Receives the decrypted data. The methods work as in :class:`asyncio.BufferedProtocol`."""
@@ -131,9 +134,11 @@ class NoiseSession(BaseSession):
             unread, self._plaintext = self._plaintext, bytearray()
             sink.data_received(memoryview(unread))
         self._slice_end = time.monotonic() + TIME_SLICE
-        while await self._fill():
+        while count := await self._fill():
             self._decrypt(sink)
-            if time.monotonic() >= self._slice_end:
+            if count <= SHORT_READ and not self._undecrypted:
+                await self._wait_readable()
+            elif time.monotonic() >= self._slice_end:
                 await trio.lowlevel.checkpoint()
                 self._slice_end = time.monotonic() + TIME_SLICE
 

@@ -94,7 +94,7 @@ class ReceiveBuffer:
         self._lent_body = _NOTHING
         self._withheld_credit = 0
         self._progress_mark = 0  # bytes of the body when its progress was last checked
-        self._progress_time = 0.0  # time of that check
+        self._progress_time: float | None = None  # of that check; None before the reader waits
         self._frames_in_a_row = 0
 
     # Called by the connection
@@ -211,14 +211,14 @@ class ReceiveBuffer:
     def _acquire_body_buffer(self, size: int) -> None:
         self._change_held(size)
         self._buffer, self._filled = self._buffer_pool.acquire(size), 0
-        self._note_progress()
+        self._progress_mark, self._progress_time = 0, None
+        self._wake_reader()
 
     def _start_body(self) -> None:
         """Receive the body, now that its memory was granted."""
         assert self._reservation is not None
         self._acquire_body_buffer(self._reservation.size)
         self._parse()
-        self._wake_reader()
 
     def _release_reservations(self) -> None:
         """Release all reservations."""
@@ -227,9 +227,6 @@ class ReceiveBuffer:
         for body in reserved:
             if body is not None:
                 self._reservations.release(body)
-
-    def _note_progress(self) -> None:
-        self._progress_mark, self._progress_time = self._filled, trio.current_time()
 
     def _change_held(self, count: int) -> None:
         self.held_bytes += count
@@ -337,15 +334,18 @@ class ReceiveBuffer:
         Raises the reason if the stream has ended, and trio.TooSlowError if the progress was too
         small.
         """
-        is_receiving_body = self._buffer and self._header is not None
-        since = self._progress_time if is_receiving_body else trio.current_time()
-        with trio.move_on_at(since + STALL_TIMEOUT) as deadline:
+        if not self._buffer or self._header is None:  # the start of a body wakes the reader
+            await self._wait_for_change()
+            return
+        if self._progress_time is None:
+            self._progress_time = trio.current_time()
+        with trio.move_on_at(self._progress_time + STALL_TIMEOUT) as deadline:
             await self._wait_for_change()
         if deadline.cancelled_caught and self._buffer and self._header and not self._frames:
-            if trio.current_time() >= self._progress_time + STALL_TIMEOUT:
+            if self._progress_time is not None:  # else another body has begun
                 if self._filled - self._progress_mark < MIN_PROGRESS:
                     raise trio.TooSlowError
-                self._note_progress()
+                self._progress_mark, self._progress_time = self._filled, None
 
     @property
     def partial_bytes(self) -> int:
@@ -396,6 +396,6 @@ class ReceiveBuffer:
         if self._frames:
             self._return_withheld_credit(len(head) + len(body))
         else:  # the sender may have had no credit until now, so measure its progress from here
-            self._note_progress()
+            self._progress_mark, self._progress_time = self._filled, None
             self._return_withheld_credit()
         return head, body

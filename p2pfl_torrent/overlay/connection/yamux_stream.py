@@ -128,7 +128,8 @@ class YamuxStream(IMuxedStream):
         while bytes_left:
             if self.bytes_sent - mark >= MIN_PROGRESS:
                 mark, waited = self.bytes_sent, 0.0
-            waited += await self._wait_for_credit(STALL_TIMEOUT - waited)
+            if self.send_closed or not self.send_window:
+                waited += await self._wait_for_credit(STALL_TIMEOUT - waited)
             size = min(bytes_left, self.send_window, self.conn.send_queue.frame_limit)
             bytes_left -= size
             self.send_window -= size

@@ -38,7 +38,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
     new_swarm,
     sample_addresses,
 )
-from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup, adapt_setup
+from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup, adapt_setup, terms_with_earlier_cut
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
@@ -165,7 +165,7 @@ class SwarmSearch:
             return None
         self._has_rounds = has_finished_round(local.state_dir)
         ours = self.setup.terms
-        upgraded = upgrade_genesis(self._stored, ours)
+        upgraded = upgrade_genesis(self._stored, terms_with_earlier_cut(self._config, self.setup))
         if not ours.is_compatible(upgraded.terms) and not self._adapt_to(upgraded.terms):
             if not self._has_rounds:
                 return None

@@ -9,7 +9,7 @@ import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
-from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.genesis import EVEN_CUT, Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
@@ -60,18 +60,19 @@ def make_setup(
     *,
     use_old_rules: bool = False,
     has_limit: bool = True,
+    is_even: bool = True,
 ) -> SwarmSetup:
     """Derive the swarm's terms from this peer's configuration and model.
 
     Args:
         weights: of the model; arrays with other names are ignored.
         use_old_rules: use the rules of such an old swarm; see `SwarmSetup`.
-        has_limit: as in ``PeerConfig.plan_layout``.
+        has_limit, is_even: as in ``PeerConfig.plan_layout``.
 
     Raises:
         ConfigError: the configuration does not fit the model.
     """
-    terms, layout = _terms(config, model, architecture, use_old_rules, has_limit)
+    terms, layout = _terms(config, model, architecture, use_old_rules, has_limit, is_even)
     aggregator = make_aggregator(config.federate.aggregator)
     spec = state_spec(layout, aggregator.optimizer)
     spec.validate()
@@ -94,8 +95,9 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     model, architecture = reorder_spec(ours.model, order), ours.architecture
     if architecture is not None:
         architecture = reorder_architecture(architecture, order)
+    is_even = theirs.architecture == EVEN_CUT
     for use_old_rules, has_limit in product((False, True), (True, False)):
-        terms, _ = _terms(config, model, architecture, use_old_rules, has_limit)
+        terms, _ = _terms(config, model, architecture, use_old_rules, has_limit, is_even)
         if terms == msgspec.structs.replace(theirs, name=normalize_name(theirs.name)):
             weights = ours.start.weights
             found = make_setup(
@@ -105,9 +107,17 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
                 weights,
                 use_old_rules=use_old_rules,
                 has_limit=has_limit,
+                is_even=is_even,
             )
             return replace(found, terms=theirs)
     return None
+
+
+def terms_with_earlier_cut(config: PeerConfig, setup: SwarmSetup) -> Terms:
+    """Return the terms that a swarm has if it was started without ``EVEN_CUT``."""
+    if not setup.layout.is_even:
+        return setup.terms
+    return _terms(config, setup.model, setup.architecture, False, True, False)[0]
 
 
 def _terms(
@@ -116,10 +126,11 @@ def _terms(
     architecture: Architecture | None,
     use_old_rules: bool,
     has_limit: bool,
+    is_even: bool,
 ) -> tuple[Terms, Layout]:
     if use_old_rules:
         model = msgspec.structs.replace(model, buffers=frozenset())
-    layout = config.plan_layout(model, architecture, has_limit=has_limit)
+    layout = config.plan_layout(model, architecture, has_limit=has_limit, is_even=is_even)
     if use_old_rules:
         layout = replace(layout, compression=replace(layout.compression, one_scale=True))
     return config.terms(model, layout), layout

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.model.chunking import (
     Layout,
     TensorSlice,
     checkpoint_layout,
+    cut_evenly,
     cut_model,
     decode_plain_chunk,
     encode_plain_chunk,
@@ -177,3 +178,16 @@ def test_dtypes_are_those_of_safetensors() -> None:
         layout = checkpoint_layout(ModelSpec((TensorSpec("t", name, (3,)),)))
         data = encode_plain_chunk(layout, 0, {"t": np.ones(3, dtype)})
         assert library_reads(data)["t"]["dtype"] == name
+
+
+@given(specs, st.integers(1, 40))
+def test_an_even_cut_keeps_the_order_and_is_exact_to_a_row(spec: ModelSpec, count: int) -> None:
+    layout = cut_evenly(spec, num_chunks=count, block_size=1024)
+    parts = [part for chunk in layout.chunks for part in chunk.slices]
+    rows = [tensor.shape[0] if tensor.shape else 1 for tensor in spec.tensors]
+    found = [(part.tensor, row) for part in parts for row in range(part.start, part.stop)]
+    assert found == [(tensor, row) for tensor, each in enumerate(rows) for row in range(each)]
+    assert {part.tensor for part in parts} == set(range(len(rows)))
+    longest = max(t.nbytes // max(1, each) for t, each in zip(spec.tensors, rows, strict=True))
+    assert len(layout.chunks) <= count
+    assert max(chunk.payload_bytes for chunk in layout.chunks) <= spec.nbytes / count + longest + 1

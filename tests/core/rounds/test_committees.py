@@ -62,3 +62,12 @@ def test_a_member_that_boasts_of_its_uplink_does_not_get_all_chunks():
 def test_members_that_were_late_or_join_later_lead_nothing():
     chosen = committees(peers(6), punctual=peers(5), joined={PeerId("peer-00"): ROUND + 1})
     assert leads(chosen).keys() == set(peers(5)[1:])
+
+
+@pytest.mark.parametrize(("count", "each"), [(3, 1), (5, 1), (10, 2), (16, 4)])
+def test_balanced_leads_have_equal_shares_in_the_same_committees(count, each):
+    candidates = rate_candidates(dict.fromkeys(peers(count), 1), ROUND, {}, ())
+    chunks = range(count * each)
+    greedy, balanced = (Committees(7, ROUND, len(chunks), candidates, on) for on in (False, True))
+    assert Counter(balanced.of(k)[0] for k in chunks) == dict.fromkeys(peers(count), each)
+    assert all(set(greedy.of(k)) == set(balanced.of(k)) for k in chunks)

@@ -86,6 +86,9 @@ def test_the_committees_have_these_members():
     candidates = rate_candidates(case["live"], round, case["uplinks"], case["punctual"])
     chosen = Committees(case["seed"], round, len(members), candidates)
     assert [list(chosen.of(chunk)) for chunk in range(len(members))] == members
+    leads = case["balanced_leads"]
+    balanced = Committees(case["seed"], round, len(leads), candidates, is_balanced=True)
+    assert [balanced.of(chunk)[0] for chunk in range(len(leads))] == leads
 
 
 def test_a_chunk_has_these_sums():

@@ -25,9 +25,12 @@ def test_swarms_of_earlier_versions_keep_their_chunks(monkeypatch):
     spec = ModelSpec((TensorSpec("w", "F32", (1024, 256)),))
     assert len(PeerConfig().plan_layout(spec).chunks) == 20
     config = PeerConfig().with_values(federate__mode="reduce", topology__type="full")
-    old, new = (make_setup(config, spec, None, {}, has_limit=limit) for limit in (False, True))
-    assert len(old.layout.chunks) == 20 < len(new.layout.chunks)
-    assert adapt_setup(config, new, old.terms).layout == old.layout
+    new = make_setup(config, spec, None, {})
+    for has_limit in (False, True):
+        old = make_setup(config, spec, None, {}, has_limit=has_limit, is_even=False)
+        assert (len(old.layout.chunks) == 20) is not has_limit
+        assert adapt_setup(config, new, old.terms).layout == old.layout != new.layout
+        assert adapt_setup(config, old, new.terms).layout == new.layout
 
 
 async def test_keep_rounds_0_keeps_only_averages_and_two_checkpoints(tmp_path):
