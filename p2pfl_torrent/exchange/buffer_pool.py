@@ -37,6 +37,8 @@ class BufferPool:
         """Return a buffer from ``acquire``. The caller must no longer use any view of it."""
         buffer = view.obj
         assert isinstance(buffer, bytearray)
-        if len(buffer) >= MIN_BUFFER and self.pooled_bytes + len(buffer) <= MAX_POOL_BYTES:
+        if MIN_BUFFER <= len(buffer) <= MAX_POOL_BYTES:
             self._free.append(buffer)
             self.pooled_bytes += len(buffer)
+            while self.pooled_bytes > MAX_POOL_BYTES:  # pieces grow as a link's rate is measured
+                self.pooled_bytes -= len(self._free.pop(0))

@@ -71,7 +71,7 @@ class MessageQueue:
     def pop_batch(self) -> list[Message]:
         """Remove and return the next messages, as many as may share a write."""
         taken: list[Message] = []
-        while len(taken) < MAX_BATCH and (message := self.pop()) is not None:
+        while self._messages and len(taken) < MAX_BATCH and (message := self.pop()) is not None:
             taken.append(message)
         return taken
 

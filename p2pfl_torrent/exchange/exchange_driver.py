@@ -141,7 +141,7 @@ class ExchangeDriver:
         self._buffers = BufferPool()
         self._outcome: ev.CloseRound | ev.MissedRound | None = None
         self._round_ended = trio.Event()
-        self._changed = trio.Event()
+        self._changed: trio.Event | None = None  # while a task waits for it
 
     # --- running -----------------------------------------------------------------------------
 
@@ -175,8 +175,9 @@ class ExchangeDriver:
         self._apply(self.machine.handle(event, now))
         if self.machine.next_wakeup(now) < self._timer_at:
             self._timer_changed.set()
-        self._changed.set()
-        self._changed = trio.Event()
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
 
     async def wait_for_outcome(self) -> ev.CloseRound | ev.MissedRound:
         """Wait until the current round is closed or missed, and return which."""
@@ -187,6 +188,8 @@ class ExchangeDriver:
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait until a condition on the machine or the edges holds."""
         while not condition():
+            if self._changed is None:
+                self._changed = trio.Event()
             await self._changed.wait()
 
     def start_round(self, event: ev.RoundOpened) -> None:

@@ -95,7 +95,7 @@ class Store:
         self._is_published_durable = False  # whether the directory entry of PUBLISHED is on disk
         # Memory mappings of each file. It must not be reused while one of them is alive.
         self._mappings: defaultdict[UpdateId, list[weakref.ref[object]]] = defaultdict(list)
-        self._spare_files: list[Path] = []  # files of pruned updates, for new ones
+        self._spare_files: dict[Path, int] = {}  # files of pruned updates, with their sizes
         self._num_spare_files_made = 0  # for the name of the next one
         self._db = Database(state_dir, swarm)
         try:
@@ -362,12 +362,15 @@ class Store:
     def _reuse_spare_file(self, update: UpdateId) -> None:
         """Give the file of a pruned update to an update that has none, if there is such a file.
 
-        The old bytes in it do no harm: they do not match the new update's hashes.
+        The old bytes in it do no harm: they do not match the new update's hashes. A file of a very
+        different size is left for another update.
         """
-        path = self._path(update)
-        if not self._spare_files or path.exists():
+        path, size, sizes = self._path(update), self._offsets[update][-1], self._spare_files
+        fitting = [spare for spare in sizes if size / 2 <= sizes[spare] <= 2 * size]
+        if not fitting or path.exists():
             return
-        spare, size = self._spare_files.pop(), self._offsets[update][-1]
+        spare = min(fitting, key=lambda spare: abs(sizes[spare] - size))
+        del sizes[spare]
         with suppress(FileNotFoundError):  # deleted by a user: a new file is created
             if spare.stat().st_size > size:
                 os.truncate(spare, size)
@@ -480,11 +483,12 @@ class Store:
         """
         path = self._path(update)
         is_mapped = any(mapping() is not None for mapping in self._mappings[update])
-        has_gaps = not self._complete[update].complete
+        entries = self._manifests[update].entries  # those of averages are mostly empty
+        has_gaps = any(entries[chunk].size for chunk in ~self._complete[update])
         if is_mapped or has_gaps or not path.exists():
             self._delete(update)
             return
         spare = path.with_name(f"spare-{self._num_spare_files_made}")
         self._num_spare_files_made += 1
         path.rename(spare)
-        self._spare_files.append(spare)
+        self._spare_files[spare] = self._offsets[update][-1]

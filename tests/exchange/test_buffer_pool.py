@@ -21,6 +21,15 @@ def test_a_released_buffer_is_reused() -> None:
     assert pool.acquire(MIN_BUFFER).obj is not buffer
 
 
+def test_a_pool_full_of_small_buffers_takes_a_large_one() -> None:
+    pool = BufferPool()
+    small = [pool.acquire(MIN_BUFFER) for _ in range(MAX_POOL_BYTES // MIN_BUFFER)]
+    large = pool.acquire(1 << 20)
+    for view in (*small, large):
+        pool.release(view)
+    assert pool.acquire(1 << 20).obj is large.obj
+
+
 def test_a_small_message_gets_no_large_buffer() -> None:
     pool = BufferPool()
     pool.release(pool.acquire(4 * MIN_BUFFER))

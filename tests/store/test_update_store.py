@@ -17,6 +17,7 @@ from p2pfl_torrent.core.errors import DiskFullError, LocalProtocolError
 from p2pfl_torrent.core.model.chunking import cut_model, decode_plain_chunk, encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
 from p2pfl_torrent.core.transfer.manifest import (
     Manifest,
     UpdateId,
@@ -360,6 +361,31 @@ def test_the_file_of_a_pruned_update_is_reused(tmp_path: Path) -> None:
         assert store.chunk(new.id, 0) == new.files[0]
         assert not store.verified_blocks(new.id, 1).complete  # the old bytes match no hash
     assert files_in(tmp_path) == {new.id.hex()}
+
+
+def test_averages_and_updates_reuse_the_files_of_their_own_size(tmp_path: Path) -> None:
+    def put(store: Store, round: int) -> list[int]:
+        update = Update("anna", round)
+        averages = make_average_manifest(
+            {0: AveragedChunk(update.files[0], (update.id,))},
+            layout=LAYOUT,
+            swarm=SWARM,
+            round=round,
+            signer=PeerId("anna"),
+            base_hash=bytes(32),
+            sign=lambda message: b"signed by anna",
+        )
+        store.put_manifest(averages)
+        store.write(averages.update, 0, 0, update.files[0])
+        store.complete_chunk(averages.update, 0, SOURCE)
+        names = averages.update.hex(), update.put(store).id.hex()
+        return [(tmp_path / "updates" / name).stat().st_ino for name in names]
+
+    with opened(tmp_path, keep_rounds=1, fill_max_age=0) as store:
+        inodes = put(store, 1)
+        store.prune(3)
+        assert len(files_in(tmp_path)) == 2
+        assert put(store, 3) == inodes
 
 
 def test_a_reused_file_is_truncated(tmp_path: Path) -> None:

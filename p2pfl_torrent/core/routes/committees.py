@@ -42,7 +42,7 @@ MAX_SIGNATURES = 2  # by one member in a round, times the chunks; a correct memb
 MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it checks each about once
 REQUEST_SECONDS = 4.0  # as in ``PickerPolicy``. Each holder is slow, since many share its uplink
 NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
-PASS_ON_AFTER = 2.0  # seconds after the last update; on fast links, all have the averages by then
+PASS_ON_AFTER = 4.0  # seconds after the last update; on fast links, all have the averages by then
 
 
 def followers(local: PeerId, members: Iterable[PeerId], count: int) -> list[PeerId]:
@@ -87,7 +87,7 @@ class CommitteeRoute(Route):
         self._revoked: frozenset[PeerId] = frozenset()
         self._neighbours: Set[PeerId] = {self.local}
         self._followers: list[PeerId] = []
-        self._to_pass_on: dict[UpdateId, list[int]] = {}  # to the followers, at ``_pass_on_at``
+        self._to_pass_on: list[tuple[Iterable[PeerId], Manifest, tuple[int, ...]]] = []
         self._pass_on_at, self._last_update_at = math.inf, -math.inf
         self._num_summed: Counter[PeerId] = Counter()
         self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
@@ -174,7 +174,7 @@ class CommitteeRoute(Route):
     def advance(self, now: float) -> list[ExchangeEffect]:
         exchange = self.exchange
         if self._to_pass_on:
-            self._pass_on(now)
+            self._announce_if_due(now)
         clock = exchange.clock
         if clock is None or exchange.phase == "closed" or exchange.round > exchange.terms.total:
             return []
@@ -203,14 +203,22 @@ class CommitteeRoute(Route):
                 effects.append(job)
         return effects
 
-    def _pass_on(self, now: float) -> None:
-        """Announce to the followers what has arrived, unless the signers may be quick enough."""
+    def _pass_on(self, peers: Iterable[PeerId], manifest: Manifest, *chunks: int) -> None:
+        """Plan an announcement that these members need only if a signer or an owner is slow."""
+        self._to_pass_on.append((peers, manifest, chunks))
+
+    def _announce_if_due(self, now: float) -> None:
+        """Make the planned announcements, except to members that have finished their round."""
         delay = min(PASS_ON_AFTER, self.state.grace_period / 4)
         self._pass_on_at = min(self._pass_on_at, self._last_update_at + delay)
-        if now >= self._pass_on_at:
-            for update, chunks in self._to_pass_on.items():
-                self.exchange.announcer.add_chunks_for(self._followers, update, *chunks)
-            self._to_pass_on, self._pass_on_at = {}, math.inf
+        if now < self._pass_on_at:
+            return
+        planned, self._to_pass_on, self._pass_on_at = self._to_pass_on, [], math.inf
+        rounds = {manifest.round for _, manifest, _ in planned}
+        finished = {round: self.registry.publishers(round + 1) for round in rounds}
+        for peers, manifest, chunks in planned:
+            waiting = [peer for peer in peers if peer not in finished[manifest.round]]
+            self.exchange.announcer.add_chunks_for(waiting, manifest.update, *chunks)
 
     def _review(self, now: float) -> list[TransferEffect]:
         """Decide again on the marked chunks, and change the downloads accordingly."""
@@ -326,7 +334,7 @@ class CommitteeRoute(Route):
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         """Announce a manifest to the followers. Its signer sends it to all that it can reach."""
-        self._to_pass_on.setdefault(known.manifest.update, [])
+        self._pass_on(self._followers, known.manifest)
         return []
 
     def _add_averages(self, manifest: Manifest, held: Iterable[int], now: float) -> KnownUpdate:
@@ -377,8 +385,8 @@ class CommitteeRoute(Route):
                 is_own = self.registry.owner_of(update) == self.local
                 if self.state.holds(update, chunk, depth) and not is_own:
                     committee = self._committee(averages.level, chunk)
-                    files = self.registry[update].manifest.files(chunk, depth)
-                    self.exchange.announcer.add_chunks_for(committee, update, *files)
+                    manifest = self.registry[update].manifest
+                    self._pass_on(committee, manifest, *manifest.files(chunk, depth))
 
     # --- chunks and messages -----------------------------------------------------------------
 
@@ -392,7 +400,7 @@ class CommitteeRoute(Route):
         if averages.owner not in self.exchange.live:
             self.exchange.announcer.add_chunks_for(self.exchange.live, averages.update, chunk)
         elif not self._has_slow_uplink():
-            self._to_pass_on.setdefault(averages.update, []).append(chunk)
+            self._pass_on(self._followers, averages, chunk)
 
     def streams_work(self, since: float) -> bool:
         others = self.exchange.live.keys() - {self.local}

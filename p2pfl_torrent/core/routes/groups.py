@@ -191,9 +191,11 @@ class GroupRoute(CommitteeRoute):
     def _committee(self, level: Level, chunk: int) -> tuple[PeerId, ...]:
         return (self.totals if level is Level.TOTAL else self.state).committees.of(chunk)
 
+    def _pass_on(self, peers: Iterable[PeerId], manifest: Manifest, *chunks: int) -> None:
+        self.exchange.announcer.add_chunks_for(peers, manifest.update, *chunks)  # totals need them
+
     def _announce_average(self, averages: Manifest, chunk: int) -> None:
-        recipients = self._next_recipients(averages, chunk)
-        self.exchange.announcer.add_chunks_for(recipients, averages.update, chunk)
+        self._pass_on(self._next_recipients(averages, chunk), averages, chunk)
 
     def _next_recipients(self, averages: Manifest, chunk: int) -> Iterable[PeerId]:
         if averages.level is Level.COPY:

@@ -78,6 +78,19 @@ class Bitfield:
         self._count += 1
         return True
 
+    def update(self, indices: Iterable[int]) -> Iterable[int]:
+        """Set several bits, and return the indices of those that were not set."""
+        if not isinstance(indices, Bitfield) or indices._length != self._length:
+            return [index for index in indices if self.add(index)]
+        bits = indices._bits & ~self._bits
+        if not bits:
+            return ()
+        new = Bitfield(self._length)
+        new._bits, new._count = bits, bits.bit_count()
+        self._bits |= bits
+        self._count += new._count
+        return new
+
     def discard(self, index: int) -> bool:
         """Clear a bit; returns False if it was not set."""
         if index not in self:
@@ -86,15 +99,22 @@ class Bitfield:
         self._count -= 1
         return True
 
+    def __invert__(self) -> Bitfield:
+        field = Bitfield.full(self._length)
+        field._bits ^= self._bits
+        field._count -= self._count
+        return field
+
     def __contains__(self, index: int) -> bool:
         if not 0 <= index < self._length:
             raise IndexError(index)
         return self._bits >> (self._first - index) & 1 == 1
 
     def __iter__(self) -> Iterator[int]:
-        for byte_index, byte in enumerate(self.to_bytes()):
-            for bit in _BITS[byte]:
-                yield 8 * byte_index + bit
+        if self._count == self._length or not self._count:
+            return iter(range(self._count))
+        data = enumerate(self.to_bytes())
+        return iter([8 * index + bit for index, byte in data for bit in _BITS[byte]])
 
     def __len__(self) -> int:
         """Number of bits, whether set or not."""

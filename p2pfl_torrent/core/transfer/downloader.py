@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from blake3 import blake3
@@ -10,7 +10,7 @@ from blake3 import blake3
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.manifest_requests import ManifestRequests
 from p2pfl_torrent.core.transfer.messages import (
     Availability,
@@ -109,8 +109,10 @@ class Downloader:
         """Whether any holder announced a chunk of an update."""
         announced = self._announced.get(update)
         if announced is None:
-            chunks = (k for each in self._holders.values() for k in each.announced.get(update, ()))
-            announced = self._announced[update] = Bitfield.from_indices(self._num_chunks, chunks)
+            announced = self._announced[update] = Bitfield(self._num_chunks)
+            for holder in self._holders.values():
+                if update in holder.announced:
+                    announced.update(holder.announced[update])
         return chunk in announced
 
     def merged_by_peer(
@@ -160,7 +162,7 @@ class Downloader:
         peer: PeerId,
         update: UpdateId,
         round: int | None,
-        chunks: Iterable[int],
+        chunks: Bitfield | Sequence[int],
         merged_in: int,
     ) -> None:
         if update not in self._registry:
@@ -172,12 +174,8 @@ class Downloader:
             announced = holder.announced[update] = Bitfield(self._num_chunks)
         if merged_in:
             holder.merged_in[update] = merged_in
-        chunks = list(chunks)
-        by_any = self._announced.get(update)
-        for chunk in chunks:
-            announced.add(chunk)
-            if by_any is not None:
-                by_any.add(chunk)
+        if announced.update(chunks) and update in self._announced:
+            self._announced[update].update(chunks)
         self._picker.holder_has(peer, update, chunks)
 
     def add_header(self, update: UpdateId, round: int) -> None:
@@ -256,7 +254,7 @@ class Downloader:
     def request_all(self, now: float, newest: int) -> list[TransferEffect]:
         """Request blocks from every holder, and manifests of rounds up to ``newest``."""
         effects = self.request_manifests(now, newest)
-        for peer in sorted(self._holders):
+        for peer in self._picker.useful_holders():
             effects.extend(self.request_blocks(peer, now))
         return effects
 
@@ -347,10 +345,9 @@ class Downloader:
         self, manifest: Manifest, request: BlockRequest, data: bytes | bytearray | memoryview
     ) -> int | None:
         """Number of the first block in a piece that does not match the manifest; None if all do."""
-        entry = manifest.entries[request.chunk]
-        view = memoryview(data)
-        for index, number in enumerate(request.blocks):
-            block = view[index * self._block_size : (index + 1) * self._block_size]
-            if blake3(block).digest() != entry.block_hash(number):
-                return number
-        return None
+        view, size = memoryview(data), self._block_size
+        found = [blake3(view[at : at + size]).digest() for at in range(0, len(view), size)]
+        entry, first = manifest.entries[request.chunk], request.block
+        if entry.blocks.startswith(b"".join(found), first * HASH_BYTES):
+            return None
+        return next(k for k, digest in enumerate(found, first) if digest != entry.block_hash(k))

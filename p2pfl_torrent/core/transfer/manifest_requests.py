@@ -153,8 +153,7 @@ class ManifestRequests:
                 max(manifest.latest_round, latest_round),
             )
         offer.merged_in = max(offer.merged_in, merged_in)
-        for chunk in chunks:
-            offer.chunks.add(chunk)
+        offer.chunks.update(chunks)
         self._update_queues(update, manifest)
 
     def remove_offer(self, peer: PeerId, update: UpdateId) -> None:

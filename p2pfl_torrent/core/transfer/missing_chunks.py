@@ -53,6 +53,8 @@ class PartialChunk:
 
     def first_unrequested(self, limit: int) -> tuple[int, int]:
         """The first run of blocks that are neither here nor requested: (first block, number)."""
+        if self.unrequested == len(self.blocks_here):
+            return 0, min(limit, self.unrequested)
         start = count = 0
         for block in range(len(self.blocks_here)):
             if block in self.blocks_here or block in self.requested:
@@ -125,13 +127,9 @@ class MissingChunks:
         """Add an update; see ``Picker.add_update`` for the arguments."""
         entries = manifest.entries
         done = complete if complete is not None else Bitfield(len(entries))
-        done_or_unwanted = Bitfield.from_indices(len(entries), done)
-        for chunk in range(len(entries)):
-            if wanted is not None and chunk not in wanted:
-                done_or_unwanted.add(chunk)
-        missing = sum(
-            entry.size for chunk, entry in enumerate(entries) if chunk not in done_or_unwanted
-        )
+        done_or_unwanted = Bitfield(len(entries)) if wanted is None else ~wanted
+        done_or_unwanted.update(done)
+        missing = sum([entries[chunk].size for chunk in ~done_or_unwanted])
         bytes_here = sum(entries[chunk].size for chunk in done)
         update = self.updates[manifest.update] = UpdateDownload(
             manifest,
@@ -192,6 +190,13 @@ class MissingChunks:
         """Whether a chunk is wanted and not complete."""
         known = self.updates.get(key[0])
         return known is not None and key[1] not in known.done_or_unwanted
+
+    def has_shared_partial(self, has: Mapping[UpdateId, Bitfield]) -> bool:
+        """Whether one of a holder's chunks is partial, and has another holder too."""
+        for update, chunk in self.partial:
+            if self.updates[update].holders[chunk] > 1 and update in has and chunk in has[update]:
+                return True
+        return False
 
     def add_holder(self, key: ChunkKey) -> None:
         """Record that one more holder has a chunk."""

@@ -179,10 +179,8 @@ class Picker:
         has = holder.has.get(update)
         if has is None:
             has = holder.has[update] = Bitfield(len(known.holders))
-        for chunk in chunks:
+        for chunk in has.update(chunks):
             key = update, chunk
-            if not has.add(chunk):
-                continue
             self._missing.add_holder(key)
             if chunk in known.done_or_unwanted:
                 continue
@@ -224,6 +222,11 @@ class Picker:
             holder.pipeline.record_round_trip(round_trip)
 
     # --- requests ----------------------------------------------------------------------------
+
+    def useful_holders(self) -> list[PeerId]:
+        """The holders for which ``next_requests`` may return something, in order."""
+        is_first = self._missing.num_begun < self._policy.random_first
+        return sorted([p for p, holder in self._holders.items() if holder.num_useful or is_first])
 
     def next_requests(self, peer: PeerId, now: float) -> list[BlockRequest]:
         """The requests to send to a holder now, as many as its pipeline allows."""
@@ -297,6 +300,8 @@ class Picker:
 
     def _endgame(self, holder: _Holder, limit: int, now: float) -> tuple[ChunkKey, int, int] | None:
         """Choose blocks that another holder is late with, or will deliver much later."""
+        if not self._missing.has_shared_partial(holder.has):
+            return None
         much_later = (
             2.0 * holder.pipeline.expected_delay(limit * self._layout.block_size, now) + JITTER
         )
@@ -402,8 +407,8 @@ class Picker:
     ) -> list[BlockRequest]:
         """Abandon the other requests for these blocks that are no longer needed."""
         others: dict[tuple[PeerId, int], None] = {}
-        for block in answered.blocks:
-            others.update(dict.fromkeys(partial.requested.get(block, ())))
+        for block in filter(partial.requested.__contains__, answered.blocks):
+            others.update(dict.fromkeys(partial.requested[block]))
         cancels: list[BlockRequest] = []
         for peer, number in others:
             pipeline = self._holders[peer].pipeline

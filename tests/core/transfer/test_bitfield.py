@@ -58,3 +58,13 @@ def test_full_is_complete() -> None:
 def test_an_index_out_of_range_raises(index: int) -> None:
     with pytest.raises(IndexError):
         Bitfield(8).add(index)
+
+
+@given(st.sets(st.integers(0, 20)), st.sets(st.integers(0, 20)), st.booleans())
+def test_update_returns_the_new_indices(old: set[int], added: set[int], as_bits: bool) -> None:
+    field = Bitfield.from_indices(21, old)
+    new = field.update(Bitfield.from_indices(21, added) if as_bits else sorted(added))
+    assert list(new) == sorted(added - old)
+    assert (list(field), field.count) == (sorted(old | added), len(old | added))
+    assert list(~field) == sorted(set(range(21)) - old - added)
+    assert (~field).count == 21 - field.count
