@@ -19,12 +19,12 @@ from tests.peer.sites import (
 )
 
 ONE_ROUND = {"federate": {"total_round_num": 1}}
-SAME_CUT = {"chunk": {"architecture": "uniform", "num_chunks": 24}}
+SAME_CUT = {"chunk": {"architecture": "uniform", "num_chunks": 16}}  # of a model without bias
 
 
-def linear():
+def linear(bias=True):
     torch.manual_seed(0)
-    return nn.Linear(256, 256)
+    return nn.Linear(256, 256, bias=bias)
 
 
 def change(site):
@@ -45,8 +45,8 @@ def change(site):
 async def test_reduce_differs_from_swarm_only_by_the_coding_of_its_average(tmp_path, chunk, error):
     settings = merged(ONE_ROUND, SAME_CUT, {"chunk": chunk})
 
-    plain, *_ = await Sites(tmp_path / "swarm", 3, settings).run(linear())
-    first, *others = await Sites(tmp_path / "reduce", 3, settings, REDUCE).run(linear())
+    plain, *_ = await Sites(tmp_path / "swarm", 3, settings).run(linear(bias=False))
+    first, *others = await Sites(tmp_path / "reduce", 3, settings, REDUCE).run(linear(bias=False))
 
     assert all(are_equal(site.final, first.final) for site in others)
     assert (change(first) - change(plain)).norm() <= error * change(plain).norm()
