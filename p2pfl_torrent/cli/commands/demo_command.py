@@ -50,7 +50,7 @@ def run(arguments: Namespace) -> int:
     config = config.with_values(task__download=False)
     rounds = config.federate.total_round_num
     console = create_console(progress_stream(arguments.json))
-    for note in filter(None, (describe_choice(config), *choose_training_method(config).notes)):
+    for note in filter(None, (*choose_training_method(config).notes, describe_choice(config))):
         console.print(note, markup=False, soft_wrap=True)
     labels = [f"peer-{k}" for k in range(1, config.federate.client_num + 1)]
     began = time.monotonic()

@@ -59,6 +59,19 @@ async def test_a_restart_keeps_the_stored_choice(tmp_path, monkeypatch):
     assert have_one_model(after)
 
 
+async def test_a_late_joiner_adopts_the_choice_and_the_model(tmp_path, monkeypatch):
+    sites = Sites(tmp_path, 3, AUTO, {"federate": {"client_num": 2}})
+    before = await sites.run(model(), only=[0, 1])
+    monkeypatch.setattr(auto_mode, "PREFERRED_CODECS", ("int8",))
+
+    more_rounds = {"federate": {"total_round_num": 4, "wait_timeout": 20}}
+    after = await sites.run(model(), only=[0, 2], changes=lambda _: more_rounds)
+
+    assert {choice_of(site) for site in after} == {choice_of(before[0])}
+    assert not after[1].reports[4].solo
+    assert have_one_model(after)
+
+
 async def test_a_newcomer_adopts_the_choice_of_the_running_swarm(tmp_path):
     sites = await Sites(tmp_path, 3, AUTO, {"chunk": {"frozen": "compare"}}).run(
         model(), changes=lambda number: {} if number else OTHER_CHOICE
