@@ -111,12 +111,15 @@ class Refused(Exception):
 
 
 @asynccontextmanager
-async def connect_attacker(target: Target, **options: Any) -> AsyncIterator[Attacker]:
+async def connect_attacker(
+    target: Target, *, patience: float = 10.0, **options: Any
+) -> AsyncIterator[Attacker]:
     """Connect a stock host to ``target``. If the victim disconnects, the block ends without an
     error.
 
     Raises:
         Refused: the target has not accepted a connection.
+        trio.TooSlowError: the block has taken more than ``patience`` seconds.
     """
     host = cast(BasicHost, new_host(key_pair=create_new_key_pair(), **options))
     swarm = cast(Swarm, host.get_network())
@@ -124,7 +127,7 @@ async def connect_attacker(target: Target, **options: Any) -> AsyncIterator[Atta
     async with host.run([]):
         await swarm.auto_connector.stop()
         try:
-            with trio.fail_after(10):
+            with trio.fail_after(patience):
                 try:
                     await swarm.dial_addr(Multiaddr(target.address), target.peer_id)
                 except DISCONNECTED as error:
@@ -247,7 +250,7 @@ async def endless_gossip(target: Target) -> None:
 
 async def gossip_flood(target: Target) -> None:
     """Send two thousand signed messages as fast as possible."""
-    async with connect_attacker(target) as us:
+    async with connect_attacker(target, patience=60.0) as us:  # a busy machine reads slowly
         messages = [us.message(target.topic) for _ in range(2000)]
         packets = [_packet(publish=messages[n : n + 100]) for n in range(0, 2000, 100)]
         await us.gossip(*packets)
