@@ -63,7 +63,7 @@ DAMAGES: dict[Callable[[Path], None], int] = {
 
 @pytest.mark.parametrize("damage", DAMAGES, ids=lambda damage: damage.__name__)
 async def test_a_peer_with_a_damaged_directory_continues_with_the_others(
-    damage: Callable[[Path], None], tmp_path: Path
+    skipping_clock, damage: Callable[[Path], None], tmp_path: Path
 ) -> None:
     peers = StoppedPeer(tmp_path)
     async with trio.open_nursery() as nursery:

@@ -46,7 +46,7 @@ def end_differently(member: Member) -> None:
     member.peer.exchange = exchange_less  # type: ignore[assignment, method-assign]
 
 
-async def test_a_peer_late_for_the_last_round_gets_the_final_model() -> None:
+async def test_a_peer_late_for_the_last_round_gets_the_final_model(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if member is members[0] and round == LAST:
             await all_done(members[1:])
@@ -58,7 +58,9 @@ async def test_a_peer_late_for_the_last_round_gets_the_final_model() -> None:
     assert have_one_model(members)
 
 
-async def test_members_with_different_final_models_adopt_the_most_common_one() -> None:
+async def test_members_with_different_final_models_adopt_the_most_common_one(
+    skipping_clock,
+) -> None:
     async with swarm(3) as members:
         end_differently(members[0])
         await all_done(members)
@@ -69,7 +71,7 @@ async def test_members_with_different_final_models_adopt_the_most_common_one() -
     )
 
 
-async def test_members_adopt_a_final_model_without_waiting_for_a_slow_one() -> None:
+async def test_members_adopt_a_final_model_without_waiting_for_a_slow_one(skipping_clock) -> None:
     others_have_left = trio.Event()
 
     async def before_exchange(member: Member, round: int) -> None:
@@ -86,7 +88,7 @@ async def test_members_adopt_a_final_model_without_waiting_for_a_slow_one() -> N
     assert have_one_model(others)
 
 
-async def test_a_peer_without_samples_receives_the_aggregate() -> None:
+async def test_a_peer_without_samples_receives_the_aggregate(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if member is members[0]:
             member.num_samples = 0
@@ -105,7 +107,7 @@ async def test_a_peer_without_samples_receives_the_aggregate() -> None:
 
 
 async def test_a_restarted_finished_peer_serves_the_final_model(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    skipping_clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = sites = [Site(tmp_path, number) for number in (1, 2)]
     await run_first_rounds(sites, until=ROUNDS - 1)
@@ -129,7 +131,9 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
 
 @pytest.mark.slow
 @pytest.mark.quiet
-async def test_a_peer_that_trained_past_the_end_gets_the_final_model(tmp_path: Path) -> None:
+async def test_a_peer_that_trained_past_the_end_gets_the_final_model(
+    skipping_clock, tmp_path: Path
+) -> None:
     """Only one of the others starts again, which would be too few for an exchange."""
     slow, *others = sites = [Site(tmp_path, number) for number in (1, 2, 3, 4)]
     trained = trio.Event()
@@ -152,7 +156,7 @@ async def test_a_peer_that_trained_past_the_end_gets_the_final_model(tmp_path: P
     assert slow.reports[-1].model_hash in {site.reports[-1].model_hash for site in others}
 
 
-async def test_a_finished_run_can_be_extended(tmp_path: Path) -> None:
+async def test_a_finished_run_can_be_extended(skipping_clock, tmp_path: Path) -> None:
     sites = [Site(tmp_path, number) for number in (1, 2)]
     await run_first_rounds(sites)
     for total in (ROUNDS, ROUNDS + 2):
@@ -169,7 +173,9 @@ async def test_a_finished_run_can_be_extended(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.quiet
-async def test_members_that_finish_the_run_among_themselves_are_warned(tmp_path: Path) -> None:
+async def test_members_that_finish_the_run_among_themselves_are_warned(
+    skipping_clock, tmp_path: Path
+) -> None:
     """They cannot know whether the other half has finished it before, or will do so later."""
     sites = [Site(tmp_path, number) for number in (1, 2, 3, 4)]
     await run_first_rounds(sites, until=ROUNDS - 1)

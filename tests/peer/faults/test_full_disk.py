@@ -13,7 +13,7 @@ from tests.peer.swarms import Member, all_done, swarm, until
 
 @pytest.mark.parametrize("when", ["it publishes", "it receives"])
 async def test_a_peer_with_a_full_disk_waits_for_free_space(
-    when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    skipping_clock, when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(tmp_path / "2", monkeypatch)
 

@@ -47,9 +47,9 @@ async def run_rounds(*, declared_dead: bool, expected: int) -> None:
     assert members[0].reports[0].late
 
 
-async def test_a_slow_member_keeps_its_place() -> None:
+async def test_a_slow_member_keeps_its_place(skipping_clock) -> None:
     await run_rounds(declared_dead=False, expected=1)
 
 
-async def test_members_wait_for_a_returned_member_from_the_next_round_on() -> None:
+async def test_members_wait_for_a_returned_member_from_the_next_round_on(skipping_clock) -> None:
     await run_rounds(declared_dead=True, expected=MISSED + 2)

@@ -97,7 +97,7 @@ async def until_joined(peer: AsyncPeer) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_members_can_restart_in_any_order(tmp_path: Path, seed: int) -> None:
+async def test_members_can_restart_in_any_order(skipping_clock, tmp_path: Path, seed: int) -> None:
     sites = [Site(tmp_path, number) for number in range(1, 5)]
     await run_first_rounds(sites)
     order = random.Random(seed).sample(sites, len(sites))
@@ -115,6 +115,7 @@ async def test_members_can_restart_in_any_order(tmp_path: Path, seed: int) -> No
 
 
 async def test_a_founder_without_bootstrap_addresses_finds_its_members_again(
+    skipping_clock,
     tmp_path: Path,
 ) -> None:
     founder, *others = sites = [Site(tmp_path, number) for number in range(1, 4)]
@@ -133,6 +134,7 @@ async def test_a_founder_without_bootstrap_addresses_finds_its_members_again(
 
 
 async def test_a_member_without_its_rounds_takes_part_in_the_next_one(
+    skipping_clock,
     tmp_path: Path,
 ) -> None:
     *others, behind = sites = [Site(tmp_path, number) for number in range(1, 5)]
@@ -161,7 +163,7 @@ async def test_a_member_without_its_rounds_takes_part_in_the_next_one(
 
 
 async def test_a_member_without_its_weights_takes_part_although_the_other_was_ready_first(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    skipping_clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     next_step = Gatherer.next_step
 
@@ -202,7 +204,7 @@ def lose_disk(site: Site) -> None:
     (site.state_dir / "identity.key").write_bytes(key)
 
 
-async def test_all_members_can_change_the_time_outs(tmp_path: Path) -> None:
+async def test_all_members_can_change_the_time_outs(skipping_clock, tmp_path: Path) -> None:
     sites = [Site(tmp_path, number) for number in (1, 2)]
     await run_first_rounds(sites)
     addresses = [site.address for site in sites]
@@ -257,7 +259,7 @@ async def test_a_directory_without_a_finished_round_is_used_again(tmp_path: Path
 )
 @pytest.mark.parametrize("has_node", [False, True], ids=["members", "bootstrap node"])
 async def test_a_member_that_lost_its_disk_joins_a_run_with_more_rounds(
-    tmp_path: Path, is_first: bool, has_node: bool
+    skipping_clock, tmp_path: Path, is_first: bool, has_node: bool
 ) -> None:
     *others, restored = sites = [Site(tmp_path, number) for number in (1, 2, 3)]
     await run_first_rounds(sites)

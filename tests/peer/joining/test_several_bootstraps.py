@@ -127,7 +127,7 @@ def remaining(monkeypatch: pytest.MonkeyPatch) -> list[set[str]]:
 
 
 async def test_two_swarms_started_separately_become_one(
-    tmp_path: Path, remaining: list[set[str]]
+    skipping_clock, tmp_path: Path, remaining: list[set[str]]
 ) -> None:
     """At first, each peer reaches only one bootstrap node, and starts a swarm there."""
     state_dirs = [str(tmp_path / "1"), str(tmp_path / "2")]
@@ -193,7 +193,7 @@ async def test_a_new_swarm_is_registered_at_every_bootstrap_node() -> None:
             assert node.registry._swarms[terms().name].genesis == genesis("mine")
 
 
-async def test_a_slow_bootstrap_node_does_not_delay_joining() -> None:
+async def test_a_slow_bootstrap_node_does_not_delay_joining(skipping_clock) -> None:
     async with bootstrap_node() as slow, bootstrap_node() as second:
         slow.slow = True
         register_members(second, genesis("theirs"), 1)

@@ -105,7 +105,7 @@ def num_tasks() -> int:
     return trio.lowlevel.current_statistics().tasks_living
 
 
-async def test_a_peer_survives_what_crashes_a_stock_host() -> None:
+async def test_a_peer_survives_what_crashes_a_stock_host(skipping_clock) -> None:
     async with running_pair() as pair:
         topics = sorted(pair.victim.node.local.gossip.topics)
         assert len(topics) == 3
@@ -126,7 +126,7 @@ async def test_a_peer_survives_what_crashes_a_stock_host() -> None:
                 await pair.let_exchange()
 
 
-async def test_a_peer_that_breaks_a_protocol_is_disconnected() -> None:
+async def test_a_peer_that_breaks_a_protocol_is_disconnected(skipping_clock) -> None:
     async with running_pair() as pair:
         about, tasks = facts(pair.victim), num_tasks()
         for name, (protocol, data) in FAULTS.items():
@@ -149,7 +149,7 @@ async def assert_dropped(pair: Pair, stranger: str, why: str) -> None:
     assert stranger in {event.peer for event in pair.victim.events_of(PeerDropped)}, why
 
 
-async def test_mistaken_and_incomplete_requests_are_no_offence() -> None:
+async def test_mistaken_and_incomplete_requests_are_no_offence(skipping_clock) -> None:
     async with running_pair() as pair:
         about, tasks = facts(pair.victim), num_tasks()
         for name, (protocol, data, answer) in REFUSED.items():

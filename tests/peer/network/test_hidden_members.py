@@ -172,6 +172,7 @@ async def test_edges_move_to_a_direct_connection(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.slow
 @pytest.mark.quiet
 async def test_members_that_cannot_reach_each_other_say_what_to_do(
+    skipping_clock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connectivity, "UNREACHABLE_AFTER", 0.0)

@@ -138,7 +138,7 @@ async def test_chunk_files_that_cannot_be_averaged_are_left_out(
 
 @pytest.mark.parametrize("name", MANIFESTS)
 async def test_manifests_with_invalid_fields_are_refused(
-    name: str, monkeypatch: pytest.MonkeyPatch
+    skipping_clock, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     signed, reason = MANIFESTS[name]
     attack = HostileMember(**signed)

@@ -6,7 +6,7 @@ from p2pfl_torrent.core.user_events import RoundClosed, RoundFinished
 from tests.peer.swarms import Member, swarm, until
 
 
-async def test_the_updates_that_arrived_are_merged() -> None:
+async def test_the_updates_that_arrived_are_merged(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if member.number == 1:
             await until(lambda: member.peer.statistics().deadline_in == 0.0)

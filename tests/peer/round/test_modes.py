@@ -203,7 +203,7 @@ async def test_neighbours_change_between_rounds() -> None:
         assert max(len(neighbours) for neighbours in connected) > 2
 
 
-async def test_with_reduce_a_late_update_becomes_a_part_of_the_next_one() -> None:
+async def test_with_reduce_a_late_update_becomes_a_part_of_the_next_one(skipping_clock) -> None:
     starts: dict[int, Flat] = {}
     straggle = Straggler({1: 2}, max_staleness=0).before_exchange
 

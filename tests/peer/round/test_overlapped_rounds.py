@@ -105,7 +105,7 @@ def has_begun(member: Member, round: int) -> bool:
     return any(event.round == round for event in member.events_of(RoundStarted))
 
 
-async def test_an_update_after_the_deadline_is_merged_late() -> None:
+async def test_an_update_after_the_deadline_is_merged_late(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if (member.number, round) == (
             1,

@@ -19,7 +19,9 @@ from p2pfl_torrent.peer.node_runner import open_node
 from tests.peer.swarms import Member, all_done, swarm
 
 
-async def test_a_downloaded_state_contains_the_optimizer_state(tmp_path: Path) -> None:
+async def test_a_downloaded_state_contains_the_optimizer_state(
+    skipping_clock, tmp_path: Path
+) -> None:
     others_are_ahead = trio.Event()
     ahead = 0
 

@@ -111,7 +111,9 @@ async def run_rounds(late: dict[int, int], max_staleness: int) -> tuple[Member, 
 
 
 @pytest.mark.parametrize("late", [{1: 2}, {1: 3}, {1: 2, 2: 3}], ids=str)
-async def test_a_late_update_is_merged_with_a_lower_weight(late: dict[int, int]) -> None:
+async def test_a_late_update_is_merged_with_a_lower_weight(
+    skipping_clock, late: dict[int, int]
+) -> None:
     straggler, others = await run_rounds(late, max_staleness=2)
     for other in others:
         for missed, back in late.items():
@@ -134,7 +136,7 @@ async def test_a_late_update_is_merged_with_a_lower_weight(late: dict[int, int])
 
 @pytest.mark.parametrize(("late", "max_staleness"), [({1: 2}, 0), ({1: 4}, 1)], ids=str)
 async def test_an_update_that_is_too_late_is_reported_as_dropped(
-    late: dict[int, int], max_staleness: int
+    skipping_clock, late: dict[int, int], max_staleness: int
 ) -> None:
     straggler, others = await run_rounds(late, max_staleness)
     for member in (straggler, *others):
