@@ -69,6 +69,7 @@ from p2pfl_torrent.core.model.chunking import (
     cut_with_limit,
 )
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
+from p2pfl_torrent.core.model.codecs.progressive import SHARES, USUAL_DEPTH
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
@@ -361,7 +362,8 @@ class PeerConfig:
     def _cut_into_shares(self, spec: ModelSpec) -> Layout:
         """Cut a model so that all members can lead equal shares of it."""
         members = self.federate.client_num
-        wanted = chunks_to_share_out(members, spec.nbytes)
+        sent = SHARES[USUAL_DEPTH] if self._compression().is_layered else 1.0
+        wanted = chunks_to_share_out(members, round(sent * spec.nbytes))
         if self.chunk.num_chunks != ChunkSection().num_chunks:
             wanted = max(self.chunk.num_chunks, min(wanted, members))
         num_chunks = max(1, min(wanted, spec.nbytes // MIN_CHUNK_BYTES))

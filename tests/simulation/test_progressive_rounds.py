@@ -170,3 +170,13 @@ def test_averages_of_another_group_do_not_show_that_an_update_has_not_counted():
     case = Case("halves", 6, 4, 27, mode="reduce", group_size=3, changes=changes)
 
     assert run(case).violation == ""
+
+
+def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once():
+    run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=2)
+
+    events = (event for node in run.world.nodes.values() for event in node.events)
+    received = [e for e in events if isinstance(e, ChunkReceived) and e.round == 2]
+    from_owner = [(e.chunk, e.size) for e in received if e.source == e.owner == "4"]
+    assert len(from_owner) == len(set(from_owner)) > 0
+    assert any(e.owner == "4" != e.source for e in received)

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.model.codecs.progressive import EXACT, SHARES, USUAL_DEP
 
 MIN_SPARE_SECONDS = 1.0
 SPARE_SHARE = 0.05  # of the training time; with the way back, an exchange gets a tenth
-FAR_SLOWER = 2.0  # times the seconds that the median member needs
+FAR_SLOWER = 1.5  # times the seconds that the median member needs
 
 
 class Offer(NamedTuple):

@@ -33,7 +33,15 @@ from p2pfl_torrent.core.rounds.route import Route
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
-from p2pfl_torrent.core.transfer.messages import Availability, GetSums, Have, Message, Sums, Uplink
+from p2pfl_torrent.core.transfer.messages import (
+    MAX_HAVE,
+    Availability,
+    GetSums,
+    Have,
+    Message,
+    Sums,
+    Uplink,
+)
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
@@ -41,6 +49,7 @@ MAX_MANIFESTS = 256  # of averages by one member in a round; a correct one needs
 MAX_SIGNATURES = 2  # by one member in a round, times the chunks; a correct member signs each once
 MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it checks each about once
 REQUEST_SECONDS = 4.0  # as in ``PickerPolicy``. Each holder is slow, since many share its uplink
+MAX_SPARE_SECONDS = 10.0  # for which only a lead is asked for a file that its owner has too
 NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
 PASS_ON_AFTER = 4.0  # seconds after the last update; on fast links, all have the averages by then
 
@@ -152,10 +161,6 @@ class CommitteeRoute(Route):
         self._committees = self._choose_committees()
         self.state.set_members(self.group, self._committees, now)
 
-    def _committee(self, level: Level, chunk: int) -> tuple[PeerId, ...]:
-        """The members that sign a chunk's averages of this level."""
-        return self._committees.of(chunk)
-
     def _has_slow_uplink(self) -> bool:
         candidate = self._committees.candidates.get(self.local)
         return candidate is not None and candidate.tier == SLOW
@@ -240,7 +245,14 @@ class CommitteeRoute(Route):
         effects: list[TransferEffect] = []
         for update in sorted(added.keys() | removed.keys()):
             effects += self._change_download(self.registry[update], added[update], removed[update])
+            self._spare_owner(self.registry[update].manifest, added[update], now)
         return effects + self.exchange.request_all(now) if added or removed else effects
+
+    def _spare_owner(self, manifest: Manifest, files: Iterable[int], now: float) -> None:
+        """Take files of an update from a lead that has them: its owner's uplink may be slow."""
+        until = now + min(MAX_SPARE_SECONDS, self.state.grace_period / 2)
+        for file in () if manifest.has_averages else files:
+            self.exchange.picker.prefer_others(manifest.owner, (manifest.update, file), until)
 
     def _change_download(
         self, known: KnownUpdate, added: Iterable[int], removed: Iterable[int]
@@ -367,9 +379,9 @@ class CommitteeRoute(Route):
         effects: list[TransferEffect] = []
         if event.manifest is not None and event.manifest.update not in self.registry:
             known = self._add_averages(event.manifest, event.manifest.sources, now)
-            effects += self._announce_signed(known)
             if event.level is not Level.COPY:
-                self._announce_sources(event.manifest)
+                effects += self._announce_sources(event.manifest)
+            effects += self._announce_signed(known)
         if event.round == self.exchange.round:
             self._to_review.update(self._duties[event.level].finish_job())
         return effects
@@ -377,16 +389,31 @@ class CommitteeRoute(Route):
     def _announce_signed(self, known: KnownUpdate) -> list[TransferEffect]:
         return self.exchange.announcer.announce_update(known, with_manifest=True)
 
-    def _announce_sources(self, averages: Manifest) -> None:
-        """Announce the collected chunks, for a checker that cannot get them from their owners."""
+    def _announce_sources(self, averages: Manifest) -> list[TransferEffect]:
+        """Announce the collected files to the members that may have to average them again.
+
+        If sums cannot check an average, the next signer needs them now, and gets them from here.
+        """
+        state = self.levels[-1] if averages.level is Level.TOTAL else self.state
+        urgent: defaultdict[tuple[PeerId, UpdateId], list[int]] = defaultdict(list)
         for chunk, sources in averages.sources.items():
+            is_recomputed = not self._is_linear or bool(averages.depths[chunk])
+            is_open = not any(each.is_confirmed for each in state.tally.averages(chunk))
+            checkers = state.next_signers(chunk)[:1] if is_recomputed and is_open else []
             for update in sources:
                 depth = averages.depths[chunk].get(update, EXACT)
-                is_own = self.registry.owner_of(update) == self.local
-                if self.state.holds(update, chunk, depth) and not is_own:
-                    committee = self._committee(averages.level, chunk)
+                if state.holds(update, chunk, depth):
                     manifest = self.registry[update].manifest
-                    self._pass_on(committee, manifest, *manifest.files(chunk, depth))
+                    files = manifest.files(chunk, depth)
+                    if manifest.owner != self.local:
+                        self._pass_on(state.committees.of(chunk), manifest, *files)
+                        for checker in checkers:
+                            urgent[checker, update] += files
+        return [
+            ev.ToFetcher(checker, Have(update, tuple(files[:MAX_HAVE])))
+            for (checker, update), files in urgent.items()
+            if not self.exchange.layout.is_masked and checker in self.exchange.uploader.fetchers
+        ]
 
     # --- chunks and messages -----------------------------------------------------------------
 

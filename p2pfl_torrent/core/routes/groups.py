@@ -188,9 +188,6 @@ class GroupRoute(CommitteeRoute):
         else:
             self.totals.tally.add(manifest, self.totals.committees, now)
 
-    def _committee(self, level: Level, chunk: int) -> tuple[PeerId, ...]:
-        return (self.totals if level is Level.TOTAL else self.state).committees.of(chunk)
-
     def _pass_on(self, peers: Iterable[PeerId], manifest: Manifest, *chunks: int) -> None:
         self.exchange.announcer.add_chunks_for(peers, manifest.update, *chunks)  # totals need them
 

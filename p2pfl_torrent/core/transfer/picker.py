@@ -190,6 +190,12 @@ class Picker:
             if key in self._deferred:
                 self._end_deferral(key)
 
+    def prefer_others(self, peer: PeerId, key: ChunkKey, until: float) -> None:
+        """Until a time, do not request a chunk from this holder, if another one has it too."""
+        known = self._missing.updates.get(key[0])
+        if known is not None and known.holders[key[1]] > 1 and peer in self._holders:
+            self._deferred.setdefault(key, _Deferral(until)).peers.add(peer)
+
     def _can_request(self, holder: _Holder, key: ChunkKey) -> bool:
         """Whether a holder has a chunk, and has not deferred it."""
         if self._deferred:

@@ -36,6 +36,7 @@ PADDING = 2 << ROW_BITS[0]  # values by which the rows of a layer can exceed the
 _SIGNS = 1 - 2 * np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1).astype(np.float32)
 
 Vector = npt.NDArray[np.float32]
+Bytes = npt.NDArray[np.uint8]
 
 
 class Progressive(Codec):
@@ -113,8 +114,9 @@ def decode_layers(data: memoryview, size: int) -> Vector:
     if not len(data) or len(data) not in ends:
         raise RemoteProtocolError(f"{len(data)} bytes, which are no whole layers")
     total = np.zeros(size + PADDING, np.float32)
-    for layer, bits in enumerate(ROW_BITS[: ends.index(len(data))]):
-        _add_layer(total, size, bits, data[ends[layer] : ends[layer + 1]])
+    with np.errstate(over="ignore"):  # a chunk that is not finite is refused later
+        for layer, bits in enumerate(ROW_BITS[: ends.index(len(data))]):
+            _add_layer(total, size, bits, data[ends[layer] : ends[layer + 1]])
     return total[:size]
 
 
@@ -136,12 +138,13 @@ def _encode(rest: Vector, size: int, depth: int) -> Iterator[bytes]:
         magnitude = np.float32(_sum(np.abs(picked)) / columns)
         signs = np.packbits(picked < 0)
         planes = (np.packbits(rows & np.uint8(1 << bit)) for bit in range(bits))
-        rest[places] = picked - _signed(magnitude, signs, columns)
+        picked -= _signed(magnitude, signs, columns)
+        rest[places] = picked
         rest[size:] = 0
         yield b"".join(each.tobytes() for each in (magnitude.astype("<f4"), signs, *planes))
 
 
-def _largest_rows(values: Vector, columns: int, bits: int) -> npt.NDArray[np.uint8]:
+def _largest_rows(values: Vector, columns: int, bits: int) -> Bytes:
     """Return the row of the largest magnitude in each column.
 
     The lowest bits of each magnitude are replaced by its row, since argmax is much slower than max.
@@ -151,16 +154,15 @@ def _largest_rows(values: Vector, columns: int, bits: int) -> npt.NDArray[np.uin
     return np.asarray(keys.max(axis=0).astype(np.uint8) & np.uint8(0x7F))
 
 
-def _places(rows: npt.NDArray[np.uint8]) -> npt.NDArray[np.intp]:
-    places = rows.astype(np.intp)
-    places *= len(rows)
-    places += np.arange(len(rows))
+def _places(rows: Bytes) -> npt.NDArray[np.intp]:
+    places = np.arange(len(rows))
+    places += rows * np.intp(len(rows))
     return places
 
 
-def _signed(magnitude: float | np.float32, signs: npt.NDArray[np.uint8], count: int) -> Vector:
+def _signed(magnitude: np.float32, signs: Bytes, count: int) -> Vector:
     """Return the magnitude with each of the packed signs."""
-    return np.asarray((_SIGNS * np.float32(magnitude)).take(signs, axis=0).reshape(-1)[:count])
+    return np.asarray((_SIGNS * magnitude).take(signs, axis=0).reshape(-1)[:count])
 
 
 def _add_layer(total: Vector, size: int, bits: int, layer: memoryview) -> None:
@@ -168,11 +170,14 @@ def _add_layer(total: Vector, size: int, bits: int, layer: memoryview) -> None:
     if not 0 <= magnitude < np.inf:
         raise RemoteProtocolError("a magnitude that is negative, infinite or NaN")
     signs, *planes = np.frombuffer(layer, np.uint8, offset=MAGNITUDE_BYTES).reshape(bits + 1, -1)
+    values = _signed(np.float32(magnitude), signs, columns)
+    if not bits:
+        total[:columns] += values
+        return
     rows = np.zeros(columns, np.uint8)
     for plane in reversed(planes):
         rows += rows + np.unpackbits(plane, count=columns)
-    with np.errstate(over="ignore"):  # a chunk that is not finite is refused later
-        total[_places(rows) if bits else slice(columns)] += _signed(magnitude, signs, columns)
+    np.add.at(total, _places(rows), values)
 
 
 def _magnitude(layer: bytes | memoryview) -> float:
