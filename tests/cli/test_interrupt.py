@@ -13,6 +13,7 @@ import pytest
 
 from p2pfl_torrent.runlog import read_statistics
 from tests.cli.terminal import Terminal
+from tests.testnet.waiting import eventually
 
 CONFIG = """
 federate: {{client_num: 2, join_timeout: 600.0, train_timeout: {wait}, total_round_num: 1}}
@@ -84,9 +85,13 @@ def test_while_exchanging_and_while_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_while_seeding_at_the_end(tmp_path: Path) -> None:
     with two_members(tmp_path, wait=1.0, epochs=SOME) as (quick, slow):
         slow.wait_until("training")
+        log = quick.folder / "run" / "events.jsonl"
+        # Until then, it would wait for the stopped member to join again.
+        eventually(lambda: "RoundStarted" in log.read_text(), "the quick member begins its round")
         slow.process.send_signal(signal.SIGSTOP)  # or its network thread would download the update
         quick.wait_until("seeding")
         quick.interrupt(signal.SIGTERM)
