@@ -251,13 +251,13 @@ def test_a_tiny_model_has_fewer_chunks(rows: int, chunks: int) -> None:
     ("members", "rows", "values", "chunks"),
     [
         (10, 10, {}, 4),
-        (10, 250, {}, 10),
-        (10, 5000, {}, 20),
+        (10, 250, {}, 9),
+        (10, 5000, {}, 19),
         (4, 60_000, {}, 32),
         (7, 600_000, {}, 217),
         (200, 6000, {}, 128),
         (10, 250, {"chunk__num_chunks": 64}, 64),
-        (10, 6000, {"chunk__num_chunks": 4}, 10),
+        (10, 6000, {"chunk__num_chunks": 4}, 9),
         (10, 250, {"topology__type": "groups"}, 80),
     ],
 )

@@ -365,7 +365,7 @@ class PeerConfig:
         sent = SHARES[USUAL_DEPTH] if self._compression().is_layered else 1.0
         wanted = chunks_to_share_out(members, round(sent * spec.nbytes))
         if self.chunk.num_chunks != ChunkSection().num_chunks:
-            wanted = max(self.chunk.num_chunks, min(wanted, members))
+            wanted = max(self.chunk.num_chunks, chunks_to_share_out(members, 0))
         num_chunks = max(1, min(wanted, spec.nbytes // MIN_CHUNK_BYTES))
         return cut_evenly(
             spec, num_chunks=num_chunks, block_size=self.chunk.block_size, multiple=members

@@ -153,6 +153,11 @@ class Layout:
         return hashlib.sha256(encoded.encode()).hexdigest()
 
     @cached_property
+    def num_slices(self) -> int:
+        """Number of slices in all chunks."""
+        return sum(len(chunk.slices) for chunk in self.chunks)
+
+    @cached_property
     def max_blocks(self) -> int:
         """Number of blocks in an update with every chunk at its largest."""
         largest = (self.file_bounds(chunk.index)[1] for chunk in self.chunks)

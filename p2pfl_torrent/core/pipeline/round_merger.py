@@ -26,7 +26,7 @@ from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_ave
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Sums
 
-SMALL_SUM_BYTES = 1 << 20  # summing these takes no longer than passing the job to a thread
+SMALL_SUM_BYTES = 4 << 20  # summing these takes some milliseconds, too few to be worth a thread
 
 
 @dataclass(frozen=True, slots=True)

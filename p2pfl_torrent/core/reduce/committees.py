@@ -50,10 +50,12 @@ def chunks_to_share_out(members: int, model_bytes: int) -> int:
 
     Each chunk costs every member messages, while the time that uneven shares cost falls with the
     size of a chunk. Their sum is least if the number grows as the root of a member's share.
+    A few chunks are taken off: among many members some are in few committees, and others would have
+    to lead a whole chunk more in their place.
     """
     by_size = math.isqrt(model_bytes // (members * SHARE_UNIT))
     per_member = max(1, min(by_size, CHUNKS_PER_MEMBER, ENOUGH_CHUNKS // members))
-    return min(per_member * members, ENOUGH_CHUNKS)
+    return min(per_member * members - max(0, members - 2) // 5, ENOUGH_CHUNKS)
 
 
 def most_chunks(members: int) -> int:

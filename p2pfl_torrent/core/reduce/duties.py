@@ -331,7 +331,8 @@ class Duties:
                 check.unanswered.discard(update)
                 if chunk in sums.values:
                     check.sums[update] = sums.values[chunk]
-                answered.append(chunk)
+                if chunk not in sums.values or not check.unanswered:  # else it only goes on waiting
+                    answered.append(chunk)
         return answered
 
     def take_job(self, now: float) -> ev.AverageChunks | None:

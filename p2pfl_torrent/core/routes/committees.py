@@ -201,8 +201,9 @@ class CommitteeRoute(Route):
         effects: list[ExchangeEffect] = [*self._review(now)]
         for duties in self._duties.values():
             requests, asked = duties.take_requests(now)
-            self._to_review.update(asked)
-            effects += [*requests, *self._review(now)]
+            if asked:
+                self._to_review.update(asked)
+                effects += [*requests, *self._review(now)]
             job = duties.take_job(now)
             if job is not None:
                 effects.append(job)

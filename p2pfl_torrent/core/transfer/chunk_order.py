@@ -75,7 +75,17 @@ class ChunkOrder:
 
     def add_update(self, manifest: Manifest, ages: Sequence[int] | None) -> None:
         """Add an update; ``ages`` are the rounds since each of the owner's chunks was merged."""
+        if manifest.num_layers:
+            scores = _layer_by_layer(manifest)
+            self._scores[manifest.update] = _Scores(scores, scores)
+            return
         entries = manifest.entries
+        if manifest.has_averages:  # few of its entries have a file, and none has a rank
+            tie_breaks = [0.0] * len(entries)
+            for chunk in manifest.sources:
+                tie_breaks[chunk] = self._rng.random()
+            self._scores[manifest.update] = _Scores(tie_breaks, tie_breaks)
+            return
         if ages is None or not self._policy.weight_by_age:
             ages = [1] * len(entries)
         order = sorted(
@@ -86,10 +96,8 @@ class ChunkOrder:
         for place, chunk in enumerate(order):
             priority[chunk] = place / max(1, len(entries) - 1)
         tie_breaks = self._draw_tie_breaks(len(entries))
-        if self._policy.in_order and not manifest.has_averages:
+        if self._policy.in_order:
             tie_breaks.sort(reverse=True)
-        if manifest.num_layers:
-            priority = tie_breaks = _layer_by_layer(manifest)
         self._scores[manifest.update] = _Scores(priority, tie_breaks)
 
     def _draw_tie_breaks(self, chunks: int) -> list[float]:

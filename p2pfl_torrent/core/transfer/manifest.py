@@ -256,8 +256,7 @@ class Manifest:
 
 def max_wire_bytes(layout: Layout) -> int:
     """Upper bound on the size of an encoded manifest, with every chunk at its largest."""
-    slices = sum(len(chunk.slices) for chunk in layout.chunks)
-    return 2048 + HASH_BYTES * layout.max_blocks + 24 * slices + 32 * layout.num_files
+    return 2048 + HASH_BYTES * layout.max_blocks + 24 * layout.num_slices + 32 * layout.num_files
 
 
 def block_hashes(data: bytes | memoryview, block_size: int) -> bytes:

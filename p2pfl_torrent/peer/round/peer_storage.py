@@ -32,6 +32,7 @@ _T = TypeVar("_T")
 # Bytes of an update between two pauses for other tasks: some milliseconds. On a peer that is busy
 # receiving, each pause is long, and all members wait for this update.
 WRITTEN_AT_A_TIME = 4 << 20
+ENCODED_AT_A_TIME = 256 << 10  # bytes; for less, passing the work to a thread takes longer
 
 
 class PeerStorage:
@@ -145,11 +146,13 @@ class PeerStorage:
         are_views = self._plan.layout.compression.is_plain  # for which a thread would cost more
         store.put_manifest(manifest)
         try:
+            encoded: dict[int, FileParts] = {}
             for index in range(len(manifest.entries)):
+                if not encoded:
+                    some = partial(_encode_some, manifest, encode, index)
+                    encoded = some() if are_views else await self.compute(some)
                 offset = 0
-                for part in (
-                    encode(index) if are_views else await self.compute(partial(encode, index))
-                ):
+                for part in encoded.pop(index):
                     for begin in range(0, len(part), WRITTEN_AT_A_TIME):
                         piece = part[begin : begin + WRITTEN_AT_A_TIME]
                         store.write(update, index, offset + begin, piece)
@@ -176,3 +179,16 @@ class PeerStorage:
             self._store.flush()
 
         await self._disk_writer.retry(save)
+
+
+def _encode_some(
+    manifest: Manifest, encode: Callable[[int], FileParts], first: int
+) -> dict[int, FileParts]:
+    """Encode the files from ``first`` on, as many as are worth passing to a thread."""
+    files, size = {}, 0
+    for index in range(first, len(manifest.entries)):
+        files[index] = encode(index)
+        size += manifest.entries[index].size
+        if size >= ENCODED_AT_A_TIME:
+            break
+    return files

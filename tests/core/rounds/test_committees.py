@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.reduce.committees import Committees, rate_candidates
+from p2pfl_torrent.core.reduce.committees import Committees, chunks_to_share_out, rate_candidates
 
 CHUNKS, ROUND = 128, 2
 
@@ -71,3 +71,11 @@ def test_balanced_leads_have_equal_shares_in_the_same_committees(count, each):
     greedy, balanced = (Committees(7, ROUND, len(chunks), candidates, on) for on in (False, True))
     assert Counter(balanced.of(k)[0] for k in chunks) == dict.fromkeys(peers(count), each)
     assert all(set(greedy.of(k)) == set(balanced.of(k)) for k in chunks)
+
+
+@pytest.mark.parametrize("count", [5, 10, 30, 60])
+def test_with_a_small_model_hardly_a_member_leads_two_chunks(count):
+    candidates = rate_candidates(dict.fromkeys(peers(count), 1), ROUND, {}, ())
+    chunks = range(chunks_to_share_out(count, 1 << 20))
+    rounds = [Committees(7, round, len(chunks), candidates, True) for round in range(1, 21)]
+    assert sum(len({each.of(k)[0] for k in chunks}) < len(chunks) for each in rounds) <= 3
