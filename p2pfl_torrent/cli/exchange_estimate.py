@@ -57,9 +57,10 @@ class ExchangeEstimate:
             if self.is_timeout_sufficient
             else f"should be {self.least_timeout:g} or more"
         )
+        megabits = float(f"{8 * self.rate / 1e6:.3g}")  # rounded; ".3g" alone prints 1000 as 1e+03
         return (
             f"A round's updates ({round(self.updates, 2):g} times {size(self.update_bytes)}) take "
-            f"{duration(self.seconds)} on a link of {8 * self.rate / 1e6:.3g} Mbit/s: "
+            f"{duration(self.seconds)} on a link of {megabits:g} Mbit/s: "
             f"bittorrent.timeout is {self.timeout:g} and {verdict}."
         )
 

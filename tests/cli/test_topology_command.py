@@ -88,6 +88,14 @@ def test_the_timeout_is_compared_with_the_time_the_slowest_link_needs(
     assert exchange.endswith("bittorrent.timeout is 600 and is enough.")
 
 
+def test_a_gigabit_rate_is_printed_without_an_exponent(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    link = ["--model-size", "5", "--rate", "1000"]
+    _, exchange, *_ = shown(tmp_path, capsys, *link, type="full", peers=3)
+    assert "on a link of 1000 Mbit/s" in exchange
+
+
 def test_missing_sizes_and_rates_are_read_from_the_logs(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
