@@ -136,7 +136,7 @@ def _init(commands: Any) -> None:
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds")
     add("--uplink", type=_megabits, metavar="MBIT",
-        help="Mbit/s that a typical peer can send")  # fmt: skip
+        help="Mbit/s that this peer can send, as network.uplink")  # fmt: skip
     add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")
     add("--topology", choices=TOPOLOGIES[:-1], help="how the peers are connected")
     add("--recipe", metavar="NAME", choices=tuple(RECIPES),

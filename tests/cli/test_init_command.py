@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import io
 import re
+import runpy
 import shlex
+import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
 
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
@@ -54,7 +59,7 @@ def test_answers_at_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     # --peers is given; two invalid answers are asked for again; the last two are empty.
-    monkeypatch.setattr(sys, "stdin", Keyboard("trees\nmany\n6\n\nmash\nring\n\n\n"))
+    monkeypatch.setattr(sys, "stdin", Keyboard("trees\nmany\n6\nmash\nring\n\n\n"))
     assert main(["init", "garden.yaml", "--peers", "4", "--mode", "swarm"]) == 0
     config = PeerConfig.load("garden.yaml")
     assert (config.swarm.name, config.federate.client_num) == ("trees", 4)
@@ -86,14 +91,26 @@ def test_the_mode_is_chosen_for_the_peers_and_their_links(options, mode, topolog
     assert (config.federate.mode, config.topology.type) == (mode, topology)
 
 
-def test_the_topology_is_not_asked_for_if_the_mode_is_auto(monkeypatch, capsys) -> None:
-    monkeypatch.setattr(sys, "stdin", Keyboard("\n12\n\n7.5\n"))
+def test_topology_and_uplink_are_not_asked_for_if_the_mode_is_auto(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(sys, "stdin", Keyboard("\n12\n"))
     assert main(["init"]) == 0
     config = PeerConfig.load("swarm.yaml")
-    assert (config.federate.mode, config.network.uplink) == ("reduce", 7.5)
+    assert (config.federate.mode, config.federate.client_num) == ("reduce", 12)
     asked = capsys.readouterr().err
     assert "federate.mode: auto chose reduce" in asked
     assert "How are they connected" not in asked
+    assert "Mbit/s" not in asked
+
+
+@pytest.mark.parametrize("options", ["--peers 3", "--sites 3", "--mode reduce"])
+def test_a_given_uplink_is_written(options: str) -> None:
+    assert main(["init", *options.split(), "--uplink", "7.5"]) == 0
+    assert PeerConfig.load("swarm.yaml").network.uplink == 7.5
+
+
+def test_the_next_steps_cover_a_local_network(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["init", "--peers", "20"]) == 0
+    assert "give every peer --lan" in capsys.readouterr().out
 
 
 def test_secure_sums_for_five_sites_need_three_more_keys(folder: Path) -> None:
@@ -174,7 +191,7 @@ def test_not_all_of_many_sites_are_to_be_bootstrap_nodes(capsys) -> None:
 @pytest.mark.parametrize("is_asked", [False, True])
 def test_sites_at_one_address_get_ports_of_their_own(is_asked: bool, monkeypatch) -> None:
     address = "/ip4/198.18.0.1/tcp/5000/ws"
-    monkeypatch.setattr(sys, "stdin", Keyboard("\n" * 4 + address))
+    monkeypatch.setattr(sys, "stdin", Keyboard("\n" * 3 + address))
     assert main(["init", "--sites", "2", *([] if is_asked else ["--listen", address])]) == 0
     listen = PeerConfig.load("swarm.yaml", "site-2.yaml").network.listen
     assert listen == ["/ip4/198.18.0.1/tcp/5001/ws"]
@@ -183,7 +200,8 @@ def test_sites_at_one_address_get_ports_of_their_own(is_asked: bool, monkeypatch
 @pytest.mark.parametrize("options", ["--sites 5", "--all"])
 def test_a_file_that_offers_secure_sums_lets_no_member_be_absent(options: str) -> None:
     assert main(["init", *options.split(), "--yes"]) == 0
-    assert "# secure_sums: false" in Path("swarm.yaml").read_text()
+    for line in ("# secure_sums: false", "# start_weights: first", "# allow: []"):
+        assert line in Path("swarm.yaml").read_text()
     assert PeerConfig.load("swarm.yaml").federate.secure_absent == 0
 
 
@@ -191,3 +209,40 @@ def test_a_program_of_the_user_is_not_replaced() -> None:
     Path("train.py").write_text("mine")
     assert main(["init", "--yes"]) == 0
     assert Path("train.py").read_text() == "mine"
+
+
+@pytest.fixture
+def program(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
+    """The globals of the program that `init` writes, with a configuration to train alone."""
+    assert main(["init", "--rounds", "1", "--yes"]) == 0
+    Path("alone.yaml").write_text("federate: {total_round_num: 1}\nbittorrent: {enable: false}")
+    monkeypatch.setattr(sys, "argv", ["train.py", "alone.yaml"])
+    before = signal.signal(signal.SIGTERM, lambda *_: pytest.fail("SIGTERM is not handled"))
+    with torch.random.fork_rng(devices=[]):
+        yield runpy.run_path("train.py")["main"].__globals__
+    signal.signal(signal.SIGTERM, before)
+
+
+def test_sigterm_ends_the_program_through_its_with_block(program: dict[str, Any]) -> None:
+    program["train"] = lambda *_: signal.raise_signal(signal.SIGTERM)
+    with pytest.raises(SystemExit) as stopped:
+        program["main"]()
+    assert stopped.value.code == 130
+    assert not Path("model-1.safetensors").exists()
+
+
+def test_sites_start_with_the_same_weights_and_train_with_other_random_numbers(
+    program: dict[str, Any],
+) -> None:
+    weights, numbers = [], []
+
+    def train(model: torch.nn.Module, *_: object) -> float:
+        weights.append(next(model.parameters()).detach().clone())
+        numbers.append(torch.rand(4))
+        return 0.0
+
+    program["train"] = train
+    program["main"]()
+    program["main"]()
+    assert torch.equal(*weights)
+    assert not torch.equal(*numbers)

@@ -37,7 +37,6 @@ QUESTIONS = (
     Question("swarm.name", "name", "What is the swarm called?"),
     Question("federate.client_num", "peers", "How many peers are there?"),
     Question("federate.total_round_num", "rounds", "How many rounds do they train?"),
-    Question("network.uplink", "uplink", "How many Mbit/s can a typical peer send (0: unknown)?"),
     Question("topology.type", "topology", "How are they connected: mesh, ring, star, tree, full?"),
     Question("task.recipe", "recipe", f"What does `join` train: {', '.join(RECIPES)}?"),
     Question(
@@ -59,6 +58,9 @@ COMMENTED_KEYS = (
 )  # fmt: skip
 """Keys that users often need next: written as comments. ``--all`` writes all others, too."""
 
+SECURE_SUMS_KEYS = ("federate.secure_sums", "federate.start_weights", "security.allow")
+"""Keys to set for secure sums: written as comments with ``--sites``."""
+
 
 def run(arguments: Namespace) -> int:
     """Ask the questions, write the file and print the next steps."""
@@ -77,6 +79,8 @@ def run(arguments: Namespace) -> int:
         given = getattr(arguments, question.option)
         if given is not None:
             config = _with_answer(config, question.key, given)
+    if arguments.uplink is not None:  # not asked for: it matters only where peers differ
+        config = _with_answer(config, "network.uplink", arguments.uplink)
     is_interactive = not arguments.yes and sys.stdin.isatty()
     for question in QUESTIONS:
         if question.option == "topology":
@@ -88,13 +92,13 @@ def run(arguments: Namespace) -> int:
         if is_interactive and getattr(arguments, question.option) is None:
             config = _ask(config, question)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
-    keys = [question.key for question in QUESTIONS if question.option != "uplink"]
+    keys = [question.key for question in QUESTIONS]
     keys += ["federate.mode", *(["network.uplink"] if arguments.mode == "reduce" else [])]
     if choice := describe_choice(config):
         print(choice, file=sys.stderr)
     if arguments.sites or arguments.all:
         # Whoever turns on secure sums in this file gets the setting that protects best.
-        offered = [*offered, "federate.secure_sums"]
+        offered = [*offered, *SECURE_SUMS_KEYS]
         config = config.with_values(federate__secure_absent=0)
     if arguments.sites:
         return _write_for_sites(arguments, config, keys, offered)
@@ -224,3 +228,4 @@ def _next_steps(target: str, config: PeerConfig) -> Iterator[str]:
         yield f"  p2pfl-torrent join {shlex.quote(target)} --part 2/{peers} --bootstrap ADDRESS"
         others = "" if peers == 2 else f", and so on to {peers}/{peers}"
         yield f"ADDRESS is the one that the first peer prints{others}."
+        yield "On several machines of one network, give every peer --lan and no --bootstrap."
