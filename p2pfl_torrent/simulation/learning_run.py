@@ -88,6 +88,7 @@ class LearningRun:
         start: the initial weights of all peers. Control variates and moments begin with zeros.
         told: called with the merged model each time a peer has finished a round.
         published: called when a peer has signed its update of a round, before others receive it.
+        uplinks: the bytes per second that peers announce, as with ``network.uplink``.
 
     Attributes:
         world: the simulated network.
@@ -108,6 +109,7 @@ class LearningRun:
         start: Arrays,
         told: Callable[[Outcome, Arrays], object] = lambda outcome, arrays: None,
         published: Callable[[PeerId, int], object] = lambda peer, round: None,
+        uplinks: Mapping[PeerId, int] | None = None,
     ) -> None:
         self.world = make_world(self._closed, self._missed)
         self.learners = dict(learners)
@@ -115,6 +117,7 @@ class LearningRun:
         self.outcomes: list[Outcome] = []
         self._on_outcome = told
         self._on_published = published
+        self._uplinks = dict(uplinks or {})
         self._plan = plan = self.world.plan
         check_learners(self.learners, plan)
         first = plan.aggregator.first_state(plan.layout.spec, start)
@@ -134,7 +137,8 @@ class LearningRun:
 
     def _add(self, peer: PeerId) -> SimulatedNode:
         """Start a process of a peer."""
-        node, layout, learner = self.world.add(peer), self._plan.layout, self.learners[peer]
+        node = self.world.add(peer, self._uplinks.get(peer, 0))
+        layout, learner = self._plan.layout, self.learners[peer]
         rng = random.Random(f"noise {self._plan.terms.seed} {peer} {self.world.now}")
         storage = SimulatedStorage(self._plan, node, self._disks[peer], self._look_up, rng)
         ranker = FunctionRanker(lambda trained, last: learner.ranks(layout, trained, last))

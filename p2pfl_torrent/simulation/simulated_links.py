@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -96,9 +97,37 @@ class SharedLinks:
         delay = self.latency(sender, receiver)
         starts = max(now, self._up.get(sender, 0.0))
         sent = self._passed_at(sender, self.links[sender].up, starts, size)
-        reaches = max(starts + delay, self._down.get(receiver, 0.0))
-        received = self._passed_at(receiver, self.links[receiver].down, reaches, size)
+        received = self._receive(receiver, size, starts + delay, now)
         arrived = max(received, sent + delay)
-        # A slow sender does not fill the receiver's link: others can use the rest.
-        self._up[sender], self._down[receiver] = sent, received
+        self._up[sender] = sent
         return max(sent, arrived - delay), arrived
+
+    def _receive(self, peer: PeerId, size: int, earliest: float, now: float) -> float:
+        """Reserve a downlink for a piece, and return when the piece has passed it."""
+        # A slow sender does not fill the receiver's link: others can use the rest.
+        start = max(earliest, self._down.get(peer, 0.0))
+        self._down[peer] = self._passed_at(peer, self.links[peer].down, start, size)
+        return self._down[peer]
+
+
+class UnevenLinks(SharedLinks):
+    """Shared links on which a piece that waits at its sender does not hold up the receiver's link.
+
+    With ``SharedLinks``, pieces of fast senders wait behind it. That matters where some uplinks are
+    far slower than others. Here each piece takes the first gap on the downlink that is long enough.
+    """
+
+    def __init__(self, links: Mapping[PeerId, Link]) -> None:
+        super().__init__(links)
+        self._busy: dict[PeerId, list[tuple[float, float]]] = {}  # (from, until), sorted
+
+    def _receive(self, peer: PeerId, size: int, earliest: float, now: float) -> float:
+        busy = self._busy[peer] = [each for each in self._busy.get(peer, ()) if each[1] > now]
+        rate, start = self.links[peer].down, earliest
+        for since, until in busy:
+            if self._passed_at(peer, rate, start, size) <= since:
+                break
+            start = max(start, until)
+        received = self._passed_at(peer, rate, start, size)
+        bisect.insort(busy, (start, received))
+        return received

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation import EqualLinks, Link, SharedLinks
+from p2pfl_torrent.simulation.simulated_links import UnevenLinks
 
 A, B, C = map(PeerId, "abc")
 
@@ -73,3 +74,12 @@ def test_a_piece_goes_on_at_the_full_rate_when_a_slowdown_ends() -> None:
     links.slow_down(A, 10.0, until=20.0)
     links.slow_down(A, 10.0, until=10.0)
     assert links.carry(A, B, 10 + 100 + 100, 0.0) == pytest.approx((21.0, 21.0))
+
+
+def test_on_uneven_links_a_piece_that_waits_at_its_sender_does_not_delay_others() -> None:
+    links = UnevenLinks({A: Link(1.0, 1.0, 0.0), B: Link(1e6, 1.0, 0.0), C: Link(1.0, 100.0, 0.0)})
+    links.carry(A, B, 10, 0.0)
+    assert links.carry(A, C, 100, 0.0)[1] == pytest.approx(110.0)
+    assert links.carry(B, C, 100, 0.0)[1] == pytest.approx(1.0)
+    assert links.carry(B, C, 100, 0.0)[1] == pytest.approx(2.0)
+    assert links.carry(B, C, 900, 0.0)[1] == pytest.approx(20.0)  # too large for the gap
