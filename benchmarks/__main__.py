@@ -14,6 +14,7 @@ BENCHMARKS = {
     "average": "until all peers have the average: ours beside a bare exchange, gloo and hivemind",
     "churn": "peers killed in every round: do the others finish in time, and what is learned",
     "codecs": "each compression of chunks: bytes, GB per CPU-second, largest error",
+    "codings": "swarm with int8, reduce, and progressive updates: virtual seconds of an exchange",
     "compare": "a round beside those of libtorrent, gloo, p2pfl and a central server",
     "connect": "connecting a full mesh: seconds, and milliseconds per connection",
     "control": "bytes and CPU time of announcements and membership as the swarm grows",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from statistics import fmean
 from typing import Any
@@ -13,15 +13,17 @@ from typing import Any
 import numpy as np
 
 from benchmarks.learning.task_learner import TaskLearner
-from benchmarks.learning.tasks import TASKS, LearningTask
+from benchmarks.learning.tasks import TASKS, LearningTask, Score
+from benchmarks.learning.uneven_links import LINKS, ChangingLinks
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
+from p2pfl_torrent.config.open_keys import with_settings
+from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.control_variates import without_controls
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.pipeline.owner_reports import owner_reports
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
@@ -64,7 +66,10 @@ class Condition:
         killed: share of the peers that are killed at random in each round and restarted.
         attackers: share of the peers that send reversed updates, five times as large.
         compression: codec of the chunks, with ``delta`` relative to the start of the round.
-        mode, fragment_share, topology: as in the configuration.
+        mode, fragment_share, topology, progressive_share: as in the configuration.
+        links: a name in ``LINKS``; peers then announce their uplinks. Empty for equal links.
+        changing: whether each uplink of ``links`` gets another rate in each round.
+        training: virtual seconds of a round's training.
         slow: share of the peers whose links are ``slower`` times slower.
         lagging: share of the peers whose training takes ``slower`` times as long.
         patient: whether all peers are waited for.
@@ -103,6 +108,10 @@ class Condition:
     proximal: float = 0.0
     plain_lr: float = 0.0
     epochs: int = 0
+    progressive_share: float = 0.0
+    links: str = ""
+    changing: bool = False
+    training: float = TRAINING
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +124,10 @@ class RunResult:
         models: number of different models among the peers.
         payload_bytes: received by a peer in the whole run.
         cpu_seconds: of this process, including evaluation.
+        loss: on the test set. Older files lack this list and the next two.
+        rare_accuracy: on the rare labels; empty unless the scheme is ``rare``.
+        depths: for each peer, the share of its updates' bytes that counted, averaged over the
+            rounds; empty unless they are progressive.
     """
 
     condition: Condition
@@ -125,6 +138,9 @@ class RunResult:
     models: list[int]
     payload_bytes: float
     cpu_seconds: float
+    loss: list[float] = field(default_factory=list)
+    rare_accuracy: list[float] = field(default_factory=list)
+    depths: list[float] = field(default_factory=list)
 
     def as_json(self) -> dict[str, Any]:
         """Return the results for a file, with only those settings that differ from the default."""
@@ -152,9 +168,8 @@ def run(condition: Condition, seed: int) -> RunResult:
     began = time.process_time()
     task = _task(condition, seed)
     model = task.build(seed)
-    layout = replace(
-        task.layout(model, condition.chunks, _aggregator(condition)),
-        compression=_compression(condition),
+    layout = _config(condition).with_stages(
+        task.layout(model, condition.chunks, _aggregator(condition))
     )
     start = task.start(model)
     peers = [PeerId(f"peer-{index}") for index in range(condition.peers)]
@@ -169,7 +184,7 @@ def run(condition: Condition, seed: int) -> RunResult:
             condition.peers,
             order=condition.order,
             seed=seed,
-            seconds=TRAINING * (condition.slower if index < lagging else 1.0),
+            seconds=condition.training * (condition.slower if index < lagging else 1.0),
             distort=flipped if index < lying else None,
             proximal=condition.proximal,
         )
@@ -177,17 +192,40 @@ def run(condition: Condition, seed: int) -> RunResult:
     }
     watch = ModelEvaluator(task, task.build(seed))
     churn = ChurnInjector(condition.killed, random.Random(seed))
+    rates = dict(zip(peers, _links(condition, layout), strict=True))
+    uneven = ChangingLinks(rates, random.Random(seed))
+    links = uneven if condition.links else SharedLinks(rates)
+
+    def published(peer: PeerId, round: int) -> None:
+        churn(peer, round)
+        if condition.changing:
+            uneven.redraw(peer)
+
     federation = churn.federation = LearningRun(
-        lambda closed, missed: _world(condition, layout, start, peers, seed, closed, missed),
+        lambda closed, missed: _world(condition, layout, start, links, seed, closed, missed),
         learners,
         start,
         told=watch,
-        published=churn,
+        published=published,
+        uplinks={peer: round(rates[peer].up) for peer in peers if condition.links},
     )
     federation.run()
     payload = fmean(node.payload_bytes for node in federation.world.nodes.values())
     honest = [outcome for outcome in federation.outcomes if outcome.peer in peers[lying:]]
-    return watch.row(condition, seed, honest, payload, time.process_time() - began)
+    row = watch.row(condition, seed, honest, payload, time.process_time() - began)
+    return replace(row, depths=_depths(federation.world, peers))
+
+
+def _depths(world: SimulatedNetwork, peers: list[PeerId]) -> list[float]:
+    """Return ``RunResult.depths`` from the reports of the last peer."""
+    if not world.layout.compression.is_layered:
+        return []
+    closes = world.nodes[peers[-1]].closed.values()
+    counted = dict.fromkeys(peers, 0.0)
+    for close in closes:
+        for report in owner_reports(close, world.layout, set(), ()):
+            counted[report.owner] += report.depth * report.chunks / report.total / len(closes)
+    return list(counted.values())
 
 
 def _task(condition: Condition, seed: int) -> LearningTask:
@@ -206,11 +244,11 @@ class ModelEvaluator:
     def __init__(self, task: LearningTask, model: Any) -> None:
         self._task = task
         self._model = model
-        self._known: dict[bytes, float] = {}
+        self._known: dict[bytes, Score] = {}
 
     def __call__(self, outcome: Outcome, arrays: Arrays) -> None:
         if outcome.model_hash not in self._known:
-            self._known[outcome.model_hash] = self._task.accuracy(self._model, arrays)
+            self._known[outcome.model_hash] = self._task.score(self._model, arrays)
 
     def row(
         self,
@@ -225,10 +263,12 @@ class ModelEvaluator:
             [outcome for outcome in outcomes if outcome.round == number]
             for number in range(1, condition.rounds + 1)
         ]
+        scores = [[self._known[o.model_hash] for o in each] for each in rounds]
+        rare = [fmean(score.rare_accuracy for score in each) for each in scores]
         return RunResult(
             condition=condition,
             seed=seed,
-            accuracy=[fmean(self._known[o.model_hash] for o in each) for each in rounds],
+            accuracy=[fmean(score.accuracy for score in each) for each in scores],
             seconds=[sorted(o.at for o in each)[len(each) // 2] for each in rounds],
             completeness=[
                 fmean([o.completeness for o in each if not o.taken_over] or [0.0])
@@ -237,6 +277,8 @@ class ModelEvaluator:
             models=[len({o.model_hash for o in each}) for each in rounds],
             payload_bytes=payload,
             cpu_seconds=cpu_seconds,
+            loss=[fmean(score.loss for score in each) for each in scores],
+            rare_accuracy=rare if condition.scheme == "rare" else [],
         )
 
 
@@ -267,31 +309,33 @@ class ChurnInjector:
                 world.at(world.now + DOWN, partial(federation.restart, peer))
 
 
+def _links(condition: Condition, layout: Layout) -> list[Link]:
+    model = without_controls(layout.spec)
+    if condition.links:
+        return LINKS[condition.links](condition.peers, model.nbytes)
+    plain = (condition.peers - 1) * model.nbytes  # the same links for all codecs and methods
+    rate = (condition.fraction if condition.fraction < 1.0 else ROOM) * plain / WINDOW
+    slow = round(condition.slow * condition.peers)
+    shares = (1.0 / condition.slower if index < slow else 1.0 for index in range(condition.peers))
+    return [Link(2.0 * rate * share, rate * share) for share in shares]
+
+
 def _world(
     condition: Condition,
     layout: Layout,
     start: Arrays,
-    peers: list[PeerId],
+    links: SharedLinks,
     seed: int,
     closed: Callable[[SimulatedNode, ev.CloseRound], object],
     missed: Callable[[SimulatedNode, int], object],
 ) -> SimulatedNetwork:
-    model = without_controls(layout.spec)
-    plain = (condition.peers - 1) * model.nbytes  # the same links for all codecs and methods
-    rate = (condition.fraction if condition.fraction < 1.0 else ROOM) * plain / WINDOW
-    slow = round(condition.slow * condition.peers)
-
-    def link(index: int) -> Link:
-        share = 1.0 / condition.slower if index < slow else 1.0
-        return Link(2.0 * rate * share, rate * share)
-
     policy = ExchangePolicy(
         picker=PickerPolicy(selection=condition.selection, weight_by_age=condition.ages)
     )
     return SimulatedNetwork(
         genesis=_genesis(condition, layout, start),
         layout=layout,
-        links=SharedLinks({peer: link(index) for index, peer in enumerate(peers)}),
+        links=links,
         policy=policy,
         seed=seed,
         on_closed=closed,
@@ -299,46 +343,47 @@ def _world(
     )
 
 
-def _compression(condition: Condition) -> Compression:
-    return Compression(condition.compression, condition.delta, condition.topk_share)
+def _config(condition: Condition) -> PeerConfig:
+    settings = {
+        "swarm.name": "learning",
+        "swarm.seed": 0,
+        "federate.mode": condition.mode,
+        "federate.total_round_num": condition.rounds,
+        "federate.client_num": condition.peers,
+        "federate.min_members": 2,
+        "federate.join_timeout": 60.0,
+        "federate.train_timeout": PATIENT * TRAINING,
+        "federate.quorum": 1.0 if condition.patient else 0.5,
+        "federate.max_staleness": 2,
+        "federate.max_num_samples": 1 << 20,
+        "federate.fragment_share": condition.fragment_share,
+        "federate.overlap": condition.overlap,
+        "federate.clip_norm": condition.clip_norm,
+        "federate.aggregator": condition.aggregator,
+        "federate.byzantine": _aggregation(condition).byzantine,
+        "federate.server_lr": condition.server_lr,
+        "federate.server_beta1": condition.server_beta1,
+        "bittorrent.timeout": WINDOW * (PATIENT if condition.patient else 1.0),
+        "bittorrent.min_completion_ratio": 0.0,
+        "bittorrent.fill": condition.fill,
+        "bittorrent.fill_decay": condition.fill_decay,
+        "bittorrent.fill_max_age": condition.fill_max_age,
+        "chunk.compression": condition.compression,
+        "chunk.delta": condition.delta,
+        "chunk.topk_share": condition.topk_share,
+        "chunk.progressive_share": condition.progressive_share,
+        "topology.type": condition.topology,
+        "topology.connections": 3,
+    }
+    return with_settings(PeerConfig(), settings)
 
 
 def _genesis(condition: Condition, layout: Layout, start: Arrays) -> Genesis:
-    terms = RoundTerms(
-        total=condition.rounds,
-        client_num=condition.peers,
-        min_members=2,
-        join_timeout=60.0,
-        train_timeout=PATIENT * TRAINING,
-        exchange_timeout=WINDOW * (PATIENT if condition.patient else 1.0),
-        quorum=1.0 if condition.patient else 0.5,
-        min_completion_ratio=0.0,
-        max_staleness=2,
-        fill_max_age=condition.fill_max_age,
-        max_num_samples=1 << 20,
-        fill=condition.fill,
-        fill_decay=condition.fill_decay,
-    )
-    agreed = Terms(
-        name="learning",
-        mode=condition.mode,
-        aggregator=condition.aggregator,
-        seed=0,
-        model=layout.spec.fingerprint(),
-        layout=layout.digest,
-        topology=TopologyTerms(condition.topology, 3, 2, (), ()),
-        rounds=terms,
-        compression=layout.compression.name,
-        aggregation=_aggregation(condition),
-        fragment_share=condition.fragment_share,
-        collect_share=PeerConfig().federate.collect_share if condition.mode == "reduce" else 0.0,
-        overlap=condition.overlap,
-        clip_norm=condition.clip_norm,
-    )
+    terms = _config(condition).terms(without_controls(layout.spec), layout)
     aggregator = _aggregator(condition)
     first = aggregator.first_state(layout.spec, start)
     initial = model_hash(aggregator.state_spec(layout.spec), first).hex()
-    return Genesis(terms=agreed, run_id="learning", creator="peer-0", initial_hash=initial)
+    return Genesis(terms=terms, run_id="learning", creator="peer-0", initial_hash=initial)
 
 
 def _aggregation(condition: Condition) -> AggregationTerms:

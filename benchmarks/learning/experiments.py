@@ -27,6 +27,7 @@ class Experiment:
         varied: fields in which the conditions differ, for the table.
         baseline: the condition that the others are compared with, if ``within`` is equal.
         within: fields that divide the conditions into groups.
+        is_detailed: whether the table also has the loss, the rare labels and the depths.
     """
 
     what: str
@@ -34,6 +35,7 @@ class Experiment:
     varied: Sequence[str]
     baseline: Condition
     within: Sequence[str] = ()
+    is_detailed: bool = False
 
 
 def importance() -> Experiment:
@@ -112,6 +114,20 @@ SETTINGS = (
     REAL_MODEL_SGD,
     replace(REAL_MODEL_SGD, aggregator="scaffold"),
 )
+
+REDUCED = Condition(rounds=15, mode="reduce", chunks=4, patient=True)
+"""Has few chunks: in a model this small, each adds 0.1 % of the bytes to an update's layers."""
+
+DEVICES = replace(REDUCED, peers=9, links="devices", training=0.0)
+CODINGS = (
+    DEVICES,
+    replace(DEVICES, compression="int8"),
+    *(replace(DEVICES, compression="progressive", progressive_share=s) for s in (0.0, 0.1, 0.01)),
+)
+RARE = replace(REDUCED, scheme="rare")  # everything arrives
+RARE_CASES = (RARE, replace(RARE, overlap=True), replace(RARE, peers=3), replace(RARE, peers=30))
+RARE_LAYERS = replace(RARE, compression="progressive", links="unequal")
+PRETRAINED = replace(REDUCED, task="digits", scheme="iid", peers=3, rounds=10, chunks=24)
 
 EXPERIMENTS = {
     "importance": importance(),
@@ -200,6 +216,37 @@ EXPERIMENTS = {
         ],
         varied=("aggregator", "server_lr", "server_beta1"),
         baseline=TEXT,
+    ),
+    "progressive": Experiment(
+        what="progressive updates on the links of nine devices, beside exact ones and int8",
+        conditions=[*CODINGS, *(replace(coding, task="text", rounds=20) for coding in CODINGS)],
+        varied=("task", "compression", "progressive_share"),
+        baseline=DEVICES,
+        within=("task", "rounds"),
+        is_detailed=True,
+    ),
+    "progressive-rare": Experiment(
+        what="progressive updates, if only the peers with the slowest links have the digits 7 to 9",
+        conditions=[
+            *RARE_CASES,
+            *(replace(RARE_LAYERS, peers=case.peers, overlap=case.overlap) for case in RARE_CASES),
+            replace(RARE_LAYERS, changing=True),
+            *(replace(RARE_LAYERS, chunks=9, order=order) for order in ("change", "random")),
+        ],
+        varied=("peers", "overlap", "compression", "changing", "chunks", "order"),
+        baseline=RARE,
+        within=("peers", "overlap"),
+        is_detailed=True,
+    ),
+    "progressive-pretrained": Experiment(
+        what="progressive updates of a pretrained ResNet-18",
+        conditions=[
+            PRETRAINED,
+            replace(PRETRAINED, compression="progressive", progressive_share=0.1),
+        ],
+        varied=("compression",),
+        baseline=PRETRAINED,
+        is_detailed=True,
     ),
     "settings": Experiment(
         what="every codec, fill and aggregator, for a ResNet-18 and a small Transformer",

@@ -14,6 +14,7 @@ from benchmarks.learning.experiments import Experiment
 from benchmarks.learning.tasks import TARGETS
 
 EARLY = 10  # round after which an early accuracy is reported
+LAST = 3  # rounds at the end whose scores are averaged, because single rounds scatter
 
 
 def rounds_to(accuracy: Sequence[float], target: float) -> float:
@@ -62,6 +63,8 @@ def summary(rows: Sequence[RunResult], experiment: Experiment) -> list[dict[str,
             "bytes": fmean(row.payload_bytes for row in mine),
             "models_final": fmean(row.models[-1] for row in mine),
         }
+        if experiment.is_detailed:
+            line |= _details(mine, base)
         if base:
             others = fmean(rounds_to(row.accuracy, target) for row in base)
             line["speed_up"] = others / reached
@@ -75,8 +78,26 @@ def summary(rows: Sequence[RunResult], experiment: Experiment) -> list[dict[str,
     return lines
 
 
+def _details(rows: Sequence[RunResult], base: Sequence[RunResult]) -> dict[str, float]:
+    """Return the scores of the last rounds, the depths, and the rounds to the baseline's accuracy.
+
+    That accuracy is the one after two thirds of the rounds with the same seed, so that a slower run
+    can still reach it.
+    """
+    targets = {row.seed: row.accuracy[(2 * len(row.accuracy) - 1) // 3] for row in base}
+    reached = [rounds_to(row.accuracy, targets.get(row.seed, math.inf)) for row in rows]
+    return {
+        "accuracy_last": fmean(fmean(row.accuracy[-LAST:]) for row in rows),
+        "loss_last": fmean(fmean(row.loss[-LAST:] or [math.nan]) for row in rows),
+        "rare_last": fmean(fmean(row.rare_accuracy[-LAST:] or [math.nan]) for row in rows),
+        "depth_least": fmean(min(row.depths, default=1.0) for row in rows),
+        "depth_most": fmean(max(row.depths, default=1.0) for row in rows),
+        "rounds_to_baseline": fmean(reached),
+    }
+
+
 def _finite(value: object) -> object:
-    """Replace infinity, which JSON does not have, by None."""
+    """Replace infinity and NaN, which JSON does not have, by None."""
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 

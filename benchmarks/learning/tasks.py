@@ -7,7 +7,7 @@ import pydoc_data.topics
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -31,6 +31,8 @@ CONTEXT = 32  # characters that the Transformer sees
 WIDTH = 32
 HEADS = 4
 BLOCKS = 2
+FIRST_RARE = 7  # with the scheme ``rare``, few peers have the digits from this one on
+RARE_OWNERS = 0.3  # their share of the peers
 
 
 class Optimizer(Protocol):
@@ -50,6 +52,19 @@ class Samples:
 
     def __len__(self) -> int:
         return len(self.x)
+
+
+class Score(NamedTuple):
+    """How good a model is on the test set.
+
+    Attributes:
+        accuracy: the share of correct answers.
+        rare_accuracy: the same for the labels from ``FIRST_RARE`` on.
+    """
+
+    accuracy: float
+    loss: float
+    rare_accuracy: float
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -82,14 +97,16 @@ class LearningTask:
         """Return the model's current weights."""
         return snapshot(model, describe(model))
 
-    def accuracy(self, model: nn.Module, arrays: Arrays) -> float:
-        """Return the share of correct answers on the test set with these weights."""
+    def score(self, model: nn.Module, arrays: Arrays) -> Score:
+        """Evaluate these weights on the test set."""
         load_arrays(model, describe(model), arrays)
         model.eval()
         with torch.no_grad():
-            right = (model(self.test.x).argmax(dim=-1) == self.test.y).double()
+            output = model(self.test.x)
         model.train()
-        return float(right.mean())
+        right = (output.argmax(dim=-1) == self.test.y).double()
+        rare = right[self.test.y >= FIRST_RARE]
+        return Score(float(right.mean()), float(self.loss(output, self.test.y)), float(rare.mean()))
 
 
 def mnist(
@@ -98,12 +115,16 @@ def mnist(
     """Digits, learned by a CNN with 19,258 weights.
 
     Args:
-        scheme: see ``learning.partition``; with dirichlet(0.3) most peers have few labels.
+        scheme: see ``learning.partition``; with dirichlet(0.3) most peers have few labels. Or
+            ``rare``: see ``rare_partition``.
     """
     train, test = load_dataset("mnist")
     rng = np.random.default_rng(seed)
     chosen = train.subset(rng.choice(len(train), samples, replace=False))
-    parts = partition(scheme, chosen.y, peers, rng)
+    is_rare = scheme == "rare"
+    parts = (
+        rare_partition(chosen.y, peers, rng) if is_rare else partition(scheme, chosen.y, peers, rng)
+    )
     held_out = test.subset(np.arange(tested))
     return LearningTask(
         name="mnist",
@@ -115,6 +136,14 @@ def mnist(
         batch_size=32,
         optimizer=lambda parameters: SGD(parameters, lr=0.1, momentum=0.5),
     )
+
+
+def rare_partition(labels: np.ndarray, peers: int, rng: np.random.Generator) -> list[np.ndarray]:
+    """Return each peer's samples: the first peers have the rare labels, the others all the rest."""
+    owners = max(1, round(RARE_OWNERS * peers))
+    rare, usual = np.flatnonzero(labels >= FIRST_RARE), np.flatnonzero(labels < FIRST_RARE)
+    others = partition("dirichlet(0.3)", labels[usual], peers - owners, rng)
+    return [*np.array_split(rng.permutation(rare), owners), *(usual[part] for part in others)]
 
 
 def digits(peers: int, seed: int, scheme: str, samples: int = 192) -> LearningTask:

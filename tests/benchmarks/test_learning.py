@@ -19,6 +19,7 @@ from benchmarks.learning.tables import rounds_to, summary, table
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.learning.datasets import DATA_VARIABLE
 
+RESULTS = Path(__file__).parents[2] / "docs" / "results"
 SMALL = Condition(task="text", scheme="own", peers=3, rounds=2)
 
 
@@ -65,6 +66,8 @@ def test_a_run_can_be_repeated_exactly(plain: RunResult) -> None:
         {"lagging": 0.34},
         {"slow": 0.34, "patient": True},
         {"overlap": True},
+        {"links": "devices"},
+        {"training": 1.0},
         {"plain_lr": 0.05},
         {"epochs": 2},
         {"proximal": 1.0},
@@ -90,6 +93,42 @@ def test_scaffold_sends_control_variates_and_changes_the_result() -> None:
     assert 1.9 < corrected.payload_bytes / averaged.payload_bytes < 2.1
     assert corrected.accuracy[0] == averaged.accuracy[0]  # control variates start at zero
     assert corrected.accuracy != averaged.accuracy
+
+
+def test_slow_links_and_a_share_decide_how_deep_updates_count() -> None:
+    layered = replace(SMALL, mode="reduce", chunks=2, compression="progressive", patient=True)
+    unequal = replace(layered, peers=5, links="unequal")
+    steady, changing = run(unequal, 0), run(replace(unequal, changing=True), 0)
+    assert steady.depths[0] < 0.01
+    assert steady.depths[-1] == pytest.approx(0.095, abs=0.005)
+    assert steady.loss[1] < steady.loss[0]
+    assert changing.seconds != steady.seconds
+    asked = run(replace(layered, progressive_share=0.01), 0)
+    assert asked.depths == pytest.approx([0.012] * 3, abs=0.002)
+
+
+def test_only_the_first_peers_have_the_rare_labels() -> None:
+    labels = np.arange(2000) % 10
+    parts = tasks.rare_partition(labels, 10, np.random.default_rng(0))
+    assert [set(labels[part]) for part in parts[:3]] == [{7, 8, 9}] * 3
+    assert max(labels[np.concatenate(parts[3:])]) == 6
+    assert sorted(np.concatenate(parts)) == list(range(2000))
+
+
+@pytest.mark.parametrize("path", sorted(RESULTS.glob("*.jsonl")), ids=lambda path: path.stem)
+def test_the_published_runs_belong_to_their_experiments(path: Path) -> None:
+    experiment = EXPERIMENTS[path.stem]
+    assert summary(list(learning._known(path, experiment, 3)), experiment)
+
+
+def test_a_detailed_table_has_the_rounds_until_the_accuracy_of_the_baseline() -> None:
+    other = replace(SMALL, compression="progressive")
+    experiment = Experiment("?", [SMALL, other], ("compression",), SMALL, is_detailed=True)
+    slower = replace(row(other, [0.1, 0.3, 0.5]), loss=[3.0, 2.0, 1.0], depths=[0.01, 0.1])
+    exact, layered = summary([row(SMALL, [0.2, 0.4, 0.6]), slower], experiment)
+    assert (exact["rounds_to_baseline"], layered["rounds_to_baseline"]) == pytest.approx((2, 2.5))
+    assert (exact["loss_last"], layered["loss_last"]) == (None, 2.0)
+    assert (exact["depth_least"], layered["depth_least"]) == (1.0, 0.01)
 
 
 def test_scaffold_needs_plain_sgd() -> None:
