@@ -86,6 +86,8 @@ def estimate_exchange(
     """
     run_dir = Path(config.storage.run_dir) if config.storage.run_dir else None
     update = _update_bytes(config, model_megabytes) if model_megabytes else _logged_update(run_dir)
+    if not model_megabytes and _layout(config, EXAMPLE_MEGABYTES).num_layers:
+        update = 0  # the logs have the size of all that was offered
     rate = link_megabits * 1e6 / 8 if link_megabits else _logged_rate(run_dir)
     if not (update and rate):
         if model_megabytes or link_megabits:

@@ -228,7 +228,7 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
         for chunk, verified in blocks.items():
             if verified.complete:
                 held.add(chunk)
-        lost = recorded.difference(held)
+        lost = set(map(manifest.chunk_of, recorded.difference(held)))
         if lost:
             detail = (
                 f"chunks {', '.join(map(str, sorted(lost)))} of {manifest.owner}'s update of round "

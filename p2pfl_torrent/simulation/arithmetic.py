@@ -7,6 +7,7 @@ read with its own decoder, and the result is compared with what the peer has tra
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Set
 from dataclasses import dataclass
 from itertools import pairwise
@@ -196,13 +197,27 @@ class Arithmetic:
             return  # it has lost its disk
         counted = self._counted.get((last.round, manifest.header.base_hash))
         for chunk in self._chunks:
-            least = 0 if counted is None else counted[chunk].get(update, 0)
-            most = least if counted is not None and update in self._receipts else EXACT_DEPTH
+            here = {} if counted is None else counted[chunk]
+            least = here.get(update, 0) if here else self._confirmed_depth(update, chunk)
+            most = least if here and update in self._receipts else EXACT_DEPTH
             meant, found = last.values[chunk], np.zeros(1) if added is None else added[chunk]
-            prefixes = {**last.prefixes[chunk], EXACT_DEPTH: meant}
+            uncounted = (meant + last.base[chunk]) / 2  # half of the change stays
+            prefixes = {**last.prefixes[chunk], 0: uncounted, EXACT_DEPTH: meant}
             rests = (meant - values for d, values in prefixes.items() if least <= d <= most)
             if all(_differ(found, rest, EXACT) for rest in rests):
                 raise WrongValues(f"a peer lost its change of chunk {chunk}, or sends it twice")
+
+    def _confirmed_depth(self, update: UpdateId, chunk: int) -> int:
+        """Return the least depth of an update in a chunk's confirmed averages; 0 without any."""
+        round, level = self._sent[update].round, Level.GROUP
+        if self._plan.terms.topology.groups > 1:
+            level = Level.TOTAL
+        signed: defaultdict[bytes, list[Manifest]] = defaultdict(list)
+        for each in self._averages.values():
+            if (each.round, each.level) == (round, level) and chunk in each.sources:
+                signed[each.entries[chunk].blocks].append(each)
+        confirmed = (each[0].update for each in signed.values() if len(each) > 1)
+        return min((self._updates_in(each, chunk).get(update, 0) for each in confirmed), default=0)
 
     def _check_sent(self, error: Vector, meant: Vector, weights: StoredWeights, round: int) -> None:
         compression, privacy = self._layout.compression, self._plan.terms.privacy
@@ -387,24 +402,30 @@ class Arithmetic:
         update = self._own.get((peer, report.round))
         counted = self._counted.get((report.round, state_hash))
         is_common = report.next_round > self._plan.terms.rounds.total
+        needs_base = self._layout.compression.needs_base
         if update is not None and report.owners:
             self._receipts.add(update)
         for chunk in self._chunks:
             added = weights[chunk] - common[chunk]
             has_counted = counted is not None and update in counted[chunk]
-            if update is None or has_counted or not self._may_carry(chunk):
+            # Other members may have an average that has not arrived, and add changes to it.
+            is_unsure = needs_base and not is_common and not (counted and counted[chunk])
+            if is_unsure and update is not None:
+                has_counted = self._confirmed_depth(update, chunk) > 0
+            if update is None or has_counted or not self._may_carry(chunk, is_last=is_common):
                 if added.any():
                     raise WrongValues(f"a peer kept a change of chunk {chunk} that it must not")
-            elif added.any() or not ((report.late and not report.owners) or is_common):
+            elif added.any() or not ((report.late and not report.owners) or is_common or is_unsure):
                 sent = self._sent[update]
-                if _differ(added, sent.values[chunk] - sent.base[chunk], EXACT):
+                values = sent.at(chunk, max(sent.prefixes[chunk]) if sent.prefixes else EXACT_DEPTH)
+                if _differ(added, values - sent.base[chunk], EXACT):
                     raise WrongValues(f"a peer lost its change of chunk {chunk}")
 
-    def _may_carry(self, chunk: int) -> bool:
+    def _may_carry(self, chunk: int, *, is_last: bool) -> bool:
         terms, first = self._plan.terms, self._layout.chunks[chunk].slices[0]
         is_hidden = terms.privacy is not None or terms.secure_sums is not None
         is_control = first.tensor >= len(self._plan.model.tensors)
-        has_remainder = self._layout.compression.is_layered
+        has_remainder = self._layout.compression.is_layered and not is_last
         return terms.mode == "reduce" and not (is_hidden or is_control or has_remainder)
 
 

@@ -39,9 +39,9 @@ class Learner:
         return 1.0
 
 
-def federation(uplinks, settings, rounds=2, learning_rounds=99):
+def unstarted(links, settings, rounds, learning_rounds):
     usual = {
-        "federate.client_num": len(uplinks),
+        "federate.client_num": len(links),
         "federate.total_round_num": rounds,
         "chunk.num_chunks": 8,
         "topology.type": "full",
@@ -49,14 +49,19 @@ def federation(uplinks, settings, rounds=2, learning_rounds=99):
     config = configure({**usual, **settings})
     layout = config.plan_layout(MODEL)
     genesis = Genesis(config.terms(MODEL, layout), "run", "0", model_hash(MODEL, START).hex())
-    links = SharedLinks({str(k): Link(up, max(4 * up, SLOW)) for k, up in enumerate(uplinks)})
-    result = LearningRun(
+    shared = SharedLinks({str(k): link for k, link in enumerate(links)})
+    return LearningRun(
         lambda closed, missed: SimulatedNetwork(
-            genesis=genesis, layout=layout, links=links, seed=0, on_closed=closed, on_missed=missed
+            genesis=genesis, layout=layout, links=shared, seed=0, on_closed=closed, on_missed=missed
         ),
-        {str(k): Learner(k, learning_rounds) for k in range(len(uplinks))},
+        {str(k): Learner(k, learning_rounds) for k in range(len(links))},
         START,
     )
+
+
+def federation(uplinks, settings, rounds=2, learning_rounds=99):
+    links = [Link(up, max(4 * up, SLOW)) for up in uplinks]
+    result = unstarted(links, settings, rounds, learning_rounds)
     result.run()
     assert len({(outcome.round, outcome.model_hash) for outcome in result.outcomes}) == rounds
     return result
@@ -180,3 +185,22 @@ def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once()
     from_owner = [(e.chunk, e.size) for e in received if e.source == e.owner == "4"]
     assert len(from_owner) == len(set(from_owner)) > 0
     assert any(e.owner == "4" != e.source for e in received)
+
+
+def test_an_owner_that_lacks_averages_at_the_deadline_does_not_send_its_change_again():
+    settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": 0.1, "bittorrent.timeout": 30.0}
+    run = unstarted([Link(FAST, FAST)] * 3 + [Link(FAST, 1500)], settings, 2, learning_rounds=1)
+
+    run.run()
+
+    assert run.world.nodes["3"].closed[1].closed_by == "deadline"
+    change = run.learners["3"].change
+    assert 4 * np.vdot(run.models["0"]["w"], change) / np.vdot(change, change) < 1.1
+
+
+def test_a_restarted_delegate_knows_that_its_copy_has_counted():
+    changes = PROGRESSIVE | {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
+
+    case = Case("poison", 5, 4, 150, mode="reduce", group_size=3, changes=changes)
+
+    assert run(case).violation == ""

@@ -110,7 +110,7 @@ class AggregationPlan:
             read: returns a chunk's file.
             start: the weights at the start of the round.
             write_slice: called once for each slice of the model, in exchange order. It also gets
-                the slices of moments and remainders (``server_optimizers.state_spec``), which
+                the slices of moments and rounding errors (``server_optimizers.state_spec``), which
                 ``start`` must hold too; chunks that are not merged keep theirs.
             bases: returns the model that an update was trained from. That of a compressed or
                 recycled update must be known.

@@ -32,10 +32,10 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, TensorSlice, slice_of
 from p2pfl_torrent.core.model.compression import Compression
-from p2pfl_torrent.core.model.remainders import (
-    REMAINDER_SUFFIX,
-    remainders_of,
-    round_with_remainder,
+from p2pfl_torrent.core.model.rounding_errors import (
+    ROUNDING_SUFFIX,
+    round_with_error,
+    rounding_errors_of,
 )
 from p2pfl_torrent.core.model.tensors import (
     NUMPY_DTYPES,
@@ -47,7 +47,7 @@ from p2pfl_torrent.core.model.tensors import (
 from p2pfl_torrent.core.model.tiles import TILE, as_floats, is_mean_of, write_rounded
 
 MOMENT_SUFFIXES = (":m", ":v")  # follow a tensor's name in the names of its moments
-STATE_SUFFIXES = (*MOMENT_SUFFIXES, REMAINDER_SUFFIX)
+STATE_SUFFIXES = (*MOMENT_SUFFIXES, ROUNDING_SUFFIX)
 LARGEST = 2.0**128 - 2.0**120  # of bfloat16; also used for float32, which reaches slightly further
 Vector = npt.NDArray[np.float64]
 Kind = Literal["fedadam", "fedyogi", "fedadagrad", "nesterov"]
@@ -142,21 +142,21 @@ class Step:
         """Return the new weights of a slice, and what the state has beside them."""
         values, beside = mean, self._beside(part)
         dtype, optimizer = self._layout.spec.tensors[part.tensor].dtype, self._optimizer
-        remainder = beside.get(REMAINDER_SUFFIX)
+        error = beside.get(ROUNDING_SUFFIX)
         if beside and optimizer is not None:
             before = self._layout.rows(self._start, part)
             if is_mean_of(before, mean) and self._is_unchanged(part.tensor):
                 return before, beside
-            values = np.empty_like(before if remainder is None else remainder)
+            values = np.empty_like(before if error is None else error)
             moments = [beside[suffix] for suffix in optimizer.suffixes]
             stepped = step_slice(optimizer, dtype, before, mean, moments, values)
             beside.update(zip(optimizer.suffixes, stepped, strict=True))
-        if remainder is not None:
-            values, beside[REMAINDER_SUFFIX] = round_with_remainder(dtype, values, remainder)
+        if error is not None:
+            values, beside[ROUNDING_SUFFIX] = round_with_error(dtype, values, error)
         return values, beside
 
     def _beside(self, part: TensorSlice) -> dict[str, Array]:
-        """Return a slice's moments and remainder at the start of the round, by their suffix."""
+        """Return a slice's moments and rounding error at the round's start, by their suffix."""
         tensors = self._layout.spec.tensors
         name = tensors[part.tensor].name
         return {
@@ -175,11 +175,11 @@ class Step:
 
 
 def state_spec(layout: Layout, optimizer: ServerOptimizer | None) -> ModelSpec:
-    """Return the tensors that a round starts from: those of an update, moments and remainders."""
+    """Return the tensors of a round's start: those of an update, moments and rounding errors."""
     spec = layout.spec if optimizer is None else with_moments(layout.spec, optimizer)
     if not layout.compression.keeps_rounding:
         return spec
-    return msgspec.structs.replace(spec, tensors=(*spec.tensors, *remainders_of(layout.spec)))
+    return msgspec.structs.replace(spec, tensors=(*spec.tensors, *rounding_errors_of(layout.spec)))
 
 
 def first_state(state: ModelSpec, weights: Arrays) -> dict[str, Array]:

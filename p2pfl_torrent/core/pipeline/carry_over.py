@@ -14,14 +14,14 @@ from functools import partial
 
 import numpy as np
 
-from p2pfl_torrent.core.errors import DiskFullError
+from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, restore_frozen
 from p2pfl_torrent.core.model.chunking import slice_of, write_tensors
 from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.control_variates import controls_spec
 from p2pfl_torrent.core.model.delayed_average import add_progress
 from p2pfl_torrent.core.model.tensors import Array, Arrays
-from p2pfl_torrent.core.pipeline.context import Context
+from p2pfl_torrent.core.pipeline.context import Context, join_layers
 from p2pfl_torrent.core.pipeline.layered_updates import LayeredUpdates
 from p2pfl_torrent.core.reduce.receipts import confirmed_chunks, counted_depths
 from p2pfl_torrent.core.rounds.exchange_events import CloseRound
@@ -53,7 +53,13 @@ class OwnControls:
 
 
 async def carry_over(
-    context: Context, round: int, start: Arrays, aggregate: Arrays, close: CloseRound | None
+    context: Context,
+    round: int,
+    start: Arrays,
+    aggregate: Arrays,
+    close: CloseRound | None,
+    *,
+    is_last: bool = False,
 ) -> dict[str, Array] | None:
     """Return the aggregate plus this peer's change of the chunks in which it has not counted.
 
@@ -62,21 +68,27 @@ async def carry_over(
     Args:
         start: the weights that the round started from.
         close: None if the round was not closed by this process.
+        is_last: whether no update follows, in which the change could count.
 
     Returns:
-        None if there is no such change.
+        None if there is no such change, or if it went into the remainder.
     """
-    own = context.registry.find(context.local, round)
-    if not context.plan.carries_over or own is None or not own.held.complete:
+    plan, own = context.plan, context.registry.find(context.local, round)
+    if not plan.shares_averages or own is None or not own.held.complete:
         return None
     counted = counted_chunks(context, round, close)
-    if own.manifest.num_layers:
+    if close is not None and plan.layout.compression.needs_base and not is_last:
+        # Other members may have an average that has not arrived here. A lead adds the next
+        # change to theirs.
+        elsewhere = counted_chunks(context, round, None)
+        counted |= {k: depth for k, depth in elsewhere.items() if k not in (close.averages or ())}
+    if own.manifest.num_layers and not is_last:
         settle = partial(LayeredUpdates(context).settle, own.manifest, counted, start)
-        with suppress(DiskFullError):  # the remainder is then lost, and the run goes on
+        with suppress(P2PFLError):  # on a full or damaged disk, only the remainder is lost
             await context.storage.compute(settle, shield=True)
         return None
-    missed = set(range(len(own.held))).difference(counted)
-    if not missed:
+    missed = set(range(len(plan.layout.chunks))).difference(counted)
+    if not missed or not plan.carries_over:
         return None
     add = partial(_add_missed, context, own.manifest.update, missed, start, aggregate)
     return await context.storage.compute(add, shield=True)
@@ -102,10 +114,11 @@ def counted_chunks(context: Context, round: int, close: CloseRound | None) -> di
 def _add_missed(
     context: Context, update: UpdateId, chunks: Collection[int], start: Arrays, aggregate: Arrays
 ) -> dict[str, Array]:
-    layout = context.plan.layout
+    layout, manifest = context.plan.layout, context.registry[update].manifest
     weights = dict(aggregate)
     for index in chunks:
-        file = context.storage.read(update, index)
+        files = manifest.files(index, manifest.offered_depths(index)[-1])
+        file = join_layers([context.storage.read(update, each) for each in files])
         sent = [np.array(values) for values in decode_chunk_file(layout, index, file, start)]
         restore_frozen(layout, index, sent, start)
         for part, values in zip(layout.chunks[index].slices, sent, strict=True):

@@ -9,11 +9,9 @@ what only slow peers know would never be learned.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 
 import numpy as np
 
-from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import (
     UnsentWriter,
     base_slices,
@@ -29,13 +27,20 @@ from p2pfl_torrent.core.pipeline.unsent import Unsent
 from p2pfl_torrent.core.rounds.depths import Offer
 from p2pfl_torrent.core.transfer.manifest import Manifest
 
+UNCOUNTED_SHARE = 0.5
+"""Of a chunk that has not counted at all, the share that stays in the remainder.
+
+A peer that is late again and again trains from the common model each time. It would otherwise send
+the sum of many similar changes.
+"""
+
 
 class LayeredUpdates:
     """Codes this peer's updates, and keeps what has not counted of them.
 
-    Each round r has two steps on disk: 2r with all that was coded, before the update is published,
-    and 2r + 1 with the remainder. If the second is missing, as after a crash, there is no
-    remainder: it is better to lose a change than to count it twice.
+    Where leads decide what counts, all that was coded is stored before the update is published,
+    and the remainder when the round is over. If only the first is there, as after a crash, the
+    remainder is 0: it is better to lose a change than to count it twice.
     """
 
     def __init__(self, context: Context) -> None:
@@ -52,10 +57,9 @@ class LayeredUpdates:
             CompressionError: a change is too large.
         """
         layout, count = self._layout, len(self._layout.chunks)
-        last = self._kept.last_before(2 * round)
-        remainder = self._kept.load_before(2 * round) if last is not None and last % 2 else None
-        layers = []
-        with self._kept.draft(2 * round + (not layout.num_layers)) as keep:
+        remainder, layers = self._remainder_before(round), []
+        step = _coded_step(round) if layout.num_layers else _remainder_step(round)
+        with self._kept.draft(step) as keep:
             for chunk in range(count):
                 slices, bases = layout.slices(arrays, chunk), base_slices(layout, chunk, start)
                 changes = find_changes(layout, chunk, slices, bases)
@@ -76,26 +80,46 @@ class LayeredUpdates:
 
         return make_file
 
+    def _remainder_before(self, round: int) -> Arrays | None:
+        last = self._kept.last_before(_coded_step(round))
+        if last is None or last != _remainder_step(last // 2):
+            return None
+        return self._kept.load_before(_coded_step(round))
+
     def settle(self, update: Manifest, depths: Mapping[int, int], start: Arrays) -> None:
         """Store the remainder of an update whose layers are files, once. It takes long.
 
         Args:
-            depths: of the chunks that have counted.
+            depths: of the chunks that have counted. One that the update lacks counts as exact.
             start: the weights that it was trained from.
+
+        Raises:
+            P2PFLError: the disk is full, or a file is damaged.
         """
-        layout, step = self._layout, 2 * update.round
+        layout, round = self._layout, update.round
+        depths = {k: d if d in update.offered_depths(k) else EXACT for k, d in depths.items()}
         is_exact = all(depths.get(chunk.index) == EXACT for chunk in layout.chunks)
-        if is_exact or self._kept.last_before(step + 2) != step:
+        if is_exact or self._kept.last_before(_coded_step(round + 1)) != _coded_step(round):
             return
-        if (coded := self._kept.load_before(step + 1)) is None:
+        if (coded := self._kept.load_before(_remainder_step(round))) is None:
             return
-        with suppress(RemoteProtocolError), self._kept.draft(step + 1) as keep:  # a damaged file
+        with self._kept.draft(_remainder_step(round)) as keep:
             for chunk in range(len(layout.chunks)):
                 depth = depths.get(chunk, 0)
                 indices = update.files(chunk, depth) if depth not in (0, EXACT) else ()
                 file = join_layers([self._storage.read(update.update, k) for k in indices])
                 changes = _rows_of(layout, chunk, coded)
                 _keep(layout, chunk, _rest(layout, chunk, changes, start, depth, file), keep)
+
+
+def _coded_step(round: int) -> int:
+    """Return the number under which all that a round's update has coded is stored."""
+    return 2 * round
+
+
+def _remainder_step(round: int) -> int:
+    """Return the number under which the remainder after a round is stored."""
+    return 2 * round + 1
 
 
 def _positions(layout: Layout, chunk: int) -> list[int]:
@@ -127,8 +151,10 @@ def _rest(
     layout: Layout, chunk: int, coded: Changes, start: Arrays, depth: int, file: File
 ) -> Changes:
     """Return what readers do not get of coded changes, also because their dtype rounds it away."""
-    if depth in (0, EXACT):
-        return {} if depth == EXACT else coded
+    if depth == EXACT:
+        return {}
+    if not depth:
+        return {k: change * UNCOUNTED_SHARE for k, change in coded.items() if change is not None}
     bases = base_slices(layout, chunk, start)
     counted = find_changes(layout, chunk, decode_chunk_file(layout, chunk, file, start), bases)
     return {

@@ -52,12 +52,11 @@ class Plan:
 
     @property
     def carries_over(self) -> bool:
-        """Whether an owner keeps a change that has not counted, usually in its model.
+        """Whether a change that has not counted stays in its owner's model.
 
-        A hidden one does not: it would add mostly noise, or go into two sums. With layers it goes
-        into the remainder instead, also with noise, of which it is only a function.
+        A hidden one does not: it would add mostly noise, or go into two sums.
         """
-        return self.shares_averages and (not self.hides_updates or self.layout.num_layers > 0)
+        return self.shares_averages and not self.hides_updates
 
     @property
     def averages_need_start(self) -> bool:

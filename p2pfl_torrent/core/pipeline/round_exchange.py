@@ -248,8 +248,11 @@ class RoundExchange:
         """Return a round's result, with what this peer learned in chunks that were not counted."""
         aggregate, carried = self.start_weights(), None
         has_average = report.untouched < len(self._plan.layout.chunks)
-        if self.round <= self.life.total or not has_average:  # the final average stays common
-            carried = await carry_over(self.context, report.round, start, aggregate, close)
+        is_last = self.round > self.life.total
+        if not is_last or not has_average:  # the final average stays common
+            carried = await carry_over(
+                self.context, report.round, start, aggregate, close, is_last=is_last
+            )
         if carried is None:
             return ExchangeResult(aggregate, report, self.own_controls())
         return ExchangeResult(

@@ -74,7 +74,7 @@ class LayerCollector:
         return state.has_passed(max(self._began[update] for update in slow) + seconds, now)
 
     def _exact_until(self, updates: Collection[UpdateId], spare: float) -> float:
-        """Until when to fetch exact files. Not at all if a tenth of them took half of the time."""
+        """Until when to fetch exact files. They are tried only if the layers came quickly."""
         if self._asked_depth is not None:
             return math.inf
         is_fast = max(map(self._seconds, updates)) <= spare / 2

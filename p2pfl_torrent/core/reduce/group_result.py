@@ -28,9 +28,12 @@ class GroupResult(RoundResult):
 
     def _own_copy(self, total: Average, chunk: int) -> Manifest | None:
         """The manifest by which the average of this peer's group is in a total, if it is."""
-        for copy in total.sources:
-            if self._totals.contributor_of(copy, chunk) == self._own_group:
-                return self._totals.registry[copy].manifest
+        groups = self._totals.committees.groups
+        for known in filter(None, map(self._totals.registry.get, total.sources)):
+            # Its signer need not be known as a delegate, for instance after a restart.
+            copy = known.manifest
+            if groups.group_of(copy.owner) == self._own_group and chunk in copy.weights:
+                return copy
         return None
 
     def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:

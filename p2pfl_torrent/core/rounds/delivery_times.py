@@ -13,6 +13,7 @@ from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 INTERVAL = 0.05  # seconds between two looks at all updates, at least
 LATENCY = 0.5  # seconds for manifests and announcements, which do not grow with the depth
 MAX_LATENCY = 2.0  # the same at most; an update that takes no longer is not held up by its size
+MIN_SECONDS = 0.05  # of a delivery; a tiny update does not show that a large one would be quick
 WINDOW_SHARE = 0.5  # of the exchange timeout, in which an update should be everywhere
 
 
@@ -65,7 +66,7 @@ class DeliveryTimes:
         """Return the time since an owner's update began, scaled to the size of an exact one."""
         known, began = self._underway[owner]
         share = known.manifest.header.payload_bytes / self._exact_bytes
-        return max(0.0, now - began - latency) / share
+        return max(MIN_SECONDS, now - began - latency) / share
 
     def _end(self, owner: PeerId, now: float) -> None:
         self._seconds[owner] = self._exact_seconds(owner, now, LATENCY)

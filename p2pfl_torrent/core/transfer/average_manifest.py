@@ -15,7 +15,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, ROW_BITS
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, MIN_AVERAGE_DEPTH
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import (
@@ -207,18 +207,19 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
         entries[row.chunk] = ChunkEntry(chunk.slices, size, 0, row.blocks)
         counted = Bitfield.from_bytes(row.counted, len(table.updates))
         sources[row.chunk] = tuple(UpdateId(table.updates[place]) for place in counted)
-        depths[row.chunk] = _depths(layout, row, sources[row.chunk])
+        depths[row.chunk] = _depths(layout, row, sources[row.chunk], Level(signed.header.version))
     if sum(entry.size for entry in entries) != signed.header.payload_bytes:
         raise RemoteProtocolError("payload_bytes is not the sum of the averages")
     weights = dict(zip(chunks, table.weights, strict=True)) if isinstance(table, _CopyTable) else {}
     return Manifest(signed, tuple(entries), wire, sources, weights, depths)
 
 
-def _depths(layout: Layout, row: _Row, sources: tuple[UpdateId, ...]) -> Depths:
+def _depths(layout: Layout, row: _Row, sources: tuple[UpdateId, ...], level: Level) -> Depths:
+    most = max(layout.num_layers, MIN_AVERAGE_DEPTH * (level is Level.TOTAL))
     pairs = zip(sources, row.depths, strict=False)
     depths = {update: depth for update, depth in pairs if depth != EXACT}
     has_all = len(row.depths) == len(sources) * layout.compression.is_layered
-    if not has_all or not all(1 <= depth <= len(ROW_BITS) for depth in depths.values()):
+    if not has_all or not all(1 <= depth <= most for depth in depths.values()):
         raise RemoteProtocolError(f"average {row.chunk} has impossible depths")
     return depths
 

@@ -114,6 +114,7 @@ def _neighbour(edge: Edge, machine: ExchangeMachine, now: float) -> NeighbourSta
 def _progress(known: KnownUpdate, machine: ExchangeMachine) -> UpdateProgress:
     manifest = known.manifest
     total = manifest.header.payload_bytes
+    count = len(manifest.ranks)  # of a progressive update, a chunk's first layer stands for it
     if known.held.complete:
         states, verified = "#" * len(known.held), total
     else:
@@ -122,8 +123,8 @@ def _progress(known: KnownUpdate, machine: ExchangeMachine) -> UpdateProgress:
     return UpdateProgress(
         owner=manifest.owner,
         round=manifest.round,
-        chunks=states,
-        available=tuple(machine.downloader.num_holders(manifest.update)),
+        chunks=states[:count],
+        available=tuple(machine.downloader.num_holders(manifest.update)[:count]),
         bytes_verified=verified,
         bytes_total=total,
         ranks=manifest.ranks,

@@ -80,7 +80,7 @@ def test_an_average_is_as_deep_as_its_shallowest_update_but_has_five_layers(dept
     assert manifest.offered_depths(1) == (own,)
 
 
-@pytest.mark.parametrize("depth", [0, 13])
+@pytest.mark.parametrize("depth", [0, 8])
 def test_an_average_with_an_impossible_depth_is_refused(depth):
     with pytest.raises(RemoteProtocolError, match="impossible depths"):
         received(average({FIRST: depth}))

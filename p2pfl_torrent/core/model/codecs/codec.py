@@ -83,7 +83,7 @@ class Codec(ABC):
         needs_base: whether it always encodes changes, also without ``chunk.delta``.
         keeps_unsent: whether an owner adds what was left out to its next update.
         keeps_rounding: whether the state keeps what rounding to half precision takes from the
-            common model, see ``remainders``.
+            common model, see ``rounding_errors``.
         is_layered: whether a chunk's parameters are coded together, by ``layered_files``.
         for_averages: the codec of averages in the mode ``reduce``; None for this one.
         reads: the keys of the configuration that only it reads.

@@ -9,7 +9,7 @@ from torch import nn
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.codec import largest_finite, narrow, widen
 from p2pfl_torrent.core.model.codecs.floats import Plain
-from p2pfl_torrent.core.model.remainders import round_with_remainder
+from p2pfl_torrent.core.model.rounding_errors import round_with_error
 from p2pfl_torrent.peer.model_export import export_model
 from tests.peer.sites import REDUCE, Sites
 
@@ -61,24 +61,24 @@ async def test_small_changes_add_up(tmp_path, monkeypatch, dtype, settings, expe
 
 
 @pytest.mark.parametrize("dtype", ["BF16", "F16"])
-def test_weights_and_remainder_are_the_exact_result_and_stay_without_a_change(dtype):
+def test_weights_and_error_are_the_exact_result_and_stay_without_a_change(dtype):
     result = np.random.default_rng(0).standard_normal(100_000).astype(np.float32)
     result[:2] = -0.0, 1 + (2.0**-8 if dtype == "BF16" else 2.0**-11)  # a sign and a tie
 
-    weights, remainder = round_with_remainder(dtype, result, np.zeros_like(result))
-    again = round_with_remainder(dtype, widen(dtype, weights), remainder)
+    weights, error = round_with_error(dtype, result, np.zeros_like(result))
+    again = round_with_error(dtype, widen(dtype, weights), error)
 
     assert weights.tobytes() == narrow(dtype, result).tobytes()
-    assert np.array_equal(widen(dtype, weights) + remainder, result)
-    assert [each.tobytes() for each in again] == [weights.tobytes(), remainder.tobytes()]
+    assert np.array_equal(widen(dtype, weights) + error, result)
+    assert [each.tobytes() for each in again] == [weights.tobytes(), error.tobytes()]
 
 
 @pytest.mark.parametrize("dtype", ["BF16", "F16"])
-def test_a_remainder_neither_causes_nor_removes_infinity(dtype):
+def test_a_rounding_error_neither_causes_nor_removes_infinity(dtype):
     largest = largest_finite(dtype)
     result = np.array([largest, -np.inf], np.float32)
 
-    weights, remainder = round_with_remainder(dtype, result, np.full(2, largest / 300, np.float32))
+    weights, error = round_with_error(dtype, result, np.full(2, largest / 300, np.float32))
 
     assert widen(dtype, weights).tolist() == [largest, -np.inf]
-    assert not remainder.any()
+    assert not error.any()

@@ -1,8 +1,9 @@
 """Keeps the common model in float32 although its parameters have half precision.
 
 Rounding each average to BF16 or F16 would undo every change below half a step. With a codec that
-has ``keeps_rounding``, the state of a round has a float32 *remainder* r beside each such parameter
-w. Sites train from w, and the common model is w + r. With the round's result a in float32:
+has ``keeps_rounding``, the state of a round has a float32 *rounding error* r beside each such
+parameter w. Sites train from w, and the common model is w + r. With the round's result a in
+float32:
 
     x = a + r;  w' = round(x);  r' = x - w'
 
@@ -16,28 +17,28 @@ import numpy as np
 from p2pfl_torrent.core.model.codecs.codec import largest_finite, narrow, widen
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 
-REMAINDER_SUFFIX = ":r"  # follows a tensor's name in the name of its remainder
+ROUNDING_SUFFIX = ":r"  # follows a tensor's name in the name of its rounding error
 
 
-def remainders_of(spec: ModelSpec) -> tuple[TensorSpec, ...]:
+def rounding_errors_of(spec: ModelSpec) -> tuple[TensorSpec, ...]:
     """Return ``name:r`` for each parameter of half precision."""
     return tuple(
-        TensorSpec(tensor.name + REMAINDER_SUFFIX, "F32", tensor.shape)
+        TensorSpec(tensor.name + ROUNDING_SUFFIX, "F32", tensor.shape)
         for tensor in spec.tensors
         if tensor.dtype in ("BF16", "F16") and spec.is_trained(tensor)
     )
 
 
-def round_with_remainder(dtype: str, result: Array, remainder: Array) -> tuple[Array, Array]:
-    """Return the new weights of a slice in ``dtype``, and its new remainder.
+def round_with_error(dtype: str, result: Array, error: Array) -> tuple[Array, Array]:
+    """Return the new weights of a slice in ``dtype``, and its new rounding error.
 
-    A finite result stays finite. One that is not, as in a mask, has no remainder.
+    A finite result stays finite. One that is not, as in a mask, has no rounding error.
 
     Args:
         result: the round's mean, or an optimizer's new weights, in float32.
     """
     exact = np.array(result, np.float32).reshape(-1)
-    is_finite, before, largest = np.isfinite(exact), remainder.reshape(-1), largest_finite(dtype)
+    is_finite, before, largest = np.isfinite(exact), error.reshape(-1), largest_finite(dtype)
     np.add(exact, before, out=exact, where=before != 0)  # adding 0 would turn -0.0 into 0.0
     np.clip(exact, -largest, largest, out=exact, where=is_finite)
     weights, lost = narrow(dtype, exact), np.zeros_like(exact)
