@@ -204,3 +204,9 @@ def test_a_restarted_delegate_knows_that_its_copy_has_counted():
     case = Case("poison", 5, 4, 150, mode="reduce", group_size=3, changes=changes)
 
     assert run(case).violation == ""
+
+
+def test_an_update_has_counted_although_the_manifest_of_its_groups_copy_is_unknown():
+    case = Case("partition", 5, 4, 254, mode="reduce", group_size=3, changes=PROGRESSIVE)
+
+    assert run(case).violation == ""

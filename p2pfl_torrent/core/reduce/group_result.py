@@ -38,7 +38,16 @@ class GroupResult(RoundResult):
 
     def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:
         copy = self._own_copy(average, chunk)
-        return ((), {}) if copy is None else (copy.sources[chunk], copy.depths[chunk])
+        if copy is not None:
+            return copy.sources[chunk], copy.depths[chunk]
+        is_complete = len(average.sources) >= len(self._totals.awaited())
+        if not is_complete or all(each in self._totals.registry for each in average.sources):
+            return (), {}
+        # The total has this group, by a copy whose manifest has not arrived.
+        known = max(self._group.tally.averages(chunk), key=lambda a: len(a.sources), default=None)
+        if known is None:
+            return tuple(self._group.inputs(chunk).values()), {}
+        return known.sources, known.depths
 
     def _awaited_members(self) -> list[PeerId]:
         return self._group.awaited_members()
