@@ -209,6 +209,23 @@ def test_an_average_that_its_lead_withholds_comes_from_the_second_signer(aggrega
     assert values_of(run) == {MEAN}
 
 
+@pytest.mark.parametrize(("training_seconds", "is_announced"), [(1.0, False), (10.0, True)])
+def test_followers_get_announcements_unless_they_soon_publish_again(training_seconds, is_announced):
+    run, relayed = reducing(rounds=3, window=600.0, seconds=training_seconds), []
+    machine = run.world.nodes["a"].machine
+    record = machine.downloader.handle_announcement
+
+    def listen(peer, message, oldest):
+        items = getattr(message, "updates", (message,))
+        known = filter(None, (machine.registry.get(item.update) for item in items))
+        relayed.extend(e for e in known if e.manifest.round == 1 and e.manifest.owner != peer)
+        record(peer, message, oldest)
+
+    machine.downloader.handle_announcement = listen
+    run.run()
+    assert bool(relayed) is is_announced
+
+
 def test_an_owner_that_sends_wrong_sums_changes_nothing():
     run = reducing()
     machine = run.world.nodes["c"].machine
