@@ -128,6 +128,7 @@ class Duties:
         self._level = level
         self._is_linear = is_linear
         self._is_masked = layout.is_masked
+        self._has_layers = level is Level.GROUP and layout.num_layers > 0
         self._secret = secret
         self._duties: dict[int, _Duty] = {}
         self._done: set[int] = set()  # chunks that this peer has signed, or cannot average
@@ -140,12 +141,27 @@ class Duties:
         """The files of updates and of averages that this peer needs for its work on a chunk."""
         duty, registry = self._duties.get(chunk), self._state.registry
         if duty is None:
-            return []
+            return self._layers_at_lead(chunk) if self.awaits_layers(chunk) else []
         return [
             (update, file)
             for update in duty.needs
             for file in registry[update].manifest.files(chunk, duty.depths.get(update, EXACT))
         ]
+
+    def awaits_layers(self, chunk: int) -> bool:
+        """Whether this peer will check a chunk whose lead is still collecting layers."""
+        return self._has_layers and chunk in self._upcoming
+
+    def _layers_at_lead(self, chunk: int) -> list[tuple[UpdateId, int]]:
+        """The layers that a chunk's lead has announced, to have them when it signs."""
+        state, lead = self._state, self._state.committees.of(chunk)[0]
+        found = []
+        for update in state.inputs(chunk).values():
+            manifest = state.registry[update].manifest
+            announced = state.downloader.announced_by(lead, update) or ()
+            files = manifest.files(chunk, manifest.num_layers)
+            found += [(update, k) for k in files if k in announced and manifest.entries[k].size]
+        return found
 
     def mark_signed(self, chunks: Iterable[int]) -> None:
         """Record that this peer has signed averages, also before a restart. It signs no others."""
@@ -274,7 +290,7 @@ class Duties:
         self, chunk: int, duty: _Duty, awaited: list[UpdateId], now: float, *, has_all: bool
     ) -> bool:
         """Choose how deep to fetch the updates, and return whether enough of them is here."""
-        if self._level is not Level.GROUP or not self._layout.num_layers:
+        if not self._has_layers:
             return has_all and self._holds_all(awaited, chunk)
         if duty.collector is None:
             duty.collector = LayerCollector(self._state, chunk, self._layout.compression)
@@ -354,6 +370,8 @@ class Duties:
 
     def _expects_more(self, ready: list[ev.ChunkTask]) -> bool:
         """Whether a job should wait for more chunks of its kind: to average, or else to check."""
+        if self._has_layers:  # decoding takes longer than another manifest
+            return False
         unready = [duty for duty in self._duties.values() if duty.task is None]
         if any(task.check is None for task in ready):
             return any(duty.check is None for duty in unready)

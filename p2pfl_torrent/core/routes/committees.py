@@ -422,6 +422,10 @@ class CommitteeRoute(Route):
         self._to_review.add(known.manifest.chunk_of(chunk))
         if known.manifest.has_averages:
             self._announce_average(known.manifest, chunk)
+        elif known.manifest.num_layers and known.manifest.round == self.exchange.round:
+            lead, *others = self._committees.of(known.manifest.chunk_of(chunk)) or (None,)
+            if lead == self.local:  # the checker will need this layer too
+                self.exchange.announcer.add_chunks_for(others[:1], known.manifest.update, chunk)
 
     def _announce_average(self, averages: Manifest, chunk: int) -> None:
         """Announce an average that this peer has fetched to the members that may need it."""
@@ -461,12 +465,15 @@ class CommitteeRoute(Route):
         return isinstance(message, Uplink | Sums)
 
     def _review_announced(self, message: Have | Availability) -> None:
-        """Review the chunks whose averages may have had no holder before an announcement."""
+        """Review the chunks whose averages may have had no holder, or whose lead has new layers."""
         for item in (message,) if isinstance(message, Have) else message.updates:
             known = self.registry.get(UpdateId(item.update))
             if known is not None:
                 chunks = known.manifest.sources
                 self._to_review.update(k for k in chunks if self._may_lack_holder(known, k))
+            if known is not None and known.manifest.num_layers:
+                awaits = self._duties[Level.GROUP].awaits_layers
+                self._to_review.update(filter(awaits, range(self.exchange.num_chunks)))
 
     def _may_lack_holder(self, known: KnownUpdate, chunk: int) -> bool:
         is_announced = self.exchange.downloader.is_announced(known.manifest.update, chunk)
