@@ -70,7 +70,7 @@ def test_the_first_commands_of_a_new_user_work(installed: Path, tmp_path: Path) 
     assert run(installed, tmp_path, "p2pfl_torrent", "--version").split()[1] == __version__
     assert "Wrote swarm.yaml" in run(installed, tmp_path, "p2pfl_torrent", "init", "--yes")
     output = run(installed, tmp_path, "p2pfl_torrent", "topology", "swarm.yaml")
-    assert output.startswith("mesh of 3: 2 peers")
+    assert output.startswith("full: 2 peers")
     assert "20 peers" in run(installed, tmp_path, "testnet", "plan", "seed", "--clients", "20")
 
 

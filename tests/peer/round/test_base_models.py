@@ -16,8 +16,8 @@ from p2pfl_torrent.core.model.chunking import TensorSlice, cut_model
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.carry_over import Unsent
 from p2pfl_torrent.core.pipeline.plan import KEPT_CHECKPOINTS, make_plan
+from p2pfl_torrent.core.pipeline.unsent import Unsent
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.store.kept_arrays import StoredArrays
 from tests.core.small_registries import WORLD
@@ -33,7 +33,8 @@ LAYOUT = replace(cut_model(SPEC, num_chunks=1, block_size=64), compression=Compr
 
 def unsent_in(state_dir: Path) -> Unsent:
     storage = SimpleNamespace(kept=partial(StoredArrays, state_dir))
-    return Unsent(SimpleNamespace(plan=make_plan(WORLD.genesis, LAYOUT), storage=storage))
+    context = SimpleNamespace(plan=make_plan(WORLD.genesis, LAYOUT), storage=storage)
+    return Unsent(context, "unsent")
 
 
 def keep(residuals: Unsent, round: int, value: float) -> None:
