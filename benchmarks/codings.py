@@ -16,6 +16,7 @@ from statistics import fmean
 import numpy as np
 
 from benchmarks.harness.results_output import create_parser, format_table, write
+from benchmarks.learning.uneven_links import scaled
 from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import Settings
@@ -24,7 +25,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.owner_reports import owner_reports
-from p2pfl_torrent.simulation import LastDelivered, LearningRun, Link, SimulatedNetwork
+from p2pfl_torrent.simulation import LastDelivered, LearningRun, SimulatedNetwork
 from p2pfl_torrent.simulation.run_settings import configure
 from p2pfl_torrent.simulation.simulated_links import UnevenLinks
 from testnet.link_namespaces import LinkRates
@@ -82,11 +83,8 @@ def measure(swarm: str, coding: str, training: float, rounds: int, factor: int) 
     model_bytes, rates = SWARMS[swarm]
     shape = (round(model_bytes / factor / 4 / COLUMNS), COLUMNS)
     spec, start = ModelSpec((TensorSpec("w", "F32", shape),)), {"w": np.zeros(shape, np.float32)}
-    scale = spec.nbytes / model_bytes / 8
-    links = {
-        PeerId(f"peer-{index}"): Link(scale * each.up, scale * each.down)
-        for index, each in enumerate(rates)
-    }
+    scale = spec.nbytes / model_bytes
+    links = {PeerId(f"peer-{index}"): scaled(each, scale) for index, each in enumerate(rates)}
     sizes = {
         "federate.client_num": len(links),
         "federate.total_round_num": rounds,

@@ -10,6 +10,7 @@ from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation import Link
 from p2pfl_torrent.simulation.simulated_links import UnevenLinks
+from testnet.link_namespaces import LinkRates
 
 MODEL_BYTES = 23.5e6  # as in ``benchmarks.speed.links``
 UNEQUAL_MBIT = 10.0
@@ -19,10 +20,16 @@ UNEQUAL_UPLINKS = (1 / 60, 1 / 60, 1 / 18, 1 / 6, 1.0, 1.0, 1.0, 1.0, 1.0, 1.0)
 MAX_CHANGE = 3.0  # factor by which a changing uplink is faster or slower than usual
 
 
+def scaled(rates: LinkRates, factor: float) -> Link:
+    """Return a simulated link with these rates times a factor; both must be limited."""
+    assert rates.up is not None
+    assert rates.down is not None
+    return Link(factor / 8 * rates.up, factor / 8 * rates.down)
+
+
 def devices(peers: int, model_bytes: int) -> list[Link]:
     """Return the links of a server, phones and Raspberry Pis, the best first."""
-    scale = model_bytes / MODEL_BYTES / 8
-    return [Link(scale * rates.up, scale * rates.down) for _, rates in devices_of("seed", peers)]
+    return [scaled(rates, model_bytes / MODEL_BYTES) for _, rates in devices_of("seed", peers)]
 
 
 def unequal(peers: int, model_bytes: int) -> list[Link]:
