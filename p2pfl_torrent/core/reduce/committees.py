@@ -21,6 +21,7 @@ COMMITTEE_SIZE = 4  # a lead, a second, and one more for each of them that may f
 LEAD_CHOICES = 3  # the lead is the least busy of a committee's first three members
 MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink gains nothing by it
 SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
+FAST_UPLINK_RATIO = 2.0  # times the median; such a member can send more than its own update
 DELEGATE_WEIGHT = 0.8  # times its weight; it sends about a fifth of a model as a delegate
 
 MAX_BALANCED_CHUNKS = 256  # balancing takes quadratic time, and more chunks even out without it
@@ -104,6 +105,8 @@ class Signers(Protocol):
 
     def may_sign(self, peer: PeerId, chunk: int) -> bool: ...
 
+    def has_fast_lead(self, chunk: int) -> bool: ...
+
 
 class Committees:
     """The committees of all chunks in one round.
@@ -138,6 +141,11 @@ class Committees:
     def of(self, chunk: int) -> tuple[PeerId, ...]:
         """The members of a chunk's committee in the order in which they act, the lead first."""
         return self._members[chunk]
+
+    def has_fast_lead(self, chunk: int) -> bool:
+        """Whether a chunk's lead has uplink to spare while it still sends its own update."""
+        leads = self._members[chunk][:1]
+        return any(self.candidates[lead].weight >= FAST_UPLINK_RATIO for lead in leads)
 
     def may_sign(self, peer: PeerId, chunk: int) -> bool:
         """Whether a member's signature counts for a chunk.

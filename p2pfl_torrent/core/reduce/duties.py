@@ -149,8 +149,9 @@ class Duties:
         ]
 
     def awaits_layers(self, chunk: int) -> bool:
-        """Whether this peer will check a chunk whose lead is still collecting layers."""
-        return self._has_layers and chunk in self._upcoming
+        """Whether this peer will check a chunk whose fast lead is still collecting layers."""
+        is_upcoming = self._has_layers and chunk in self._upcoming
+        return is_upcoming and self._state.committees.has_fast_lead(chunk)
 
     def _layers_at_lead(self, chunk: int) -> list[tuple[UpdateId, int]]:
         """The layers that a chunk's lead has announced, to have them when it signs."""

@@ -73,6 +73,10 @@ class SectionCommittees:
         section = self.section_of(chunk)
         return self._sections[section].of(chunk - self._first_chunk(section))
 
+    def has_fast_lead(self, chunk: int) -> bool:
+        """As ``Committees.has_fast_lead``; delegates are not chosen by their uplinks."""
+        return False
+
     def may_sign(self, peer: PeerId, chunk: int) -> bool:
         """As ``Committees.may_sign``."""
         section = self.section_of(chunk)

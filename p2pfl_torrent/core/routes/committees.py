@@ -423,9 +423,14 @@ class CommitteeRoute(Route):
         if known.manifest.has_averages:
             self._announce_average(known.manifest, chunk)
         elif known.manifest.num_layers and known.manifest.round == self.exchange.round:
-            lead, *others = self._committees.of(known.manifest.chunk_of(chunk)) or (None,)
-            if lead == self.local:  # the checker will need this layer too
-                self.exchange.announcer.add_chunks_for(others[:1], known.manifest.update, chunk)
+            self._announce_layer(known.manifest, chunk)
+
+    def _announce_layer(self, update: Manifest, file: int) -> None:
+        """As a lead with a fast uplink, let the checker fetch a layer that it will need."""
+        chunk = update.chunk_of(file)
+        if self._committees.has_fast_lead(chunk) and self._committees.of(chunk)[0] == self.local:
+            checker = self._committees.of(chunk)[1:2]
+            self.exchange.announcer.add_chunks_for(checker, update.update, file)
 
     def _announce_average(self, averages: Manifest, chunk: int) -> None:
         """Announce an average that this peer has fetched to the members that may need it."""
