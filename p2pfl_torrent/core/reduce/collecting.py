@@ -16,6 +16,8 @@ from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.rounds.depths import FAR_SLOWER, spare_seconds, usual_seconds
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 
+QUICK_SHARE = 0.2  # of the spare time, for an update's layers; its exact file is 11 times as large
+
 
 class LayerCollector:
     """A lead's download of one chunk of all updates.
@@ -28,6 +30,7 @@ class LayerCollector:
         self._chunk = chunk
         self._asked_depth = compression.asked_depth
         self._began: dict[UpdateId, float] = {}
+        self._first: dict[UpdateId, float] = {}  # when its first layer was here
         self._ended: dict[UpdateId, float] = {}  # when all its layers were here
 
     def review(
@@ -44,6 +47,8 @@ class LayerCollector:
         layers = {u: max(d for d in offered if d != EXACT) for u, offered in offers.items()}
         for update in updates:
             self._began.setdefault(update, now)
+            if update not in self._first and state.holds(update, chunk, 1):
+                self._first[update] = now
             if update not in self._ended and state.holds(update, chunk, layers[update]):
                 self._ended[update] = now
         if not has_all or not updates:
@@ -77,5 +82,5 @@ class LayerCollector:
         """Until when to fetch exact files. They are tried only if the layers came quickly."""
         if self._asked_depth is not None:
             return math.inf
-        is_fast = max(map(self._seconds, updates)) <= spare / 2
+        is_fast = all(self._ended[u] - self._first[u] <= QUICK_SHARE * spare for u in updates)
         return max(self._ended[update] for update in updates) + spare if is_fast else -math.inf
