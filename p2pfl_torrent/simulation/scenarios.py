@@ -105,7 +105,7 @@ SCENARIOS: dict[str, Scenario] = {
         "training takes a quarter of an hour, and some peers return after an hour",
         faults={"crash": (5, 3000, 4200), "freeze": (2, 60, 3600)},
         training=(600, 900),
-        window=400,
+        window=1400,  # with overlap, a member may publish a whole training after the others
         round_seconds=900,
     ),
 }
