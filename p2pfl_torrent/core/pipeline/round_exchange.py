@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.core.errors import P2PFLError, UpdateError
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.chunking import write_tensors
 from p2pfl_torrent.core.model.tensors import Array, Arrays
@@ -103,7 +103,10 @@ class RoundExchange:
         aggregate, last = self.start_weights(), self.round - 1
         if not 1 <= last < self.life.total or not self._storage.has_checkpoint(last - 1):
             return aggregate
-        start = self._storage.checkpoint(last - 1)
+        try:
+            start = self._storage.checkpoint(last - 1)
+        except P2PFLError:  # a damaged file costs one round's change at most, like a missing one
+            return aggregate
         return await carry_over(self.context, last, start, aggregate, None) or aggregate
 
     def own_controls(self) -> Arrays | None:

@@ -83,6 +83,20 @@ async def test_a_damaged_checkpoint_is_downloaded_again(how: str, tmp_path: Path
         assert {owner.status for owner in mine.owners} == {"complete"}
 
 
+async def test_a_damaged_older_checkpoint_does_not_keep_a_peer_out(tmp_path: Path) -> None:
+    peers = StoppedPeer(tmp_path)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(peers.first.take_part, peers.stay)
+        await peers.run_second()
+        (tmp_path / "2" / "checkpoints" / "round-0.safetensors").unlink()  # it is still mapped
+        (tmp_path / "2" / "checkpoints" / "round-0.safetensors").write_bytes(b"damaged")
+        again = peers.member(2, list(peers.first.peer.addrs))
+        nursery.start_soon(again.take_part, at_once)
+        await until(lambda: bool(again.events_of(RoundStarted)))
+        nursery.cancel_scope.cancel()
+    assert again.events_of(RoundStarted)[0].round == 2
+
+
 async def test_members_that_do_not_answer_are_asked_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
