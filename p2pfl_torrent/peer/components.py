@@ -93,6 +93,9 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
             max_num_samples=terms.max_num_samples,
         )
 
+    def is_packed(manifest: Manifest) -> bool:
+        return is_reduced and not manifest.has_averages and manifest.owner != local.id
+
     return Store(
         local.state_dir,
         layout,
@@ -102,6 +105,7 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
         fill_max_age=0 if is_reduced else local.config.bittorrent.fill_max_age,
         decode=decode,
         saves_space=is_reduced and not local.config.storage.keep_rounds,
+        is_packed=is_packed,
     )
 
 

@@ -1,29 +1,19 @@
-"""Stores updates: an index in ``chunks.sqlite``, and one file with the chunks of each update.
+"""Stores updates: an index in ``chunks.sqlite``, and their chunks in ``UpdateFiles``.
 
-An update's chunks are stored one after the other in ``<state>/updates/<update id>``, each of them a
-valid safetensors file at its offset. The database says which chunks are complete. After a restart
-their hashes are checked again, so a kill at any moment loses no verified data. A power cut may lose
-the last moments, but the state can always be opened.
-
-The file of a pruned update is reused for the next round, because new pages cost the kernel more
-time than the bytes in them, on virtual machines several times as much.
+The database says which chunks are complete. After a restart their hashes are checked again, so a
+kill at any moment loses no verified data. A power cut may lose the last moments, but the state can
+always be opened.
 """
 
 from __future__ import annotations
 
 import os
-import weakref
-from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from itertools import accumulate
 from pathlib import Path
 from types import TracebackType
-from typing import IO
 
-from blake3 import blake3
-
-from p2pfl_torrent.core.errors import DiskFullError, LocalProtocolError, RemoteProtocolError
+from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.update_retention import averaged, expired
@@ -31,12 +21,12 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.store.atomic_files import sync_directory
 from p2pfl_torrent.store.database import QUARANTINED_NAME, Database
-from p2pfl_torrent.store.mapped import map_file, write_all
+from p2pfl_torrent.store.mapped import write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
+from p2pfl_torrent.store.update_files import UpdateFiles
 
 CHUNKS_PER_TRANSACTION = 64  # complete chunks that are written to the database at once
 PUBLISHED = "published.manifest"  # file with the manifest that this peer published last
-MAX_OPEN_FILES = 64  # updates that are written or served at a time; reopening a file takes 20 us
 
 Decode = Callable[[bytes], Manifest]
 """Decodes and verifies a stored manifest; RemoteProtocolError if it is invalid."""
@@ -57,6 +47,7 @@ class Store:
         fill_max_age: rounds for which an owner's last received chunk may replace a missing one.
         saves_space: whether to delete updates when their round's averages are stored, and to keep
             no files for reuse.
+        is_packed: whether this peer fetches only a share of an update; see ``UpdateFiles``.
 
     Raises:
         DamagedError: the database is damaged; call ``quarantine`` to start with a new one.
@@ -73,30 +64,26 @@ class Store:
         fill_max_age: int,
         decode: Decode,
         saves_space: bool = False,
+        is_packed: Callable[[Manifest], bool] = lambda manifest: False,
     ) -> None:
         self.layout = layout
         self.saves_space = saves_space
         self._dir = state_dir
-        self._updates_dir = state_dir / "updates"
+        self._is_packed = is_packed
         self._keep_rounds = max(1, keep_rounds)
         self._fill_max_age = fill_max_age
         try:
-            self._updates_dir.mkdir(parents=True, exist_ok=True)
+            (state_dir / "updates").mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise StoreError(
                 f"{state_dir} cannot be written ({error}): choose another storage.state_dir."
             ) from error
         self._manifests: dict[UpdateId, Manifest] = {}
-        self._offsets: dict[UpdateId, list[int]] = {}
         self._complete: dict[UpdateId, Bitfield] = {}
-        self._files: OrderedDict[UpdateId, IO[bytes]] = OrderedDict()
+        self._files = UpdateFiles(state_dir / "updates", layout.block_size)
         self._num_unwritten = 0  # complete chunks that are not in the database yet
         self.published: UpdateId | None = None
         self._is_published_durable = False  # whether the directory entry of PUBLISHED is on disk
-        # Memory mappings of each file. It must not be reused while one of them is alive.
-        self._mappings: defaultdict[UpdateId, list[weakref.ref[object]]] = defaultdict(list)
-        self._spare_files: dict[Path, int] = {}  # files of pruned updates, with their sizes
-        self._num_spare_files_made = 0  # for the name of the next one
         self._db = Database(state_dir, swarm)
         try:
             self._load(decode)
@@ -118,11 +105,8 @@ class Store:
 
     def close(self) -> None:
         """Close all files, so that another process can use the directory."""
-        for file in self._files.values():
-            file.close()
-        self._files.clear()
         try:
-            self._delete_spare_files()
+            self._files.close()
             with suppress(DiskFullError):  # chunks missing in the database are found by their hash
                 self.flush()
         finally:
@@ -141,16 +125,11 @@ class Store:
                 self._db.enqueue("DELETE FROM manifests WHERE id = ?", identity)
                 continue
             self._load_update(manifest)
+            self._files.locate_chunks(manifest.update)
             for (chunk,) in self._db.query("SELECT chunk FROM chunks WHERE manifest = ?", identity):
                 self._complete[manifest.update].add(chunk)
         self._load_published(decode)
-        known = {update.hex() for update in self._manifests}
-        try:
-            for path in self._updates_dir.iterdir():
-                if path.name not in known:  # the process was killed while it pruned
-                    path.unlink()
-        except OSError as error:
-            raise storage_error(self._updates_dir, error) from error
+        self._files.delete_strays()
 
     def _load_published(self, decode: Decode) -> None:
         """Load the update that was published last, even if the database has lost it."""
@@ -170,10 +149,9 @@ class Store:
 
     def _load_update(self, manifest: Manifest) -> None:
         """Add an update to the index in memory, without any complete chunk."""
-        sizes = [entry.size for entry in manifest.entries]
         self._manifests[manifest.update] = manifest
-        self._offsets[manifest.update] = [0, *accumulate(sizes)]
-        self._complete[manifest.update] = Bitfield(len(sizes))
+        self._files.add(manifest, is_packed=self._is_packed(manifest))
+        self._complete[manifest.update] = Bitfield(len(manifest.entries))
 
     def flush(self) -> None:
         """Write the changes to the index that are not on disk yet.
@@ -238,11 +216,7 @@ class Store:
             DiskFullError: the disk is full; write them again later.
             StoreError: the disk fails.
         """
-        file_offset = self._file_offset(update, chunk, offset, len(data))
-        try:
-            write_all(self._file(update).fileno(), data, file_offset)
-        except OSError as error:
-            raise storage_error(self._path(update), error) from error
+        self._files.write(update, chunk, offset, data)
 
     def read(self, update: UpdateId, chunk: int, offset: int, into: memoryview) -> None:
         """Fill ``into`` with the bytes of a chunk from ``offset``.
@@ -250,16 +224,7 @@ class Store:
         Raises:
             StoreError: the file is shorter than it should be.
         """
-        file_offset = self._file_offset(update, chunk, offset, len(into))
-        try:
-            count = os.preadv(self._file(update).fileno(), [into], file_offset)
-        except OSError as error:
-            raise storage_error(self._path(update), error) from error
-        if count != len(into):
-            raise StoreError(
-                f"{self._path(update)} has lost bytes: start the peer again, and it downloads what "
-                "is missing."
-            )
+        self._files.read(update, chunk, offset, into)
 
     def chunk(self, update: UpdateId, chunk: int) -> memoryview:
         """Return a complete chunk as a read-only view of the memory-mapped file."""
@@ -267,24 +232,14 @@ class Store:
 
     def chunks(self, update: UpdateId, chunks: Collection[int]) -> dict[int, memoryview]:
         """Return one or more complete chunks as ``chunk`` does, but with one mapping for all."""
-        offsets = self._offsets[update]
-        start = offsets[min(chunks)]
-        try:
-            view = map_file(self._path(update), start, offsets[max(chunks) + 1] - start)
-        except (OSError, ValueError) as error:
-            raise StoreError(
-                f"{self._path(update)} cannot be read ({error}): start the peer again, and it "
-                "downloads what is missing."
-            ) from error
-        self._mappings[update].append(weakref.ref(view.obj))
-        return {k: view[offsets[k] - start : offsets[k + 1] - start] for k in chunks}
+        return self._files.map(update, chunks)
 
     def verified_blocks(self, update: UpdateId, chunk: int) -> Bitfield:
         """Hash the blocks of a chunk again, correct the index, and return the undamaged blocks.
 
         A damaged or missing chunk is no longer complete, and one whose blocks are all correct is.
         """
-        blocks = self._find_correct_blocks(update, chunk)
+        blocks = self._files.correct_blocks(update, chunk)
         if blocks.complete and chunk not in self._complete[update]:
             # A kill came before the database was written, so the chunk's source is unknown.
             self.complete_chunk(update, chunk, source=PeerId(""))
@@ -292,24 +247,6 @@ class Store:
             self._db.enqueue("DELETE FROM chunks WHERE manifest = ? AND chunk = ?", update, chunk)
             self._complete[update].discard(chunk)
         return blocks
-
-    def _find_correct_blocks(self, update: UpdateId, chunk: int) -> Bitfield:
-        """Return the blocks of a chunk that are on disk and match their hashes."""
-        entry = self._manifests[update].entries[chunk]
-        found = Bitfield(entry.num_blocks)
-        if not self._path(update).exists():
-            return found
-        try:
-            descriptor = self._file(update).fileno()
-        except OSError as error:
-            raise storage_error(self._path(update), error) from error
-        step = self.layout.block_size
-        for block in range(entry.num_blocks):
-            size = min(step, entry.size - block * step)
-            data = os.pread(descriptor, size, self._offsets[update][chunk] + block * step)
-            if blake3(data).digest() == entry.block_hash(block):
-                found.add(block)
-        return found
 
     def complete_chunk(self, update: UpdateId, chunk: int, source: PeerId) -> None:
         """Record that all blocks of a chunk are stored and verified.
@@ -331,50 +268,6 @@ class Store:
     def recorded_chunks(self, update: UpdateId) -> frozenset[int]:
         """Chunks that are complete by the index. ``verified_blocks`` checks that they still are."""
         return frozenset(self._complete[update])
-
-    def _file_offset(self, update: UpdateId, chunk: int, offset: int, size: int) -> int:
-        """Offset in the update's file of bytes at ``offset`` in a chunk."""
-        if offset < 0 or size < 0 or offset + size > self._manifests[update].entries[chunk].size:
-            raise LocalProtocolError(f"{size} bytes at {offset} are outside chunk {chunk}")
-        return self._offsets[update][chunk] + offset
-
-    def _path(self, update: UpdateId) -> Path:
-        return self._updates_dir / update.hex()
-
-    def _file(self, update: UpdateId) -> IO[bytes]:
-        """Return an update's open file, which is created if it does not exist."""
-        file = self._files.get(update)
-        if file is None:
-            self._reuse_spare_file(update)
-            descriptor = os.open(self._path(update), os.O_RDWR | os.O_CREAT, 0o644)
-            file = self._files[update] = os.fdopen(descriptor, "r+b", buffering=0)
-            if len(self._files) > MAX_OPEN_FILES:
-                _, least_recently_used = self._files.popitem(last=False)
-                least_recently_used.close()
-        self._files.move_to_end(update)
-        return file
-
-    def _delete_spare_files(self) -> None:
-        for spare in self._spare_files:
-            spare.unlink(missing_ok=True)
-        self._spare_files.clear()
-
-    def _reuse_spare_file(self, update: UpdateId) -> None:
-        """Give the file of a pruned update to an update that has none, if there is such a file.
-
-        The old bytes in it do no harm: they do not match the new update's hashes. A file of a very
-        different size is left for another update.
-        """
-        path, size, sizes = self._path(update), self._offsets[update][-1], self._spare_files
-        fitting = [spare for spare in sizes if size / 2 <= sizes[spare] <= 2 * size]
-        if not fitting or path.exists():
-            return
-        spare = min(fitting, key=lambda spare: abs(sizes[spare] - size))
-        del sizes[spare]
-        with suppress(FileNotFoundError):  # deleted by a user: a new file is created
-            if spare.stat().st_size > size:
-                os.truncate(spare, size)
-            spare.rename(path)
 
     # --- rounds ------------------------------------------------------------------------------
 
@@ -441,21 +334,19 @@ class Store:
         pruned = expired(updates, round, self._keep_rounds, self._fill_max_age)
         if self.saves_space:
             pruned = list(dict.fromkeys([*pruned, *averaged(updates, round)]))
-        self._delete_spare_files()  # they were not needed for a whole round
+        self._files.delete_spares()  # they were not needed for a whole round
         self._db.enqueue(  # updates in downloaded weights, which were never stored here
             "DELETE FROM counted WHERE round < ? AND manifest NOT IN (SELECT id FROM manifests)",
             round - self._keep_rounds,
         )
-        self._forget(pruned, self._delete if self.saves_space else self._keep_for_reuse)
+        self._forget(pruned, reuses_files=not self.saves_space)
         return pruned
 
     def forget(self, updates: Iterable[UpdateId]) -> None:
         """Delete updates, for instance one of this peer that was never published."""
-        self._forget(updates, self._delete)
+        self._forget(updates, reuses_files=False)
 
-    def _forget(
-        self, updates: Iterable[UpdateId], release_file: Callable[[UpdateId], None]
-    ) -> None:
+    def _forget(self, updates: Iterable[UpdateId], *, reuses_files: bool) -> None:
         known = [update for update in updates if update in self._manifests]
         for update in known:
             self._db.enqueue("DELETE FROM manifests WHERE id = ?", update)
@@ -463,32 +354,11 @@ class Store:
         try:
             self.flush()
         except DiskFullError:  # deleting the files makes room; the rows are deleted later
-            self._delete_spare_files()
-            release_file = self._delete
+            self._files.delete_spares()
+            reuses_files = False
         for update in known:
-            file = self._files.pop(update, None)
-            if file is not None:
-                file.close()
-            release_file(update)
-            self._mappings.pop(update, None)
-            del self._manifests[update], self._offsets[update], self._complete[update]
-
-    def _delete(self, update: UpdateId) -> None:
-        self._path(update).unlink(missing_ok=True)  # chunks that are still mapped stay readable
-
-    def _keep_for_reuse(self, update: UpdateId) -> None:
-        """Keep the file for another update, unless a chunk of it is still mapped.
-
-        A file with gaps is not kept either: reused for other chunks, it would grow to full size.
-        """
-        path = self._path(update)
-        is_mapped = any(mapping() is not None for mapping in self._mappings[update])
-        entries = self._manifests[update].entries  # those of averages are mostly empty
-        has_gaps = any(entries[chunk].size for chunk in ~self._complete[update])
-        if is_mapped or has_gaps or not path.exists():
-            self._delete(update)
-            return
-        spare = path.with_name(f"spare-{self._num_spare_files_made}")
-        self._num_spare_files_made += 1
-        path.rename(spare)
-        self._spare_files[spare] = self._offsets[update][-1]
+            if reuses_files:
+                self._files.keep_for_reuse(update, self._complete[update])
+            else:
+                self._files.delete(update)
+            del self._manifests[update], self._complete[update]

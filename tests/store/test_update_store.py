@@ -25,8 +25,7 @@ from p2pfl_torrent.core.transfer.manifest import (
     decode_manifest,
     make_manifest,
 )
-from p2pfl_torrent.store import DamagedError, Store, StoreError, quarantine
-from p2pfl_torrent.store import update_store as updates_module
+from p2pfl_torrent.store import DamagedError, Store, StoreError, quarantine, update_files
 from p2pfl_torrent.store.update_store import CHUNKS_PER_TRANSACTION
 from tests.core.small_models import finite_arrays, same_bits
 
@@ -82,7 +81,9 @@ class Update:
         return self
 
 
-def opened(path: Path, *, keep_rounds: int = 2, fill_max_age: int = 5) -> Store:
+def opened(
+    path: Path, *, keep_rounds: int = 2, fill_max_age: int = 5, packs: bool = False
+) -> Store:
     return Store(
         path,
         LAYOUT,
@@ -90,6 +91,7 @@ def opened(path: Path, *, keep_rounds: int = 2, fill_max_age: int = 5) -> Store:
         keep_rounds=keep_rounds,
         fill_max_age=fill_max_age,
         decode=decode,
+        is_packed=lambda manifest: packs,
     )
 
 
@@ -186,7 +188,7 @@ def test_access_outside_a_chunk_is_refused(store: Store, offset: int, size: int 
 def test_there_can_be_more_updates_than_open_files(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(updates_module, "MAX_OPEN_FILES", 2)
+    monkeypatch.setattr(update_files, "MAX_OPEN_FILES", 2)
     updates = [Update(owner, 1).put(store) for owner in "abcde"]
     for update in updates:
         for index, file in enumerate(update.files):
@@ -386,6 +388,58 @@ def test_averages_and_updates_reuse_the_files_of_their_own_size(tmp_path: Path) 
         store.prune(3)
         assert len(files_in(tmp_path)) == 2
         assert put(store, 3) == inodes
+
+
+def put_share(store: Store, update: Update, chunks: list[int]) -> Path:
+    store.put_manifest(update.manifest)
+    for chunk in chunks:
+        store.write(update.id, chunk, 0, update.files[chunk])
+        store.complete_chunk(update.id, chunk, SOURCE)
+    return Path("updates", f"{update.id.hex()}.packed")
+
+
+def test_a_packed_file_has_no_gaps_and_is_reused_for_other_chunks(tmp_path: Path) -> None:
+    old, new = Update("anna", 1), Update("berta", 3)
+    with opened(tmp_path, keep_rounds=1, fill_max_age=0, packs=True) as store:
+        path = tmp_path / put_share(store, old, [3, 1])
+        assert path.read_bytes() == old.files[3] + old.files[1]
+        inode = path.stat().st_ino
+        store.prune(3)
+        assert (tmp_path / put_share(store, new, [2, 0])).stat().st_ino == inode
+        assert store.chunks(new.id, [0, 2]) == {0: new.files[0], 2: new.files[2]}
+
+
+def test_the_blocks_of_a_packed_file_are_found_after_a_restart(tmp_path: Path) -> None:
+    update = Update("anna", 1)
+    with opened(tmp_path, packs=True) as store:
+        update.put(store, "..+.")
+        put_share(store, update, [3, 0])
+    with opened(tmp_path, packs=True) as store:
+        found = [store.verified_blocks(update.id, chunk) for chunk in range(CHUNKS)]
+        assert [chunk for chunk, blocks in enumerate(found) if blocks.complete] == [0, 3]
+        assert (list(found[1]), list(found[2])) == ([], [0])
+        put_share(store, update, [1, 2, 4])
+        assert store.chunks(update.id, range(CHUNKS)) == dict(enumerate(update.files))
+
+
+@pytest.mark.parametrize("damage", [b"", b"x" * 1000])
+def test_chunks_of_a_damaged_packed_file_can_be_stored_again(tmp_path: Path, damage: bytes) -> None:
+    update = Update("anna", 1)
+    with opened(tmp_path, packs=True) as store:
+        path = tmp_path / put_share(store, update, [3, 0])
+    path.write_bytes(damage)
+    with opened(tmp_path, packs=True) as store:
+        assert not any(store.verified_blocks(update.id, chunk).count for chunk in range(CHUNKS))
+        put_share(store, update, [0, 3])
+        assert store.chunk(update.id, 3) == update.files[3]
+
+
+def test_a_share_that_was_stored_with_gaps_stays_readable(tmp_path: Path) -> None:
+    with opened(tmp_path) as store:
+        update = Update("anna", 1).put(store, ".#.#")
+    with opened(tmp_path, packs=True) as store:
+        assert store.verified_blocks(update.id, 3).complete
+        assert store.chunk(update.id, 1) == update.files[1]
 
 
 def test_a_reused_file_is_truncated(tmp_path: Path) -> None:

@@ -1,0 +1,252 @@
+"""The files in ``<state>/updates``: one for each update, with its chunks one after the other.
+
+Each chunk is a valid safetensors file at its offset. In the file ``<update id>``, that offset
+follows from the manifest. A *packed* file, ``<update id>.packed``, is for an update of which only a
+share is fetched. It has no gaps: chunks follow in the order in which their first bytes arrived.
+
+The file of a pruned update is reused for the next round, because new pages cost the kernel more
+time than the bytes in them, on virtual machines several times as much.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections import OrderedDict
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from io import FileIO
+from itertools import accumulate, count
+from pathlib import Path
+
+from blake3 import blake3
+
+from p2pfl_torrent.core.errors import LocalProtocolError
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import ChunkEntry, Manifest, UpdateId
+from p2pfl_torrent.store.mapped import map_open_file, write_all
+from p2pfl_torrent.store.store_errors import StoreError, storage_error
+
+MAX_OPEN_FILES = 64  # updates that are written or served at a time; reopening a file takes 20 us
+REMEDY = "start the peer again, and it downloads what is missing."
+
+
+@dataclass(slots=True)
+class _UpdateFile:
+    """The file of one update, which need not exist yet.
+
+    Attributes:
+        path: a string, since ``pathlib`` takes longer than writing a small chunk.
+        offsets: of the chunks that have a place in the file.
+        size: where the last of them ends.
+        mappings: of the file. It must not be reused while one of them is alive.
+    """
+
+    path: str
+    entries: tuple[ChunkEntry, ...]
+    is_packed: bool
+    offsets: dict[int, int] = field(default_factory=dict)
+    size: int = 0
+    mappings: list[weakref.ref[object]] = field(default_factory=list)
+
+    def offset_of(self, chunk: int, offset: int, size: int) -> int:
+        """Return the offset in the file of bytes in a chunk, which gets a place if it has none."""
+        chunk_size = self.entries[chunk].size
+        if offset < 0 or size < 0 or offset + size > chunk_size:
+            raise LocalProtocolError(f"{size} bytes at {offset} are outside chunk {chunk}")
+        if chunk not in self.offsets:
+            self.offsets[chunk], self.size = self.size, self.size + chunk_size
+        return self.offsets[chunk] + offset
+
+
+def _begins_with(data: bytes, entry: ChunkEntry) -> bool:
+    """Whether the bytes of one block begin with the first block of a chunk."""
+    return blake3(data[: entry.size]).digest() == entry.block_hash(0)
+
+
+class UpdateFiles:
+    """Reads and writes the chunks of updates; for one thread.
+
+    Methods raise StoreError if the disk fails, and DiskFullError if it is full.
+    """
+
+    def __init__(self, directory: Path, block_size: int) -> None:
+        self._directory = directory
+        self._block_size = block_size
+        self._files: dict[UpdateId, _UpdateFile] = {}
+        self._open: OrderedDict[UpdateId, FileIO] = OrderedDict()
+        self._spares: dict[str, int] = {}  # files of pruned updates, with their sizes
+        self._packed_spares: list[str] = []
+        self._spare_names = (f"{directory}/spare-{number}" for number in count())
+
+    def close(self) -> None:
+        """Close all files, and delete those that were kept for reuse."""
+        for opened in self._open.values():
+            opened.close()
+        self._open.clear()
+        self.delete_spares()
+
+    def add(self, manifest: Manifest, *, is_packed: bool) -> None:
+        """Add an update. If it has a file that is not packed, it keeps that."""
+        path = f"{self._directory}/{manifest.update.hex()}"
+        if is_packed and not os.path.exists(path):
+            file = _UpdateFile(f"{path}.packed", manifest.entries, is_packed=True)
+        else:
+            *offsets, size = 0, *accumulate([entry.size for entry in manifest.entries])
+            file = _UpdateFile(path, manifest.entries, False, dict(enumerate(offsets)), size)
+        self._files[manifest.update] = file
+
+    def delete_strays(self) -> None:
+        """Delete the files of no known update, which a process has left when it was killed."""
+        known = {os.path.basename(file.path) for file in self._files.values()}
+        try:
+            for path in self._directory.iterdir():
+                if path.name not in known:
+                    path.unlink()
+        except OSError as error:
+            raise storage_error(self._directory, error) from error
+
+    def locate_chunks(self, update: UpdateId) -> None:
+        """Find the chunks in a packed file from before a restart, by the hashes of first blocks."""
+        file = self._files[update]
+        if not file.is_packed or not os.path.exists(file.path):
+            return
+        unplaced = [chunk for chunk, entry in enumerate(file.entries) if entry.size]
+        try:
+            while data := os.pread(self._opened(update).fileno(), self._block_size, file.size):
+                chunk = next((k for k in unplaced if _begins_with(data, file.entries[k])), None)
+                if chunk is None:
+                    return
+                unplaced.remove(chunk)
+                file.offset_of(chunk, 0, 0)
+        except OSError as error:
+            raise storage_error(Path(file.path), error) from error
+
+    # --- chunks ------------------------------------------------------------------------------
+
+    def write(
+        self, update: UpdateId, chunk: int, offset: int, data: bytes | bytearray | memoryview
+    ) -> None:
+        """Write bytes at an offset in a chunk."""
+        file = self._files[update]
+        position = file.offset_of(chunk, offset, len(data))
+        try:
+            write_all(self._opened(update).fileno(), data, position)
+        except OSError as error:
+            raise storage_error(Path(file.path), error) from error
+
+    def read(self, update: UpdateId, chunk: int, offset: int, into: memoryview) -> None:
+        """Fill ``into`` with the bytes of a chunk from ``offset``."""
+        file = self._files[update]
+        position = file.offset_of(chunk, offset, len(into))
+        try:
+            num_read = os.preadv(self._opened(update).fileno(), [into], position)
+        except OSError as error:
+            raise storage_error(Path(file.path), error) from error
+        if num_read != len(into):
+            raise StoreError(f"{file.path} has lost bytes: {REMEDY}")
+
+    def map(self, update: UpdateId, chunks: Collection[int]) -> dict[int, memoryview]:
+        """Return chunks as read-only views of one memory mapping. May be called in a thread."""
+        file = self._files[update]
+        starts = {chunk: file.offsets[chunk] for chunk in chunks}
+        ends = {chunk: start + file.entries[chunk].size for chunk, start in starts.items()}
+        first = min(starts.values())
+        try:
+            with FileIO(file.path) as opened:
+                view = map_open_file(opened, first, max(ends.values()) - first)
+        except (OSError, ValueError) as error:
+            raise StoreError(f"{file.path} cannot be read ({error}): {REMEDY}") from error
+        file.mappings.append(weakref.ref(view.obj))
+        return {chunk: view[starts[chunk] - first : ends[chunk] - first] for chunk in chunks}
+
+    def correct_blocks(self, update: UpdateId, chunk: int) -> Bitfield:
+        """Return the blocks of a chunk that are on disk and match their hashes."""
+        file = self._files[update]
+        entry = file.entries[chunk]
+        found = Bitfield(entry.num_blocks)
+        if chunk not in file.offsets or not os.path.exists(file.path):
+            return found
+        try:
+            descriptor = self._opened(update).fileno()
+        except OSError as error:
+            raise storage_error(Path(file.path), error) from error
+        for block, offset in enumerate(range(0, entry.size, self._block_size)):
+            size = min(self._block_size, entry.size - offset)
+            data = os.pread(descriptor, size, file.offsets[chunk] + offset)
+            if blake3(data).digest() == entry.block_hash(block):
+                found.add(block)
+        return found
+
+    def _opened(self, update: UpdateId) -> FileIO:
+        """Return an update's open file, which is created if it does not exist."""
+        opened = self._open.get(update)
+        if opened is None:
+            file = self._files[update]
+            if not os.path.exists(file.path):
+                self._reuse_spare(file)
+            descriptor = os.open(file.path, os.O_RDWR | os.O_CREAT, 0o644)
+            opened = self._open[update] = FileIO(descriptor, "r+")
+            if len(self._open) > MAX_OPEN_FILES:
+                _, least_recently_used = self._open.popitem(last=False)
+                least_recently_used.close()
+        self._open.move_to_end(update)
+        return opened
+
+    # --- deleting and reusing ----------------------------------------------------------------
+
+    def delete(self, update: UpdateId) -> None:
+        """Delete an update's file. Chunks that are still mapped stay readable."""
+        with suppress(FileNotFoundError):
+            os.unlink(self._remove(update).path)
+
+    def keep_for_reuse(self, update: UpdateId, complete: Bitfield) -> None:
+        """Remove an update, and keep its file for another one unless it is still mapped.
+
+        A file with gaps is not kept either: reused for other chunks, it would grow to full size.
+        """
+        file = self._files[update]
+        has_gaps = not file.is_packed and any(file.entries[k].size for k in ~complete)
+        if has_gaps or any(mapping() is not None for mapping in file.mappings):
+            self.delete(update)
+            return
+        spare = next(self._spare_names)
+        with suppress(FileNotFoundError):  # nothing of it was fetched
+            os.rename(self._remove(update).path, spare)
+            if file.is_packed:
+                if os.stat(spare).st_size > 2 * file.size:  # it had a far larger share before
+                    os.truncate(spare, file.size)
+                self._packed_spares.append(spare)
+            else:
+                self._spares[spare] = file.size
+
+    def delete_spares(self) -> None:
+        """Delete the files that were kept for reuse."""
+        for spare in (*self._spares, *self._packed_spares):
+            with suppress(FileNotFoundError):
+                os.unlink(spare)
+        self._spares, self._packed_spares = {}, []
+
+    def _remove(self, update: UpdateId) -> _UpdateFile:
+        if (opened := self._open.pop(update, None)) is not None:
+            opened.close()
+        return self._files.pop(update)
+
+    def _reuse_spare(self, file: _UpdateFile) -> None:
+        """Give the file of a pruned update to a new one, if there is one of about its size.
+
+        The old bytes in it do no harm: they do not match the new update's hashes.
+        """
+        with suppress(FileNotFoundError):  # deleted by a user: a new file is created
+            if file.is_packed:
+                if self._packed_spares:
+                    os.rename(self._packed_spares.pop(), file.path)
+                return
+            size, sizes = file.size, self._spares
+            if fitting := [spare for spare in sizes if size / 2 <= sizes[spare] <= 2 * size]:
+                spare = min(fitting, key=lambda spare: abs(sizes[spare] - size))
+                del sizes[spare]
+                if os.stat(spare).st_size > size:
+                    os.truncate(spare, size)
+                os.rename(spare, file.path)
