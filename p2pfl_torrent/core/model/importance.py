@@ -32,6 +32,7 @@ METHODS = (
 )  # fmt: skip
 """Built-in values of ``chunk.importance_method``."""
 
+MIN_FLOAT32_SQUARE = 1e-25  # a smaller sum may have lost terms to underflow
 MAX_METHOD_NAME = 64  # characters of a method's name, which appears in reports and logs
 
 Values = Mapping[str, npt.NDArray[np.float64]]
@@ -245,8 +246,15 @@ def _squared_sum(dtype: str, now: Array, before: Array | None = None) -> float:
     square = 0.0
     for begin in range(0, now.size, TILE):
         tile = slice(begin, begin + TILE)
-        values = as_floats(dtype, now[tile]).astype(np.float64)
-        if before is not None:
-            values -= as_floats(dtype, before.reshape(-1)[tile])
-        square += float(np.square(values, out=values).sum())
+        values = as_floats(dtype, now[tile])
+        old = None if before is None else as_floats(dtype, before.reshape(-1)[tile])
+        narrow = _squared_norm(values, old, np.float32) if dtype != "F64" else math.nan
+        is_in_range = MIN_FLOAT32_SQUARE <= narrow < math.inf
+        square += narrow if is_in_range else _squared_norm(values, old, np.float64)
     return square
+
+
+def _squared_norm(values: Array, old: Array | None, dtype: type[np.floating]) -> float:
+    with np.errstate(over="ignore", invalid="ignore"):
+        change = np.asarray(values, dtype) if old is None else np.subtract(values, old, dtype=dtype)
+        return float(np.einsum("i,i", change, change))

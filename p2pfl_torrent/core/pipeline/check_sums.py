@@ -45,6 +45,7 @@ class RandomSums:
         random = np.frombuffer(blake3(seed).digest(length=2 * NUM_SUMS * count), "<i2")
         factors = (random.reshape(count, NUM_SUMS) + 0.5) / 2**15  # from -1 to 1, and never 0
         self._of_columns, self._of_rows = factors[:COLUMNS], factors[COLUMNS:]
+        self._tile = np.empty(TILE)
 
     def of_chunk(self, slices: Sequence[Array]) -> bytes:
         """Return the sums of each slice, or its hash if its values are not all finite floats."""
@@ -89,14 +90,14 @@ class RandomSums:
         if dtype not in FLOAT_DTYPES:
             return None
         flat, sums = values.reshape(-1), np.zeros(NUM_SUMS)
-        for begin in range(0, flat.size, TILE):
-            tile = as_floats(dtype, flat[begin : begin + TILE])
-            rows = np.zeros((-(-tile.size // COLUMNS), COLUMNS))
-            first = begin // COLUMNS
-            with np.errstate(over="ignore", invalid="ignore"):
-                rows.reshape(-1)[: tile.size] = tile
-                by_row = (rows @ self._of_columns) * self._of_rows[first : first + len(rows)]
-                sums += by_row.sum(axis=0)
+        with np.errstate(over="ignore", invalid="ignore"):
+            for begin in range(0, flat.size, TILE):
+                tile = as_floats(dtype, flat[begin : begin + TILE])
+                first, num_rows = begin // COLUMNS, -(-tile.size // COLUMNS)
+                self._tile[: tile.size] = tile
+                self._tile[tile.size : num_rows * COLUMNS] = 0.0
+                by_row = self._tile.reshape(-1, COLUMNS)[:num_rows] @ self._of_columns
+                sums += np.einsum("ij,ij->j", by_row, self._of_rows[first : first + num_rows])
         return sums if np.isfinite(sums).all() else None
 
 
@@ -105,7 +106,7 @@ def _tolerance(dtype: str, values: Array) -> float:
     squares = flat.size * SMALLEST.get(dtype, 0.0) ** 2
     for begin in range(0, flat.size, TILE):
         tile = as_floats(dtype, flat[begin : begin + TILE]).astype(np.float64)
-        squares += float(np.square(tile, out=tile).sum())
+        squares += float(np.einsum("i,i", tile, tile))
     return ROUNDING[dtype] * math.sqrt(squares)
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set, Sized
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TypeVar
 
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
@@ -26,7 +27,9 @@ from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_ave
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Sums
 
-SMALL_SUM_BYTES = 4 << 20  # summing these takes some milliseconds, too few to be worth a thread
+_T = TypeVar("_T")
+
+SMALL_BYTES = 4 << 20  # summing or hashing these takes some milliseconds, too few for a thread
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +186,7 @@ class RoundMerger:
             sign=self._context.sign,
             level=job.level,
         )
-        manifest = await self._storage.compute(make_manifest)
+        manifest = await self._compute(make_manifest, (each.file for each in averages.values()))
         await self._storage.store_averages(manifest, averages)
         return ev.ChunksAveraged(job.round, manifest, job.level)
 
@@ -198,7 +201,9 @@ class RoundMerger:
         start = self._storage.checkpoint(round - 1) if needs_base else {}
         files = {chunk: file for (_, chunk), file in held.items()}
         compute = partial(sum_chunks, job, self._layout, known.manifest, files, start)
-        is_small = sum(map(len, files.values())) <= SMALL_SUM_BYTES
-        return ev.ChunksSummed(
-            job.peer, compute() if is_small else await self._storage.compute(compute)
-        )
+        return ev.ChunksSummed(job.peer, await self._compute(compute, files.values()))
+
+    async def _compute(self, function: Callable[[], _T], files: Iterable[Sized]) -> _T:
+        """Call a function that reads these files once; in a thread if they are large."""
+        is_small = sum(map(len, files)) <= SMALL_BYTES
+        return function() if is_small else await self._storage.compute(function)
