@@ -7,9 +7,10 @@ import os
 import tempfile
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -90,7 +91,7 @@ def write_updates(directory: Path, peers: int, megabytes: float) -> None:
 
 
 def run(system: System, python: str, work: Workload, scratch: Path) -> dict[str, RoundTiming]:
-    """Measure each kind of round of a system once, with new processes.
+    """Measure each kind of round of a system, with new processes.
 
     Raises:
         ProcessFailed: a process failed, or the system was too slow.
@@ -99,7 +100,18 @@ def run(system: System, python: str, work: Workload, scratch: Path) -> dict[str,
         addresses = [process.wait_for("address")["address"] for process in fleet]
         _say(fleet, json.dumps(addresses))
         _hear(fleet, "ready")
-        return {kind: _round(system, fleet, kind, work) for kind in system.rounds}
+        timings: defaultdict[str, list[RoundTiming]] = defaultdict(list)
+        for kind in system.rounds:
+            if kind not in timings:
+                claim_memory(work.directory, work.bytes_written * 5 // 4)
+            timings[kind].append(_round(system, fleet, kind, work))
+        return {kind: typical(rounds) for kind, rounds in timings.items()}
+
+
+def typical(rounds: Sequence[RoundTiming]) -> RoundTiming:
+    """Return the round with the median time. It counts as wrong if any round was."""
+    middle = sorted(rounds, key=lambda timing: timing.seconds)[len(rounds) // 2]
+    return replace(middle, equal=all(timing.equal for timing in rounds))
 
 
 def _say(fleet: Sequence[ChildProcess], line: str) -> None:
@@ -125,7 +137,6 @@ def claim_memory(directory: Path, size: int) -> None:
 
 
 def _round(system: System, fleet: Sequence[ChildProcess], kind: str, work: Workload) -> RoundTiming:
-    claim_memory(work.directory, work.bytes_written * 5 // 4)
     _say(fleet, f"prepare {kind}")
     links = _links(_hear(fleet, "prepared"))
     for _ in range(PARTINGS if kind == DIALLED else 0):

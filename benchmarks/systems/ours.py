@@ -42,7 +42,7 @@ from p2pfl_torrent.overlay.identity import Identity, key_file
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 
-ROUNDS = 4  # more than are measured, so that no peer leaves after the last one
+ROUNDS = 8  # more than are measured, so that no peer leaves after the last one
 
 
 def configuration(task: SystemTask, bootstrap: list[str], reduces: bool) -> PeerConfig:

@@ -94,6 +94,7 @@ class System:
 
 
 OURS = "ours"
+IN_A_RUN = (FIRST, *[OPEN] * 5)  # rounds of the same processes, of which the median counts
 
 SYSTEMS = {
     system.name: system
@@ -132,9 +133,9 @@ AVERAGING = {
     system.name: system
     for system in (
         System(
-            OURS, "ours", ("reduce",), rounds=(FIRST, OPEN, COUNTED), gathers=False, patience=600.0
+            OURS, "ours", ("reduce",), rounds=(*IN_A_RUN, COUNTED), gathers=False, patience=600.0
         ),
-        System("floor", "floor", rounds=(FIRST, OPEN), gathers=False, patience=400.0),
+        System("floor", "floor", rounds=IN_A_RUN, gathers=False, patience=400.0),
         System("gloo", "gloo", ("all_reduce",), gathers=False, patience=400.0),
         System(
             "hivemind", "hivemind_averager", environment=HIVEMIND, gathers=False, patience=400.0
