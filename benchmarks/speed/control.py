@@ -42,6 +42,8 @@ STREAM_KINDS = {
     "Have": "availability",
     "Availability": "availability",
     "ManifestData": "manifests",
+    "Delivery": "manifests",
+    "StandingRequest": "requests",
     "GetManifest": "manifests",
     "NoManifest": "manifests",
     "Request": "requests",

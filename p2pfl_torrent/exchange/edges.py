@@ -8,7 +8,13 @@ from dataclasses import dataclass, field
 import trio
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.messages import Availability, ManifestData, Message, Piece
+from p2pfl_torrent.core.transfer.messages import (
+    Availability,
+    Delivery,
+    ManifestData,
+    Message,
+    Piece,
+)
 from p2pfl_torrent.exchange.interfaces import MessageStream
 
 MAX_QUEUED = 8192  # messages; with more, the neighbour does not read
@@ -45,7 +51,7 @@ class MessageQueue:
         waiting = len(self._messages)
         if waiting >= MAX_QUEUED:
             raise QueueFullError
-        if isinstance(message, ManifestData):
+        if isinstance(message, ManifestData | Delivery):
             if waiting >= 2 * MAX_WAITING_ANSWERS and self._manifest_bytes >= MAX_MANIFEST_BYTES:
                 raise QueueFullError
             self._manifest_bytes += len(message.manifest)
@@ -61,7 +67,7 @@ class MessageQueue:
         if not self._messages:
             return None
         message = self._messages.popleft()
-        if isinstance(message, ManifestData):
+        if isinstance(message, ManifestData | Delivery):
             self._manifest_bytes -= len(message.manifest)
         if len(self._messages) == MAX_WAITING_ANSWERS - 1:
             self._room_available.set()

@@ -242,9 +242,9 @@ class ExchangeDriver:
             with trio.fail_after(HELLO_TIMEOUT):
                 await channel.send(self._callbacks.make_hello(wanted=peer in self.neighbours))
                 answer, _ = await channel.receive()
-            self._check_hello(peer, answer)
+            hello = self._check_hello(peer, answer)
             opened = True
-            await self._use_download_stream(peer, channel, trio.current_time() - began)
+            await self._use_download_stream(peer, channel, hello, trio.current_time() - began)
         except (EdgeClosedError, trio.TooSlowError):
             pass  # the task retries, and `finally` reports the lost edge
         except RemoteProtocolError as error:
@@ -257,7 +257,7 @@ class ExchangeDriver:
                 self._callbacks.edge_lost(peer)
         return opened
 
-    def _check_hello(self, peer: PeerId, answer: Message) -> None:
+    def _check_hello(self, peer: PeerId, answer: Message) -> Hello:
         if isinstance(answer, Refuse):
             self._callbacks.report_event(
                 EdgeChanged(peer, "closed", f"refused: {answer.detail[:200]}")
@@ -268,16 +268,17 @@ class ExchangeDriver:
         refusal = self._callbacks.check_hello(peer, answer)
         if refusal is not None:
             raise EdgeClosedError(refusal.detail)
+        return answer
 
     async def _use_download_stream(
-        self, peer: PeerId, channel: MessageStream, seconds: float
+        self, peer: PeerId, channel: MessageStream, hello: Hello, seconds: float
     ) -> None:
         """Download on this peer's stream, from the Hello until it ends."""
         edge = self._edge(peer)
         stream = edge.download = RequestStream(channel)
         self._callbacks.mark_seen(peer)
         self._callbacks.report_event(EdgeChanged(peer, "open", seconds=seconds))
-        self.feed(ev.HolderOpened(peer))
+        self.feed(ev.HolderOpened(peer, hello.revision))
         self.feed(ev.Tick())
         pings: dict[int, float] = {}
 

@@ -32,6 +32,8 @@ from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes
 from p2pfl_torrent.core.transfer.messages import (
     FRAME_HEADER,
+    REVISION,
+    Delivery,
     Message,
     Piece,
     Reject,
@@ -40,6 +42,7 @@ from p2pfl_torrent.core.transfer.messages import (
     encode_message,
     parse_frame_header,
 )
+from p2pfl_torrent.core.transfer.standing_requests import split_into_pieces
 from p2pfl_torrent.core.transfer.uploader import Upload
 from p2pfl_torrent.simulation.coroutines import run_task
 from p2pfl_torrent.simulation.simulated_jobs import do_job
@@ -55,7 +58,8 @@ MIN_TICK = 0.005  # seconds between two timer calls, as in ``ExchangeDriver``
 MAX_CONTROL = 1 << 20
 JOB_SECONDS = 0.01  # to compute some averages or sums
 SIGNED_ROUNDS = 4  # rounds whose verified chunks are cached
-WAKES_WRITERS = (ev.FromFetcher, ev.FetcherClosed, ev.Tick)  # as in ``ExchangeDriver``
+# As in ``ExchangeDriver``:
+WAKES_WRITERS = (ev.FromFetcher, ev.FetcherClosed, ev.Tick, ev.UpdateReady, ev.ChunksAveraged)
 
 
 def sign_as(peer: str) -> Sign:
@@ -176,7 +180,7 @@ class SimulatedNetwork:
                 replaced.is_open = False
             self._streams[fetcher, holder] = SimulatedStream(fetcher, holder)
         for x, y in ((a, b), (b, a)):
-            self.feed(x, ev.HolderOpened(y))
+            self.feed(x, ev.HolderOpened(y, REVISION))
             self.feed(x, ev.FetcherOpened(y))
 
     def unlink(self, a: PeerId, b: PeerId) -> None:
@@ -425,6 +429,9 @@ class SimulatedNetwork:
                     f"{holder} answered {message.number} twice, or without a request"
                 )
             stream.open_requests.remove(message.number)
+        elif isinstance(message, Delivery):
+            count = len(split_into_pieces(message.chunks, self.layout.block_size))
+            stream.open_requests.update(range(message.number, message.number + count))
         if arrives is None:
             arrives = self.now + self.links.latency(holder, fetcher)
         stream.last_answer = max(stream.last_answer, arrives)

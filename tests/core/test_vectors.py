@@ -264,7 +264,12 @@ def test_a_stream_names_an_update_by_its_hash_but_once() -> None:
 
 def test_every_message_has_its_vector() -> None:
     assert m.PROTOCOL_ID == EXCHANGE["protocol"]
-    assert len({case["name"] for case in EXCHANGE["messages"]}) == 13
+    assert len({case["name"] for case in EXCHANGE["messages"]}) == 15
+
+
+def test_a_hello_without_a_revision_has_the_first() -> None:
+    body = bytes.fromhex(f"9501c420{'00' * 32}05c3c400")
+    assert m.decode_body(m.TYPE_CONTROL, body) == m.Hello(bytes(32), 5, True, b"", revision=0)
 
 
 @pytest.mark.parametrize("case", EXCHANGE["refused"], ids=lambda case: case["name"])

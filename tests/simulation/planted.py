@@ -149,7 +149,7 @@ BUGS = (
         _merge_again),
     Bug("a chunk is announced before it is complete", "poison", 1, (Inbox, "_piece"),
         _announce_early),
-    Bug("updates of the next round are merged", "churn", 1, (UpdateRegistry, "mergeable"),
+    Bug("updates of the next round are merged", "churn", 3, (UpdateRegistry, "mergeable"),
         lambda right: lambda self, round, max_staleness: right(self, round + 1, max_staleness + 1)),
     Bug("a suspected member does not refute", "partition", 0, (Membership, "_refute"),
         lambda right: lambda self, now: None),
@@ -214,7 +214,7 @@ BUGS = (
         (layered_files, "encode_stretched"), lambda right: layered_files.encode_layers, LAYERS),
     Bug("ending: a peer does not warn of another final model", "farewell", 14,
         (FinalHandover, "_warn_of_other_models"), lambda right: lambda self, is_restart: None),
-    Bug("ending: a peer keeps a final model that few have", "farewell", 7,
+    Bug("ending: a peer keeps a final model that few have", "farewell", 8,
         (FinalHandover, "_adopt_majority"),
         lambda right: lambda self, is_restart: self._runtime.sleep(0.0)),
 )  # fmt: skip

@@ -137,6 +137,13 @@ class Committees:
             tuple(each.peer for each in sorted(ranked, key=leads[chunk].__ne__)) if ranked else ()
             for chunk, ranked in enumerate(self._ranked)
         ]
+        self._led: defaultdict[PeerId, list[int]] = defaultdict(list)
+        for chunk, lead in sorted(leads.items()):
+            self._led[lead.peer].append(chunk)
+
+    def led_by(self, peer: PeerId) -> Sequence[int]:
+        """The chunks that a member leads."""
+        return self._led.get(peer, ())
 
     def of(self, chunk: int) -> tuple[PeerId, ...]:
         """The members of a chunk's committee in the order in which they act, the lead first."""

@@ -86,6 +86,7 @@ class _Duty:
         collector: decides these depths while it leads, if layers are files of their own.
         task: what to compute, once all of those are here.
         failed: averages that did not pass the check.
+        lacking: one of the members for whose exact file it waits while it leads.
     """
 
     collecting_since: float = math.inf
@@ -95,6 +96,7 @@ class _Duty:
     task: ev.ChunkTask | None = None
     check: _Check | None = None
     failed: set[Average] = field(default_factory=set)
+    lacking: PeerId | None = None
 
     @property
     def must_ask(self) -> bool:
@@ -148,6 +150,23 @@ class Duties:
             for file in registry[update].manifest.files(chunk, duty.depths.get(update, EXACT))
         ]
 
+    def reads_updates(self, chunk: int) -> bool:
+        """Whether a new update can change what this peer does for a chunk without an average."""
+        return chunk in self._duties or self.awaits_layers(chunk)
+
+    def is_still_collecting(self, chunk: int) -> bool:
+        """Whether this peer leads a chunk, and lacks an update that it lacked at its last review.
+
+        Other updates then need no review. So collecting takes linear time in the number of members.
+        """
+        duty, state = self._duties.get(chunk), self._state
+        if duty is None or duty.lacking is None or state.tally.averages(chunk):
+            return False
+        known = state.registry.find(duty.lacking, state.round)
+        if known is None:
+            return not state.registry.has_equivocated(duty.lacking, state.round)
+        return chunk not in known.held
+
     def awaits_layers(self, chunk: int) -> bool:
         """Whether this peer will check a chunk whose fast lead is still collecting layers."""
         is_upcoming = self._has_layers and chunk in self._upcoming
@@ -181,7 +200,7 @@ class Duties:
         if self._is_masked:  # a sum that one member could not open may be opened by another
             usable = [average for average in usable if average.sources]
         unchecked = [a for a in usable if self._is_linear and not a.depths and a not in duty.failed]
-        duty.depths = {}
+        duty.depths, duty.lacking = {}, None
         duty.collecting_since = math.inf if usable else min(duty.collecting_since, now)
         if unchecked:
             self._check(chunk, duty, unchecked[0], now)
@@ -286,6 +305,10 @@ class Duties:
             here = state.held_depths(duty.needs, chunk)
             depths = {update: depth for update, depth in here.items() if depth != EXACT}
             duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), depths=depths)
+        elif self._level is Level.GROUP and not self._has_layers:
+            here_of = {peer for peer, update in updates.items() if state.holds(update, chunk)}
+            lacking = (peer for peer in state.awaited_members() if peer not in here_of)
+            duty.lacking = next(lacking, None)
 
     def _collect(
         self, chunk: int, duty: _Duty, awaited: list[UpdateId], now: float, *, has_all: bool

@@ -46,9 +46,14 @@ __all__ = [
 
 
 class HolderOpened(msgspec.Struct, frozen=True):
-    """This peer's stream to another one opened, so it can download from there."""
+    """This peer's stream to another one opened, so it can download from there.
+
+    Attributes:
+        revision: of the protocol, from the holder's Hello.
+    """
 
     peer: PeerId
+    revision: int = 0
 
 
 class HolderClosed(msgspec.Struct, frozen=True):

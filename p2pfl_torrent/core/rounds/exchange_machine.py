@@ -223,7 +223,7 @@ class ExchangeMachine:
         known.arrived_late = missed or self._leaves_out_late
         state.may_close = True
         state.clock.add_publisher(self.local)
-        effects.extend(self.announcer.announce_update(known, with_manifest=True))
+        effects.extend(self.route.publish(known, now))
         state.gossip.add_manifest(manifest, now)
         state.settling_since = now
         return effects + self._begin_exchange(now, missed=missed)

@@ -103,7 +103,12 @@ class ExchangeState:
         queue = UploadQueue(policy.uploads, rng, self.picker.bytes_received, self.registry.owner_of)
         self.uploader = Uploader(self.registry, queue, layout.block_size)
         self.downloader = Downloader(
-            self.registry, self.picker, self.reputation, layout.block_size, self.num_files
+            self.registry,
+            self.picker,
+            self.reputation,
+            layout.block_size,
+            self.num_files,
+            max_update_bytes=layout.max_blocks * layout.block_size,
         )
         self.gossip = GossipScheduler(policy.gossip_interval)
         self.restored_blocks: dict[UpdateId, Mapping[int, Bitfield]] = {}

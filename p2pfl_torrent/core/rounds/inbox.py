@@ -21,6 +21,7 @@ from p2pfl_torrent.core.transfer.manifest import (
     decode_manifest_gossip,
 )
 from p2pfl_torrent.core.transfer.reputation import EQUIVOCATION, FALSE_HAVE, PROTOCOL_VIOLATION
+from p2pfl_torrent.core.transfer.standing_requests import check_against_manifest
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.user_events import ManifestSeen, PeerDropped
 
@@ -59,7 +60,7 @@ class Inbox:
     # --- edges -------------------------------------------------------------------------------
 
     def _holder_opened(self, event: ev.HolderOpened, now: float) -> list[TransferEffect]:
-        self.downloader.add_holder(event.peer)
+        self.downloader.add_holder(event.peer, event.revision)
         return []
 
     def _holder_closed(self, event: ev.HolderClosed, now: float) -> list[TransferEffect]:
@@ -134,6 +135,8 @@ class Inbox:
             return []
         if isinstance(message, m.Piece):
             return self._piece(peer, message, now)
+        if isinstance(message, m.Delivery):
+            return self._delivery(peer, message, now)
         if isinstance(message, (m.Have, m.Availability)):
             return self._announcement(peer, message, now)
         return self._answer(peer, message, now)
@@ -155,6 +158,23 @@ class Inbox:
         # Only this holder can be sent more requests, unless one to another holder was cancelled.
         if ev.ToHolder in kinds:
             return effects + self.state.request_all(now)
+        return effects + self.downloader.request_blocks(peer, now)
+
+    def _delivery(self, peer: PeerId, delivery: m.Delivery, now: float) -> list[TransferEffect]:
+        """Take the manifest of a delivery, and wait for those of its chunks that are wanted."""
+        self.downloader.check_delivery(peer, delivery)
+        update = claimed_update(delivery.manifest)
+        effects = self._manifest(delivery.manifest, peer, now)
+        known = self.registry.get(update) if update is not None else None
+        try:
+            if known is not None:
+                check_against_manifest(peer, delivery, known.manifest)
+                effects += self.route.chunks_delivered(known, [k for k, _ in delivery.chunks])
+                if known.manifest.round <= self.state.round:
+                    self._restart_settling(peer, now)
+            effects += self.downloader.handle_delivery(peer, delivery, known, now)
+        except RemoteProtocolError as error:  # the manifest is valid, and must still be stored
+            return effects + self.ban_for_violation(error, peer, now)
         return effects + self.downloader.request_blocks(peer, now)
 
     def _announcement(

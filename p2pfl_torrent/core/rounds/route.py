@@ -126,6 +126,27 @@ class Route(ABC):
     def update_published(self, manifest: Manifest, now: float) -> None:  # noqa: B027
         """Prepare to upload this peer's new update."""
 
+    def publish(self, known: KnownUpdate, now: float) -> list[TransferEffect]:
+        """Send a manifest that this peer has signed to its fetchers, with their shares if asked."""
+        exchange, manifest = self.exchange, known.manifest
+        effects: list[TransferEffect] = []
+        for peer in exchange.announcer.audience(manifest):
+            share = self.share_of(peer, manifest) if peer in exchange.live else ()
+            delivery = exchange.uploader.deliver(peer, manifest, share, now)
+            if delivery is None:
+                effects += exchange.announcer.announce_to((peer,), known, with_manifest=True)
+            else:
+                effects.append(ev.ToFetcher(peer, delivery))
+        return effects
+
+    @abstractmethod
+    def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
+        """The files that a member's standing request asks for, in the order of sending."""
+
+    def chunks_delivered(self, known: KnownUpdate, files: Sequence[int]) -> list[TransferEffect]:
+        """Want those of these files that belong to this peer's share. Their signer sends them."""
+        return []
+
     @abstractmethod
     def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
         """Announce a chunk that was downloaded, to those who may want it from here."""

@@ -111,7 +111,7 @@ class CommitteeRoute(Route):
     def _begin_round(self) -> None:
         exchange = self.exchange
         spread_seconds = (1 - exchange.agreed.collect_share) * exchange.terms.exchange_timeout
-        self._committees = self._choose_committees()
+        self._committees = self._choose_committees(self.exchange.round)
         self.state = RoundState(
             local=self.local,
             round=exchange.round,
@@ -144,21 +144,19 @@ class CommitteeRoute(Route):
             weight *= importance_factor(update.ranks[chunk], len(update.ranks))
         return weight
 
-    def _choose_committees(self) -> Committees:
+    def _choose_committees(self, round: int) -> Committees:
         exchange = self.exchange
-        punctual = punctual_members(self.registry, exchange.round - 1)
-        candidates = rate_candidates(
-            self.group, exchange.round, self._uplinks, punctual, self._delegates()
-        )
+        punctual = punctual_members(self.registry, round - 1)
+        candidates = rate_candidates(self.group, round, self._uplinks, punctual, self._delegates())
         seed, is_balanced = exchange.agreed.seed, exchange.layout.is_even
-        return choose_committees(seed, exchange.round, exchange.num_chunks, candidates, is_balanced)
+        return choose_committees(seed, round, exchange.num_chunks, candidates, is_balanced)
 
     def _delegates(self) -> Set[PeerId]:
         """The members that connect this peer's group with other groups."""
         return frozenset()
 
     def _update_committees(self, now: float) -> None:
-        self._committees = self._choose_committees()
+        self._committees = self._choose_committees(self.exchange.round)
         self.state.set_members(self.group, self._committees, now)
 
     def _has_slow_uplink(self) -> bool:
@@ -168,11 +166,18 @@ class CommitteeRoute(Route):
     def _review_all(self) -> None:
         self._to_review.update(range(self.exchange.num_chunks))
 
-    def _review_for_update(self) -> None:
-        """Review the chunks that a new update can affect."""
+    def _review_for_update(self, known: KnownUpdate) -> list[TransferEffect]:
+        """Fetch this peer's share of a new update, and review the other chunks that it affects."""
+        if known.manifest.round != self.exchange.round:
+            return []
+        duties, share = self._duties[Level.GROUP], []
         for chunk in range(self.exchange.num_chunks):
-            if self.local in self._committees.of(chunk) or self.state.tally.averages(chunk):
+            if duties.is_still_collecting(chunk):
+                self._wanted[chunk].add((known.manifest.update, chunk))
+                share.append(chunk)
+            elif duties.reads_updates(chunk) or self.state.tally.averages(chunk):
                 self._to_review.add(chunk)
+        return self._change_download(known, share, ()) if share else []
 
     # --- after each event --------------------------------------------------------------------
 
@@ -237,7 +242,8 @@ class CommitteeRoute(Route):
                 wanted.update(duties.needs(chunk))
             before, self._wanted[chunk] = self._wanted.get(chunk, set()), wanted
             for update, file in wanted - before:
-                added[update].append(file)
+                if file not in self.registry[update].wanted:  # else it is being delivered
+                    added[update].append(file)
             for update, file in before - wanted:
                 if file not in self.registry[update].held:
                     removed[update].append(file)
@@ -293,8 +299,9 @@ class CommitteeRoute(Route):
     def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
         effects: list[TransferEffect] = []
         for known in self.registry:
-            if known.wanted.count:
-                effects += self._change_download(known, (), list(known.wanted))
+            if known.wanted.count and known.manifest.round != event.round:
+                self.registry.set_wanted(known, Bitfield(len(known.held)))
+                effects += self.exchange.downloader.stop_update(known.manifest.update)
         self._num_summed.clear()
         for key in [key for key in self._signed if key[0] < self.exchange.oldest_round()]:
             del self._signed[key]
@@ -319,6 +326,34 @@ class CommitteeRoute(Route):
         depths = counted.get(last.manifest.update, {}) if last is not None else {}
         return offer_of_layers(layout.num_layers, depths.values())
 
+    def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
+        """Of an update, the chunks that the member leads; of averages, those of their lead."""
+        if manifest.round != self.exchange.round:
+            return ()
+        if manifest.has_averages:
+            led = self._committees.led_by(manifest.owner)
+            return [chunk for chunk in led if manifest.sources.get(chunk)]
+        chunks, depth = self._committees.led_by(peer), manifest.num_layers
+        return sorted([file for chunk in chunks for file in manifest.files(chunk, depth)])
+
+    def chunks_delivered(self, known: KnownUpdate, files: Sequence[int]) -> list[TransferEffect]:
+        """An average is fetched while it is checked, and an update may come a round early.
+
+        Members may differ on who leads a chunk, so an update counts for the whole committee.
+        """
+        manifest, round = known.manifest, self.exchange.round
+        if not files or manifest.round < round:
+            return []
+        if manifest.has_averages:
+            share, averages = self.share_of(self.local, manifest), self.state.tally.averages
+            files = [chunk for chunk in files if chunk in share and len(averages(chunk)) == 1]
+        else:
+            is_early = manifest.round > round
+            committees = self._choose_committees(manifest.round) if is_early else self._committees
+            files = [file for file in files if self.local in committees.of(manifest.chunk_of(file))]
+        new = [file for file in files if file not in known.wanted]
+        return self._change_download(known, new, ()) if new else []
+
     def take_manifest(
         self, manifest: Manifest, via: PeerId, now: float
     ) -> list[TransferEffect] | None:
@@ -327,7 +362,8 @@ class CommitteeRoute(Route):
             return []
         if not manifest.has_averages:
             self._last_update_at = now
-            self._review_for_update()
+            if self.registry.find(manifest.owner, manifest.round):  # so the owner equivocates
+                self._review_all()
             return None
         known = self._add_averages(manifest, (), now)
         self.exchange.downloader.add_manifest(known, [])
@@ -348,7 +384,7 @@ class CommitteeRoute(Route):
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         """Announce a manifest to the followers. Its signer sends it to all that it can reach."""
         self._pass_on(self._followers, known.manifest)
-        return []
+        return [] if known.manifest.has_averages else self._review_for_update(known)
 
     def _add_averages(self, manifest: Manifest, held: Iterable[int], now: float) -> KnownUpdate:
         self._signed[manifest.round, manifest.owner, manifest.level].append(len(manifest.sources))
@@ -382,13 +418,13 @@ class CommitteeRoute(Route):
             known = self._add_averages(event.manifest, event.manifest.sources, now)
             if event.level is not Level.COPY:
                 effects += self._announce_sources(event.manifest)
-            effects += self._announce_signed(known)
+            effects += self._announce_signed(known, now)
         if event.round == self.exchange.round:
             self._to_review.update(self._duties[event.level].finish_job())
         return effects
 
-    def _announce_signed(self, known: KnownUpdate) -> list[TransferEffect]:
-        return self.exchange.announcer.announce_update(known, with_manifest=True)
+    def _announce_signed(self, known: KnownUpdate, now: float) -> list[TransferEffect]:
+        return self.publish(known, now)
 
     def _announce_sources(self, averages: Manifest) -> list[TransferEffect]:
         """Announce the collected files to the members that may have to average them again.
@@ -419,7 +455,8 @@ class CommitteeRoute(Route):
     # --- chunks and messages -----------------------------------------------------------------
 
     def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
-        self._to_review.add(known.manifest.chunk_of(chunk))
+        if not self._duties[Level.GROUP].is_still_collecting(known.manifest.chunk_of(chunk)):
+            self._to_review.add(known.manifest.chunk_of(chunk))
         if known.manifest.has_averages:
             self._announce_average(known.manifest, chunk)
         elif known.manifest.num_layers and known.manifest.round == self.exchange.round:

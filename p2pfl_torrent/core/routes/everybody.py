@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.peers import PeerId
@@ -89,6 +89,10 @@ class EverybodyRoute(Route):
         manifest = known.manifest
         wanted = self.chunks_fetched_by(peer, manifest.owner, manifest.round)
         return self.exchange.downloader.announced_by(peer, manifest.update), wanted
+
+    def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
+        chunks = self.chunks_fetched_by(peer, manifest.owner, manifest.round)
+        return sorted(chunks, key=manifest.ranks.__getitem__, reverse=True)
 
     def streams_work(self, since: float) -> bool:
         return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())

@@ -99,9 +99,6 @@ class GroupRoute(CommitteeRoute):
         )
         self._result = GroupResult(self.totals, self.state, exchange.layout)
 
-    def _review_for_update(self) -> None:
-        self._review_all()
-
     def _choose_sections(self) -> SectionCommittees:
         exchange = self.exchange
         seed, num_chunks = exchange.agreed.seed, exchange.num_chunks
@@ -154,12 +151,18 @@ class GroupRoute(CommitteeRoute):
         # Any neighbour in another group may be a delegate: rosters differ for a moment.
         return manifest.owner == self.local or peer == self.local or not self._is_in_group(peer)
 
+    def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
+        """Only updates are delivered, since most members need no average of their group."""
+        return () if manifest.has_averages else super().share_of(peer, manifest)
+
     def streams_work(self, since: float) -> bool:
         return True  # gossip would carry this peer's manifest to all groups
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         exchange = self.exchange
         manifest = known.manifest
+        if not manifest.has_averages:
+            self._review_all()
         if manifest.level is Level.TOTAL or self._is_in_group(manifest.owner):
             exchange.announcer.add_chunks_for(self._followers, manifest.update)
         if manifest.level is Level.TOTAL or (
@@ -170,10 +173,10 @@ class GroupRoute(CommitteeRoute):
             return exchange.announcer.send_to(self._group, manifest)
         return []
 
-    def _announce_signed(self, known: KnownUpdate) -> list[TransferEffect]:
+    def _announce_signed(self, known: KnownUpdate, now: float) -> list[TransferEffect]:
         manifest = known.manifest
         if manifest.level is not Level.TOTAL:
-            return super()._announce_signed(known)
+            return super()._announce_signed(known, now)
         for chunk in manifest.sources:
             delegates = self.totals.committees.delegates(chunk).values()
             recipients = *delegates, *self._next_recipients(manifest, chunk)

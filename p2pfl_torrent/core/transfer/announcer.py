@@ -199,18 +199,23 @@ class Announcer:
     def send_to(self, peers: Container[PeerId], manifest: Manifest) -> list[TransferEffect]:
         """Send a manifest to some fetchers."""
         message = ManifestData(manifest.encode())
-        return [ToFetcher(peer, message) for peer in self._audience(manifest) if peer in peers]
+        return [ToFetcher(peer, message) for peer in self.audience(manifest) if peer in peers]
 
     def announce_update(self, known: KnownUpdate, *, with_manifest: bool) -> list[TransferEffect]:
         """Announce the held chunks of an update to every fetcher, after its manifest if new."""
+        return self.announce_to(self.audience(known.manifest), known, with_manifest=with_manifest)
+
+    def announce_to(
+        self, peers: Iterable[PeerId], known: KnownUpdate, *, with_manifest: bool
+    ) -> list[TransferEffect]:
+        """As ``announce_update``, but to these fetchers."""
         messages: list[Message] = [Availability((held_chunks(known),))]
         if with_manifest:
             messages.insert(0, ManifestData(known.manifest.encode()))
-        return [
-            ToFetcher(peer, each) for peer in self._audience(known.manifest) for each in messages
-        ]
+        return [ToFetcher(peer, each) for peer in peers for each in messages]
 
-    def _audience(self, manifest: Manifest) -> list[PeerId]:
+    def audience(self, manifest: Manifest) -> list[PeerId]:
+        """The fetchers that have any use for a manifest."""
         return [peer for peer in sorted(self._fetchers) if self._is_for(peer, manifest)]
 
     # --- chunks ------------------------------------------------------------------------------
@@ -240,7 +245,7 @@ class Announcer:
         """
         for known in self._registry:
             if known.held.count:
-                audience = self._audience(known.manifest)
+                audience = self.audience(known.manifest)
                 self.add_chunks_for(audience, known.manifest.update, *known.held)
 
     def announce(self, now: float) -> list[TransferEffect]:

@@ -13,8 +13,10 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.manifest_requests import ManifestRequests
 from p2pfl_torrent.core.transfer.messages import (
+    MAX_DELIVERED_PIECES,
     Availability,
     Cancel,
+    Delivery,
     GetManifest,
     Have,
     Piece,
@@ -22,6 +24,7 @@ from p2pfl_torrent.core.transfer.messages import (
 )
 from p2pfl_torrent.core.transfer.picker import BlockRequest, Picker
 from p2pfl_torrent.core.transfer.reputation import ALTERED_BLOCK, Reputation
+from p2pfl_torrent.core.transfer.standing_requests import StandingRequests, split_into_pieces
 from p2pfl_torrent.core.transfer.transfer_effects import (
     ReportEvent,
     StoreBlocks,
@@ -31,6 +34,8 @@ from p2pfl_torrent.core.transfer.transfer_effects import (
 )
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 from p2pfl_torrent.core.user_events import BlockRefused, ChunkReceived
+
+NO_UPDATE = UpdateId(b"")  # stands for the update of pieces that are not needed
 
 
 @dataclass(slots=True)
@@ -62,6 +67,7 @@ class Downloader:
         reputation: Reputation,
         block_size: int,
         num_chunks: int,
+        max_update_bytes: int = 0,
     ) -> None:
         self._registry = registry
         self._picker = picker
@@ -69,6 +75,8 @@ class Downloader:
         self._block_size = block_size
         self._num_chunks = num_chunks
         self._manifest_requests = ManifestRequests(num_chunks)
+        self._standing = StandingRequests(max_update_bytes)
+        self._is_standing_stale = False
         self._holders: dict[PeerId, _Holder] = {}
         self._announced: dict[UpdateId, Bitfield] = {}  # by any holder; a cache
         self.bytes_received: dict[UpdateId, int] = {}
@@ -83,21 +91,29 @@ class Downloader:
         """The connected peers that this one can download from."""
         return set(self._holders)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no blocks are requested: the disk is full, or a checkpoint is expected."""
+        return self._paused or self._awaiting_state
+
     def has_holder(self, peer: PeerId) -> bool:
         """Whether this peer can download from another one."""
         return peer in self._holders
 
-    def add_holder(self, peer: PeerId) -> None:
-        """Add a holder that connected. It will announce what it has."""
+    def add_holder(self, peer: PeerId, revision: int = 0) -> None:
+        """Add a holder that connected with a revision of the protocol. It announces what it has."""
         self.remove_holder(peer)
         self._holders[peer] = _Holder()
         self._picker.add_holder(peer)
+        if revision:
+            self._standing.add_holder(peer)
 
     def remove_holder(self, peer: PeerId) -> None:
         """Remove a holder that disconnected. Its open requests can go to other holders."""
         if self._holders.pop(peer, None) is not None:
             self._announced.clear()
         self._picker.remove_holder(peer)
+        self._standing.remove_holder(peer)
         self._manifest_requests.remove_peer(peer)
 
     def announced_by(self, peer: PeerId, update: UpdateId) -> Bitfield | None:
@@ -235,11 +251,11 @@ class Downloader:
 
     def set_paused(self, on: bool) -> None:
         """Set whether to send no requests for blocks. Open requests may still be answered."""
-        self._paused = on
+        self._paused, self._is_standing_stale = on, True
 
     def set_awaiting_state(self, on: bool) -> None:
         """Set whether a checkpoint is expected, which makes it useless to request blocks."""
-        self._awaiting_state = on
+        self._awaiting_state, self._is_standing_stale = on, True
 
     def prefetch_manifests(self, on: bool) -> None:
         """Set whether to request manifests of later rounds too, to see how far other peers are."""
@@ -254,8 +270,19 @@ class Downloader:
     def request_all(self, now: float, newest: int) -> list[TransferEffect]:
         """Request blocks from every holder, and manifests of rounds up to ``newest``."""
         effects = self.request_manifests(now, newest)
+        if self._is_standing_stale:
+            effects += self._renew_standing_requests()
         for peer in self._picker.useful_holders():
             effects.extend(self.request_blocks(peer, now))
+        return effects
+
+    def _renew_standing_requests(self) -> list[TransferEffect]:
+        """Adapt the standing requests to the holders' rates, or withdraw them during a pause."""
+        self._is_standing_stale = False
+        effects: list[TransferEffect] = []
+        for peer in self._holders:
+            max_bytes = 0 if self.is_idle else self._picker.max_delivery_bytes(peer)
+            effects += self._standing.renew(peer, max_bytes)
         return effects
 
     def request_manifests(self, now: float, newest: int) -> list[TransferEffect]:
@@ -275,7 +302,7 @@ class Downloader:
 
     def request_blocks(self, peer: PeerId, now: float) -> list[TransferEffect]:
         """Request as many blocks from one holder as its pipeline allows."""
-        if self._paused or self._awaiting_state:
+        if self.is_idle:
             return []
         requests = self._picker.next_requests(peer, now)
         self.requests_sent += len(requests)
@@ -300,6 +327,32 @@ class Downloader:
         return min(self._manifest_requests.next_timeout(), self._picker.next_timeout(now))
 
     # --- answers -----------------------------------------------------------------------------
+
+    def check_delivery(self, peer: PeerId, delivery: Delivery) -> None:
+        """Raise RemoteProtocolError unless a standing request has asked for a delivery."""
+        self._standing.check(peer, delivery)
+
+    def handle_delivery(
+        self, peer: PeerId, delivery: Delivery, known: KnownUpdate | None, now: float
+    ) -> list[TransferEffect]:
+        """Wait for the wanted chunks of a checked delivery, and cancel the others.
+
+        Args:
+            known: its update; None if the manifest is of no use here.
+
+        Raises:
+            RemoteProtocolError: the delivery has too many pieces, or comes too early.
+        """
+        pieces = split_into_pieces(delivery.chunks, self._block_size)
+        if len(pieces) > MAX_DELIVERED_PIECES:
+            raise RemoteProtocolError(f"a delivery of {len(pieces)} pieces", peer)
+        update = known.manifest.update if known is not None else NO_UPDATE
+        wanted = NO_UPDATE if self.is_idle else update
+        cancels = self._picker.add_delivery(peer, delivery.number, wanted, pieces, now)
+        if known is not None:
+            held = list(known.manifest.sources) or Bitfield.full(self._num_chunks)
+            self._add_announcement(peer, update, None, held, 0)
+        return [ToHolder(peer, Cancel(request.number)) for request in cancels]
 
     def handle_piece(
         self, peer: PeerId, piece: Piece, now: float

@@ -207,7 +207,12 @@ class Manifest:
     @cached_property
     def ranks(self) -> tuple[int, ...]:
         """The importance rank of each chunk; 0 is the least important."""
-        return tuple(entry.rank for entry in self.entries[: self._layer_length])
+        return self.file_ranks[: self._layer_length]
+
+    @cached_property
+    def file_ranks(self) -> tuple[int, ...]:
+        """The rank of each entry, which is that of its chunk."""
+        return tuple([entry.rank for entry in self.entries])
 
     @cached_property
     def _layer_length(self) -> int:
@@ -239,7 +244,7 @@ class Manifest:
         """What the chunks are."""
         return Level(self.header.version)
 
-    @property
+    @cached_property
     def has_averages(self) -> bool:
         """Whether this is a manifest of averages, not of an update."""
         return bool(self.sources)

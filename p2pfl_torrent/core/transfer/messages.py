@@ -2,7 +2,7 @@
 
 Each side of an edge opens one stream. The side that opened a stream is its fetcher and sends
 requests; the other side is the holder, which answers and announces what it has. Every Request is
-answered by exactly one Piece or Reject.
+answered by exactly one Piece or Reject, and so is every piece that a Delivery announces.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliases
 
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
+REVISION = 1  # sent in a Hello; 1 adds StandingRequest and Delivery
 
 FRAME_HEADER = struct.Struct("!IB")  # length of the body, type of the frame
 MAX_CONTROL_FRAME = 1 << 20  # a manifest of 32,000 blocks; raised for models that need more
@@ -28,6 +29,8 @@ MAX_HAVE = 4096  # chunks in one Have
 SEED_BYTES = 16  # of the random factors in a request for sums
 MAX_UPLINK = 1 << 40  # bytes per second
 MAX_UPDATES = 4096  # updates in one Availability: members x rounds kept
+MAX_DELIVERED_PIECES = 48  # in one Delivery; they wait in the upload queue beside other requests
+REQUEST_NUMBERS = 1 << 31  # a fetcher uses the numbers below this, and a Delivery as many above
 
 
 UpdateRef = Annotated[bytes, msgspec.Meta(min_length=ALIAS_BYTES, max_length=HASH_BYTES)]
@@ -46,12 +49,14 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
         wanted: whether the sender's own topology has this edge. If not, the sender opened its
             stream because the receiver's topology has it.
         record: the sender's signed member record.
+        revision: of the protocol. The sender is sent only messages that this revision has.
     """
 
     swarm: Hash
     round: Annotated[int, msgspec.Meta(ge=0, le=MAX_ROUND)]
     wanted: bool
     record: Annotated[bytes, msgspec.Meta(max_length=MAX_RECORD_BYTES)]
+    revision: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -202,6 +207,34 @@ class Sums(msgspec.Struct, frozen=True, array_like=True, tag=15):
     values: dict[ChunkIndex, bytes]
 
 
+class StandingRequest(msgspec.Struct, frozen=True, array_like=True, tag=16):
+    """Fetcher to holder: requests the fetcher's share of each manifest that the holder will sign.
+
+    It holds until the next one, and is answered by a Delivery for each manifest.
+
+    Attributes:
+        max_bytes: size of the largest share to deliver; 0 withdraws the request.
+    """
+
+    max_bytes: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Delivery(msgspec.Struct, frozen=True, array_like=True, tag=17):
+    """Holder to fetcher: a manifest that the holder has just signed, and holds all chunks of.
+
+    Attributes:
+        number: of the first piece that follows. The others have the next numbers.
+        chunks: the index and the size of each chunk that follows without a Request.
+    """
+
+    manifest: bytes
+    number: Annotated[int, msgspec.Meta(ge=REQUEST_NUMBERS, le=0xFFFFFFFF)]
+    chunks: Annotated[
+        tuple[tuple[ChunkIndex, Annotated[int, msgspec.Meta(ge=1)]], ...],
+        msgspec.Meta(max_length=MAX_DELIVERED_PIECES),
+    ]
+
+
 class Piece(msgspec.Struct, frozen=True):
     """Holder to fetcher: the blocks of one request.
 
@@ -229,6 +262,8 @@ ControlMessage = (
     | Uplink
     | GetSums
     | Sums
+    | StandingRequest
+    | Delivery
 )
 Message = ControlMessage | Piece
 

@@ -9,9 +9,8 @@ What decides, and where it is kept:
    to request ahead, and when the holder will deliver. A slow holder gets no request for a chunk
    that another will deliver much sooner, and a holder whose requests timed out gets none until it
    answers them.
-4. Endgame: blocks that were requested from a slow holder are requested from another one too, once
-   everything available is requested or when the slow holder is late. The first answer cancels the
-   other request.
+4. ``Endgame``, once everything available is requested or when a holder is late. The first answer
+   cancels the other request.
 5. Deferred chunks: those that a holder rejected because other peers will soon have them
    (``super_seeding``). They are requested from it again after a while.
 6. The current round. Other peers wait until this peer has its updates, so those of later rounds are
@@ -30,8 +29,14 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder
+from p2pfl_torrent.core.transfer.endgame import Endgame
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.core.transfer.messages import REJECT_BUSY, REJECT_MISSING, REJECT_TRY_OTHERS
+from p2pfl_torrent.core.transfer.messages import (
+    REJECT_BUSY,
+    REJECT_MISSING,
+    REJECT_TRY_OTHERS,
+    REQUEST_NUMBERS,
+)
 from p2pfl_torrent.core.transfer.missing_chunks import MissingChunks, PartialChunk
 from p2pfl_torrent.core.transfer.request_pipeline import (
     JITTER,
@@ -43,6 +48,7 @@ from p2pfl_torrent.core.transfer.request_pipeline import (
     VerifiedPiece,
     summarize_rates,
 )
+from p2pfl_torrent.core.transfer.standing_requests import PieceRange
 
 __all__ = ["BlockRequest", "Picker", "PickerPolicy", "VerifiedPiece"]
 
@@ -106,7 +112,7 @@ class Picker:
             wanted: the chunks to download; None for all.
             ages: for each chunk, the rounds since the owner's was last merged.
         """
-        largest = max(entry.size for entry in manifest.entries)
+        largest = max([entry.size for entry in manifest.entries])
         self._largest_chunk = max(self._largest_chunk, largest)
         self._missing.add_update(manifest, verified or {}, complete, wanted)
         self._order.add_update(manifest, ages)
@@ -135,12 +141,11 @@ class Picker:
             del self._deferred[key]
         cancels: list[BlockRequest] = []
         for holder in self._holders.values():
-            has = holder.has.pop(update, ())
-            holder.num_useful -= sum(chunk not in known.done_or_unwanted for chunk in has)
-            pipeline = holder.pipeline
-            for request in [r for r in pipeline.open.values() if r.update == update]:
-                pipeline.abandon(request)
-                cancels.append(request)
+            if update in holder.has:
+                has = holder.has.pop(update)
+                holder.num_useful -= (has.to_int() & ~known.done_or_unwanted.to_int()).bit_count()
+            if holder.pipeline.open:
+                cancels += holder.pipeline.abandon_update(update)
         return cancels
 
     def start_round(self, round: int) -> None:
@@ -314,46 +319,18 @@ class Picker:
         all_asked = self._all_requested()
         if not all_asked and now - self._summarize_rates().late_after <= much_later:
             return None  # no holder is that late
-        for other in self._holders.values():
-            if other is holder or other.pipeline.max_remaining(now) <= much_later:
-                continue
-            if not all_asked and other.pipeline.overdue(now) <= much_later:
-                continue
-            for request in other.pipeline.open.values():
-                if other.pipeline.remaining(request, now) <= much_later:
-                    continue
-                for block in request.blocks:
-                    count = 0
-                    while count < limit and self._can_request_again(
-                        holder, request.key, block + count
-                    ):
-                        count += 1
-                    if count:
-                        return request.key, block, count
-        return None
+        pipelines = {peer: each.pipeline for peer, each in self._holders.items()}
+        can_request, most = bind(self._can_request, holder), self._policy.endgame_holders
+        endgame = Endgame(holder.pipeline.peer, pipelines, self._missing, can_request, most)
+        return endgame.choose(limit, much_later, now, only_overdue=not all_asked)
 
     def _all_requested(self) -> bool:
         """Whether all missing bytes that some holder has are requested.
 
         Until then, it is better to request something else than to request the same again.
         """
-        in_flight = 0
-        for holder in self._holders.values():
-            in_flight += holder.pipeline.in_flight
+        in_flight = sum([holder.pipeline.in_flight for holder in self._holders.values()])
         return in_flight >= self._missing.available_bytes
-
-    def _can_request_again(self, holder: _Holder, key: ChunkKey, block: int) -> bool:
-        """Whether to request a block from this holder although others were asked for it."""
-        partial = self._missing.partial[key]
-        requesters = partial.requested.get(block)
-        if requesters is None or block in partial.blocks_here or not self._can_request(holder, key):
-            return False
-        # Holders without a measured rate are counted separately. Otherwise those that announce
-        # everything and deliver nothing could use up the limit.
-        proven = holder.pipeline.rate is not None
-        peers = [peer for peer, _ in requesters]
-        alike = [p for p in peers if (self._holders[p].pipeline.rate is not None) == proven]
-        return holder.pipeline.peer not in peers and len(alike) < self._policy.endgame_holders
 
     def _request(
         self, holder: _Holder, key: ChunkKey, block: int, count: int, now: float
@@ -363,6 +340,24 @@ class Picker:
         request = holder.pipeline.open_request(key, block, count, size, now)
         self._missing.partial[key].add_request(request)
         return request
+
+    def add_delivery(
+        self, peer: PeerId, number: int, update: UpdateId, pieces: Sequence[PieceRange], now: float
+    ) -> list[BlockRequest]:
+        """Treat the pieces of a Delivery as requested, and return those to cancel."""
+        pipeline, missing = self._holders[peer].pipeline, self._missing
+        keys = {(update, chunk) for chunk, _, _, _ in pieces}
+        untouched = set(filter(missing.needs, keys.difference(missing.partial)))
+        cancels = []
+        for offset, (chunk, block, count, size) in enumerate(pieces):
+            key = update, chunk
+            request = pipeline.open_delivered(number + offset, key, block, count, size, now)
+            if key in untouched:
+                (missing.partial.get(key) or missing.begin(key)).add_request(request)
+            else:
+                pipeline.abandon(request)
+                cancels.append(request)
+        return cancels
 
     # --- answers -----------------------------------------------------------------------------
 
@@ -520,6 +515,10 @@ class Picker:
         holder = self._holders.get(peer)
         return holder.pipeline.bytes_received if holder is not None else 0
 
+    def max_delivery_bytes(self, peer: PeerId) -> int:
+        """Largest share to ask a holder for by a standing request."""
+        return self._holders[peer].pipeline.max_delivery_bytes
+
     def measured_rate(self) -> float:
         """Sum of the measured rates of all holders, in bytes per second."""
         return self._summarize_rates().rate
@@ -577,7 +576,7 @@ class Picker:
         for peer, holder in self._holders.items():
             pipeline = holder.pipeline
             assert pipeline.in_flight == sum(r.size for r in pipeline.open.values())
-            assert len(pipeline.open) <= self._policy.active_requests
+            assert sum(n < REQUEST_NUMBERS for n in pipeline.open) <= self._policy.active_requests
             assert not pipeline.open.keys() & pipeline.abandoned.keys()
             assert pipeline.expired <= pipeline.abandoned.keys()
             for request in pipeline.open.values():

@@ -11,7 +11,7 @@ import msgspec
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.core.transfer.messages import MAX_REQUEST_BYTES
+from p2pfl_torrent.core.transfer.messages import MAX_REQUEST_BYTES, REQUEST_NUMBERS
 
 ChunkKey = tuple[UpdateId, int]
 """A chunk of an update: the id of the update and the index of the chunk."""
@@ -20,6 +20,7 @@ FIRST_RATE = 16_000.0  # bytes per second (128 kbit/s), assumed until a holder w
 RATE_SMOOTHING = 1.0  # seconds. Samples are weighted by time, so that pauses count fully
 MIN_SAMPLE_SECONDS = 0.01  # pieces that arrive in one read say nothing about the link's rate
 JITTER = 0.25  # seconds by which a busy processor alone can delay an answer
+MAX_UNANSWERED = 256  # pieces; a correct holder delivers only when none waits in its queue
 LATENCY_WEIGHT = 0.25  # of a new sample; RFC 6298 gives this weight to a deviation
 
 
@@ -47,7 +48,7 @@ class PickerPolicy:
             other holders are sent the same requests. On the fastest links, an eighth of
             ``queue_seconds`` applies instead.
         request_seconds: size of one request, in seconds of the holder's rate. A fast holder gets
-            requests for whole chunks, a slow one for single blocks.
+            requests for whole chunks, a slow one for single blocks. Also the size of a delivery.
         starved_seconds: a holder with less than this in flight, in seconds of its rate beyond its
             latency, may begin a chunk in excess of ``pending_chunks``.
         initial_window: bytes in flight until the rate was measured; half a second at 1 Mbit/s.
@@ -268,6 +269,13 @@ class RequestPipeline:
         """Largest size of one request."""
         return min(MAX_REQUEST_BYTES, int(self._rate() * self._policy.request_seconds))
 
+    @property
+    def max_delivery_bytes(self) -> int:
+        """Largest share to ask for by a standing request; 0 until the rate was measured."""
+        if self.rate is None or not self.accepts_requests:
+            return 0
+        return int(self.rate * self._policy.request_seconds)
+
     def record_round_trip(self, round_trip: float) -> None:
         """Record the time of a ping. The shortest counts, since a Pong may wait behind pieces."""
         if not self.round_trip or round_trip < self.round_trip:
@@ -278,13 +286,37 @@ class RequestPipeline:
         self, key: ChunkKey, block: int, count: int, size: int, now: float
     ) -> BlockRequest:
         """Create a request and add it to the open ones."""
+        number, self._next_number = self._next_number, (self._next_number + 1) % REQUEST_NUMBERS
+        return self._open(number, key, block, count, size, now, first_byte_at=now + self.round_trip)
+
+    def open_delivered(
+        self, number: int, key: ChunkKey, block: int, count: int, size: int, now: float
+    ) -> BlockRequest:
+        """Add the request that stands for a piece of a Delivery, which is already under way.
+
+        Raises:
+            RemoteProtocolError: the number is in use, or the holder owes too many answers.
+        """
+        is_used = number in self.open or number in self.abandoned
+        if is_used or len(self.open) + len(self.abandoned) >= MAX_UNANSWERED:
+            raise RemoteProtocolError("a delivery before the earlier ones were sent", self.peer)
+        return self._open(number, key, block, count, size, now, first_byte_at=now)
+
+    def _open(
+        self,
+        number: int,
+        key: ChunkKey,
+        block: int,
+        count: int,
+        size: int,
+        now: float,
+        *,
+        first_byte_at: float,
+    ) -> BlockRequest:
         expected = self.latency + (self.in_flight + size) / self._rate()
-        request = BlockRequest(
-            self.peer, self._next_number, *key, block, count, size, now, expected
-        )
+        request = BlockRequest(self.peer, number, *key, block, count, size, now, expected)
         if not self.open and not self.abandoned:
-            self._busy_since = now + self.round_trip
-        self._next_number = (self._next_number + 1) & 0xFFFFFFFF
+            self._busy_since = first_byte_at
         self.open[request.number] = request
         self.in_flight += size
         if len(self.open) == 1:
@@ -313,6 +345,13 @@ class RequestPipeline:
         """Stop waiting for a request. The holder still has to answer it."""
         self.close_request(request)
         self.abandoned[request.number] = request
+
+    def abandon_update(self, update: UpdateId) -> list[BlockRequest]:
+        """Abandon the open requests for an update, and return them."""
+        requests = [request for request in self.open.values() if request.update == update]
+        for request in requests:
+            self.abandon(request)
+        return requests
 
     def expire(self, request: BlockRequest) -> None:
         """Abandon a request that timed out. Until it is answered, the holder gets no others."""

@@ -136,22 +136,22 @@ class UpdateRegistry:
         self._updates[manifest.update] = known
         for chunk in held or ():
             self.add_chunk(manifest.update, chunk)
-        self.set_wanted(known, wanted if wanted is not None else Bitfield.full(self._num_chunks))
+        if wanted is None or wanted.count:
+            self.set_wanted(known, Bitfield.full(self._num_chunks) if wanted is None else wanted)
         return known
 
     def set_wanted(self, known: KnownUpdate, wanted: Bitfield) -> None:
         """Replace the set of chunks that this peer wants of an update."""
-        entries, size = known.manifest.entries, known.manifest.header.payload_bytes
-        if not wanted.complete:
-            size = sum(entries[chunk].size for chunk in wanted)
-        known.wanted, known.bytes_wanted = wanted, size
-        known.critical_chunks = self.top_ranked(known.manifest, wanted)
-        known.num_missing = sum(chunk not in known.held for chunk in wanted)
-        known.num_critical_missing = sum(chunk not in known.held for chunk in known.critical_chunks)
+        entries, chunks = known.manifest.entries, list(wanted)
+        missing = set(chunks).difference(known.held)
+        known.wanted, known.bytes_wanted = wanted, sum([entries[chunk].size for chunk in chunks])
+        known.critical_chunks = self.top_ranked(known.manifest, chunks)
+        known.num_missing = len(missing)
+        known.num_critical_missing = len(missing & known.critical_chunks)
 
     def top_ranked(self, manifest: Manifest, wanted: Iterable[int]) -> frozenset[int]:
         """The critical ones of these chunks of an update."""
-        ranked = sorted(wanted, key=lambda chunk: manifest.entries[chunk].rank, reverse=True)
+        ranked = sorted(wanted, key=manifest.file_ranks.__getitem__, reverse=True)
         return frozenset(ranked[: math.ceil(self._critical_share * len(ranked))])
 
     def add_chunk(self, update: UpdateId, chunk: int) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -11,14 +11,17 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.announcer import held_chunks
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import (
+    MAX_DELIVERED_PIECES,
     MAX_REQUEST_BYTES,
     REJECT_BUSY,
     REJECT_CANCELLED,
     REJECT_GONE,
     REJECT_MISSING,
     REJECT_TRY_OTHERS,
+    REQUEST_NUMBERS,
     Availability,
     Cancel,
+    Delivery,
     GetManifest,
     ManifestData,
     Message,
@@ -27,7 +30,9 @@ from p2pfl_torrent.core.transfer.messages import (
     Pong,
     Reject,
     Request,
+    StandingRequest,
 )
+from p2pfl_torrent.core.transfer.standing_requests import chunks_to_deliver, split_into_pieces
 from p2pfl_torrent.core.transfer.transfer_effects import ToFetcher, TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.transfer.upload_queue import UploadQueue
@@ -53,6 +58,8 @@ class Uploader:
         self._block_size = block_size
         self.fetchers: set[PeerId] = set()
         self.bytes_uploaded = 0
+        self._standing: dict[PeerId, int] = {}  # the bytes that each standing request asks for
+        self._next_number = REQUEST_NUMBERS  # of a delivered piece
 
     def start_super_seeding(self, manifest: Manifest, chunks: Iterable[int], now: float) -> None:
         """Begin to super-seed these chunks of this peer's new update, which no other peer has."""
@@ -67,6 +74,7 @@ class Uploader:
     def remove_fetcher(self, peer: PeerId) -> None:
         """Remove a fetcher that disconnected, with its requests."""
         self.fetchers.discard(peer)
+        self._standing.pop(peer, None)
         self._uploads.remove_peer(peer)
 
     def handle_message(self, peer: PeerId, message: Message, now: float) -> list[TransferEffect]:
@@ -83,6 +91,9 @@ class Uploader:
             return []  # the piece is being sent, or the request was answered before
         if isinstance(message, Ping):
             return [ToFetcher(peer, Pong(message.number))]
+        if isinstance(message, StandingRequest):
+            self._standing[peer] = message.max_bytes
+            return []
         if isinstance(message, GetManifest):
             known = self._registry.get(UpdateId(message.update))
             if known is None:
@@ -115,6 +126,29 @@ class Uploader:
         if not self._uploads.add(peer, request, now):
             return [ToFetcher(peer, Reject(request.number, REJECT_BUSY))]
         return []
+
+    def deliver(
+        self, peer: PeerId, manifest: Manifest, share: Sequence[int], now: float
+    ) -> Delivery | None:
+        """Queue a fetcher's share of a new manifest; None if it has no standing request.
+
+        A fetcher whose requests are still waiting gets only the manifest: the link to it is slower
+        than it has assumed.
+        """
+        max_bytes = self._standing.get(peer)
+        if not max_bytes:
+            return None
+        if self._uploads.num_queued(peer):
+            share = ()
+        if self._next_number + MAX_DELIVERED_PIECES >= 2 * REQUEST_NUMBERS:
+            self._next_number = REQUEST_NUMBERS
+        chunks = chunks_to_deliver(manifest, share, max_bytes, self._block_size)
+        delivery = Delivery(manifest.encode(), self._next_number, chunks)
+        for chunk, block, count, _ in split_into_pieces(chunks, self._block_size):
+            request = Request(self._next_number, manifest.update, chunk, block, count)
+            self._uploads.add(peer, request, now)
+            self._next_number += 1
+        return delivery
 
     def next_upload(self, peer: PeerId, now: float) -> Upload | Reject | None:
         """The next answer to send to a fetcher; None if it has to wait."""

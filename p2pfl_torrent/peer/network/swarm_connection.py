@@ -17,7 +17,13 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.transfer.average_manifest import max_average_bytes
-from p2pfl_torrent.core.transfer.messages import MAX_CONTROL_FRAME, REFUSE_SWARM, Hello, Refuse
+from p2pfl_torrent.core.transfer.messages import (
+    MAX_CONTROL_FRAME,
+    REFUSE_SWARM,
+    REVISION,
+    Hello,
+    Refuse,
+)
 from p2pfl_torrent.core.user_events import EdgeChanged, MemberChanged, PeerEvent
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.interfaces import ByteStream
@@ -163,7 +169,7 @@ class SwarmConnection:
     def make_hello(self, wanted: bool) -> Hello:
         """As ``PeerCallbacks.make_hello``."""
         record = self.membership.machine.record()
-        return Hello(self._genesis.swarm_id, self.exchange.machine.round, wanted, record)
+        return Hello(self._genesis.swarm_id, self.exchange.machine.round, wanted, record, REVISION)
 
     def check_hello(self, peer: PeerId, hello: Hello) -> Refuse | None:
         """As ``PeerCallbacks.check_hello``."""

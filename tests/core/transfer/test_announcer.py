@@ -22,6 +22,7 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import (
     Availability,
+    Delivery,
     GetManifest,
     Have,
     HeldChunks,
@@ -292,7 +293,7 @@ def manifests_sent(world: World, round: int) -> int:
     world.play(round)
     assert {len(node.counts(round)) for node in world.peers} == {8}
     sent = [effect.message for node in world.peers for effect in node.sent(ev.ToFetcher)]
-    return sum(isinstance(message, ManifestData) for message in sent)
+    return sum(isinstance(message, ManifestData | Delivery) for message in sent)
 
 
 def test_from_the_second_round_on_each_peer_gets_a_manifest_once() -> None:

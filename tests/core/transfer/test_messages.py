@@ -35,6 +35,13 @@ control = st.one_of(
         m.Request, numbers, hashes, st.integers(0, 0xFFFF), numbers, st.integers(1, 0xFFFF)
     ),
     st.builds(m.Cancel, numbers),
+    st.builds(m.StandingRequest, numbers),
+    st.builds(
+        m.Delivery,
+        st.binary(max_size=200),
+        st.integers(m.REQUEST_NUMBERS, 0xFFFFFFFF),
+        st.lists(st.tuples(st.integers(0, 0xFFFF), rounds), max_size=9).map(tuple),
+    ),
     st.builds(m.Reject, numbers, st.integers(0, 3)),
     st.builds(m.Refuse, st.integers(0, 3), st.text(max_size=20)),
 )  # fmt: skip
