@@ -26,10 +26,11 @@ SECTIONS = {"federate": {"total_round_num": 3}}
 
 
 class StoppedPeer:
-    """Two peers. The second stops in round 2, while the first trains until ``release`` is set."""
+    """Two peers. The second stops in a round, while the first trains until ``release`` is set."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, stops_in: int = 2) -> None:
         self._directory = directory
+        self._stops_in = stops_in
         self.release = trio.Event()
         self.gone = trio.Event()
         self.first = self.member(1, [])
@@ -38,16 +39,16 @@ class StoppedPeer:
         return Member(config(2, bootstrap, str(self._directory / str(number)), SECTIONS), number)
 
     async def stay(self, member: Member, round: int) -> None:
-        if round == 2:
+        if round == self._stops_in:
             await self.release.wait()
 
     async def run_second(self) -> None:
-        """Run the second peer until it begins round 2, then stop it as if it was killed."""
+        """Run the second peer until it begins that round, then stop it as if it was killed."""
         await until(lambda: bool(self.first.peer.addrs))
         with trio.CancelScope() as scope:
 
             async def die(member: Member, round: int) -> None:
-                if round == 2:
+                if round == self._stops_in:
                     scope.cancel()
                     await trio.lowlevel.checkpoint()
 
@@ -84,17 +85,17 @@ async def test_a_damaged_checkpoint_is_downloaded_again(how: str, tmp_path: Path
 
 
 async def test_a_damaged_older_checkpoint_does_not_keep_a_peer_out(tmp_path: Path) -> None:
-    peers = StoppedPeer(tmp_path)
+    peers = StoppedPeer(tmp_path, stops_in=3)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers.first.take_part, peers.stay)
         await peers.run_second()
-        (tmp_path / "2" / "checkpoints" / "round-0.safetensors").unlink()  # it is still mapped
-        (tmp_path / "2" / "checkpoints" / "round-0.safetensors").write_bytes(b"damaged")
+        peers.damage("cut short")
         again = peers.member(2, list(peers.first.peer.addrs))
         nursery.start_soon(again.take_part, at_once)
-        await until(lambda: bool(again.events_of(RoundStarted)))
-        nursery.cancel_scope.cancel()
-    assert again.events_of(RoundStarted)[0].round == 2
+        await until(lambda: len(peers.first.events_of(ChunkReceived)) == 3 * NUM_CHUNKS)
+        peers.release.set()
+        await all_done([peers.first, again])
+    assert again.reports[-1].model_hash == peers.first.reports[-1].model_hash
 
 
 async def test_members_that_do_not_answer_are_asked_again(
