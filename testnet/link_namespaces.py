@@ -18,9 +18,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from testnet.backends.netns import DEVICE, NetnsBackend
+from testnet.machine import inspect_machine
 from testnet.network.command import batch
 from testnet.plans import run_addresses
-from testnet.plans.plan import Limits, PeerPlan, Plan
+from testnet.plans.plan import Limits, PeerPlan, Plan, Shaping
 from testnet.plans.plan import LinkShape as LinkRates
 from testnet.processes import process_tags
 from testnet.testnet_errors import TestnetError as NetworkError
@@ -85,7 +86,7 @@ def shaped_namespaces(wanted: Sequence[LinkRates]) -> Iterator[list[NetworkNames
     ]
     plan = Plan(
         run=process_run_name(PREFIX, os.getpid()), fleet="links", backend="netns", seed=0,
-        peers=tuple(peers), bootstrap=where.bootstrap, bootstrap_port=0, shaping="rates",
+        peers=tuple(peers), bootstrap=where.bootstrap, bootstrap_port=0, shaping=_shaping(wanted),
         congestion=CONGESTION,
     )  # fmt: skip
     with tempfile.TemporaryDirectory(prefix="p2pfl-links-") as directory:
@@ -104,6 +105,17 @@ def shaped_namespaces(wanted: Sequence[LinkRates]) -> Iterator[list[NetworkNames
             ]
         finally:
             backend.remove()
+
+
+def _shaping(links: Sequence[LinkRates]) -> Shaping:
+    if not any(link.delay for link in links):
+        return "rates"
+    machine = inspect_machine()
+    if not machine.netem and not machine.queue:
+        raise NetworkError(
+            "Delays need a kernel with netem, or NFQUEUE and iptables: install these."
+        )
+    return "netem" if machine.netem else "queue"
 
 
 def remove_stale(prefix: str = PREFIX) -> None:

@@ -10,8 +10,9 @@ only the average; and a central server at the best link. Only rates are shaped: 
 delay or loss.
 
 With ``--devices N``, N devices of the same mix average the same model: in the mode ``reduce``, also
-with progressive updates, and through a FedAvg server, also with ``int8`` both ways. ``--slowest``
-runs only progressive updates, with all devices.
+with progressive updates, and through a FedAvg server, also with ``int8`` both ways. ``--delays``
+repeats the mode ``reduce`` with the delays of the testnet's device profiles. ``--slowest`` runs
+only progressive updates, with all devices.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ HIGH: Device = ("high phone", LinkRates(50 * MBIT, 100 * MBIT))
 LOW: Device = ("low phone", LinkRates(5 * MBIT, 20 * MBIT))
 RASPBERRY: Device = ("Raspberry Pi", LinkRates(10 * MBIT, 50 * MBIT))
 IOT: Device = ("IoT device", LinkRates(0.128 * MBIT, 0.512 * MBIT))
+DELAYS = {EDGE: 0.005, HIGH: 0.02, LOW: 0.1, RASPBERRY: 0.03}  # seconds each way, as in profiles
 
 SCENARIOS: dict[str, tuple[list[Device], list[Device]]] = {
     "seed": ([EDGE, *[HIGH] * 2, *[LOW] * 4, *[RASPBERRY] * 2], [IOT]),
@@ -351,7 +353,9 @@ def run(scenario: str, seconds: float, topology: dict[str, object], run_dir: str
     }
 
 
-def run_averages(scenario: str, seconds: float, count: int, run_dir: str) -> dict[str, Any]:
+def run_averages(
+    scenario: str, seconds: float, count: int, run_dir: str, *, delays: bool = False
+) -> dict[str, Any]:
     """Run the mode ``reduce`` and a FedAvg server with ``count`` devices; return the result.
 
     Raises:
@@ -367,7 +371,18 @@ def run_averages(scenario: str, seconds: float, count: int, run_dir: str) -> dic
         trial = replace(trial, run_dir=run_dir and f"{run_dir}/progressive")
         progressive = progressive_rounds.measure(trial.specs(), namespaces)
         server = {mode: central_server.measure(mode, namespaces, size) for mode in SERVERS}
+    delayed: dict[str, Any] = {}
+    if delays:
+        links = [replace(device[1], delay=DELAYS[device]) for device in devices]
+        with shaped_namespaces(links) as namespaces:
+            logs = run_dir and f"{run_dir}/delays"
+            slower = replace(trial, places=namespaces, run_dir=logs).run_average()
+        delayed = {
+            "with_delays": asdict(slower),
+            "delays_over_none": slower.seconds / average.seconds,
+        }
     return {
+        **delayed,
         "scenario": scenario,
         "megabytes": size / 1e6,
         "reduce": asdict(average),
@@ -427,15 +442,20 @@ def main(argv: Sequence[str]) -> int:
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--devices", type=int, metavar="N", help="only averages, with N devices")
     only.add_argument("--slowest", action="store_true", help="only progressive, with all devices")
+    parser.add_argument("--delays", action="store_true", help="with --devices: also with delays")
     add_json(parser)
     args = parser.parse_args(argv)
     if args.devices is not None and args.devices < 2:
         parser.error("--devices must be at least 2")
+    if args.delays and not args.devices:
+        parser.error("--delays needs --devices")
     signal.signal(signal.SIGTERM, _stop)  # else the namespaces would not be removed
     topology: dict[str, object] = {"type": args.topology, "connections": args.connections}
     try:
         if args.devices:
-            result = run_averages(args.scenario, args.seconds, args.devices, args.run_dir)
+            result = run_averages(
+                args.scenario, args.seconds, args.devices, args.run_dir, delays=args.delays
+            )
             lines = average_table(result)
         elif args.slowest:
             result = run_slowest(args.scenario, args.seconds, args.run_dir)
@@ -487,7 +507,13 @@ def average_table(result: Mapping[str, Any]) -> list[str]:
         f"{result[f'progressive_over_{mode}']:.3f} times that"
         for mode in SERVERS
     ]
-    return [average_line(result), progressive_rounds.describe(result["progressive"]), *servers]
+    lines = [average_line(result), progressive_rounds.describe(result["progressive"]), *servers]
+    if "with_delays" in result:
+        seconds, ratio = result["with_delays"]["seconds"], result["delays_over_none"]
+        lines.append(
+            f"with delays     {seconds:7.1f} s in the mode reduce, {ratio:.2f} times as long"
+        )
+    return lines
 
 
 def average_line(result: Mapping[str, Any]) -> str:
