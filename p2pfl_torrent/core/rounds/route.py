@@ -129,6 +129,8 @@ class Route(ABC):
     def publish(self, known: KnownUpdate, now: float) -> list[TransferEffect]:
         """Send a manifest that this peer has signed to its fetchers, with their shares if asked."""
         exchange, manifest = self.exchange, known.manifest
+        if not manifest.has_averages and not known.held.complete:  # damaged before a restart
+            return exchange.announcer.announce_update(known, with_manifest=True)
         effects: list[TransferEffect] = []
         for peer in exchange.announcer.audience(manifest):
             share = self.share_of(peer, manifest) if peer in exchange.live else ()

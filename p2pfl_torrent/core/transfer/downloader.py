@@ -54,6 +54,9 @@ class _Holder:
 class Downloader:
     """The downloading side of the chunk exchange.
 
+    Args:
+        max_update_bytes: limits what standing requests ask for.
+
     Attributes:
         bytes_received: verified bytes by update, without duplicates.
         bytes_duplicate: bytes that arrived more than once, or too late.

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer import messages as m
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.request_pipeline import MAX_UNANSWERED
 from p2pfl_torrent.core.transfer.standing_requests import split_into_pieces
 from tests.core.swarm_world import World
@@ -128,6 +129,15 @@ def test_chunks_that_a_delivery_never_brings_come_from_another_peer():
     world["b"].machine.next_upload = lambda p, now: None if p == "a" else next_upload(p, now)
     finish_round(world)
     assert len(world["a"].counts(2)) == 3
+
+
+def test_an_update_that_was_damaged_before_a_restart_is_only_announced():
+    world = after_first_round()
+    manifest = world.update("b", 2)
+    world["b"].machine.registry.add(manifest, Bitfield.from_indices(len(manifest.entries), [0]))
+    world.feed("b", ev.UpdateReady(manifest))
+    assert not sent(world["b"], m.Delivery)
+    assert sent(world["b"], m.ManifestData)
 
 
 FORGERIES = {
