@@ -82,6 +82,8 @@ READ_BY = {
 }
 """Each key that only some stages read, and the settings with which it has an effect."""
 
+WRITTEN_BY_INIT = (("federate.secure_absent", 0),)  # for whoever turns on secure sums later
+
 
 def check_stages(config: PeerConfig, aggregator: Aggregator) -> None:
     """Raise ConfigError if one setting needs what another prevents."""
@@ -100,7 +102,9 @@ def unread_keys(config: PeerConfig, aggregator: Aggregator) -> Iterator[str]:
     """Yield a warning for each key that is set, and that no stage reads."""
     read, defaults = {key for s in _stages(config, aggregator) for key in s.reads}, type(config)()
     for key, condition in READ_BY.items():
-        if key not in read and attrgetter(key)(config) != attrgetter(key)(defaults):
+        value = attrgetter(key)(config)
+        is_set = value != attrgetter(key)(defaults) and (key, value) not in WRITTEN_BY_INIT
+        if is_set and key not in read:
             yield f"{key} is set, but has an effect only with {condition}: remove it, or set that."
 
 

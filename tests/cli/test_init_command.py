@@ -19,6 +19,8 @@ from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.training_task import choose_part
 from p2pfl_torrent.config import annotated_yaml, config_warnings, list_keys
+from p2pfl_torrent.config.stages import unread_keys
+from p2pfl_torrent.core.model.aggregators import FEDAVG
 from p2pfl_torrent.peer.peer_identity import identity_of
 
 
@@ -203,6 +205,7 @@ def test_a_file_that_offers_secure_sums_lets_no_member_be_absent(options: str) -
     for line in ("# secure_sums: false", "# start_weights: first", "# allow: []"):
         assert line in Path("swarm.yaml").read_text()
     assert PeerConfig.load("swarm.yaml").federate.secure_absent == 0
+    assert not list(unread_keys(PeerConfig.load("swarm.yaml"), FEDAVG))
 
 
 def test_a_program_of_the_user_is_not_replaced() -> None:
