@@ -59,6 +59,10 @@ SECURE: Sections = {
     "security": {"admission": "allowlist"},
 }
 NOISE: Sections = {"privacy": {"clip_norm": 1.0, "noise_multiplier": 1.0}}
+LAYERS: Sections = {  # on loopback, only a share makes peers send layers
+    "federate": {"mode": "auto", "client_num": 3},
+    "chunk": {"progressive_share": 0.03},
+}
 SWARMS: Mapping[str, Sections] = {
     "plain": {"federate": {"client_num": 3}},
     "invited": {"security": {"admission": "invitation"}},
@@ -83,6 +87,16 @@ SWARMS: Mapping[str, Sections] = {
     "secure-noise": {**SECURE, **NOISE},
     "killed": {},
     "killed-int8": {"chunk": {"compression": "int8"}},
+    "auto": {"federate": {"mode": "auto", "client_num": 3}},
+    "auto-layers": LAYERS,
+    "killed-auto-layers": LAYERS,
+    "groups-layers": {
+        **LAYERS,
+        "federate": {"mode": "auto", "client_num": 4},
+        "topology": {"group_size": 2},
+    },
+    "swarm-layers": {"chunk": {"compression": "progressive", **LAYERS["chunk"]}},
+    "killed-swarm-layers": {"chunk": {"compression": "progressive", **LAYERS["chunk"]}},
 }
 
 
@@ -137,11 +151,12 @@ def train(model: nn.Sequential, optimizer: torch.optim.Optimizer, step: int) -> 
 
 
 async def run_swarm(
-    folder: Path, until: int, before_exchange: BeforeExchange | None = None
+    folder: Path, until: int, before_exchange: BeforeExchange | None = None, *, trains: bool = True
 ) -> list[list[RoundReport]]:
     """Run all peers of a folder until the end of round ``until``, and return each one's reports.
 
-    Peers that have a state directory continue from it.
+    Peers that have a state directory continue from it. Without ``trains``, their updates change
+    nothing.
     """
     shared = yaml.safe_load((folder / "swarm.yaml").read_text(encoding="utf-8"))
     count = shared["federate"]["client_num"]
@@ -177,7 +192,7 @@ async def run_swarm(
                     has_begun[number - 1].set()
                     for other in has_begun:
                         await other.wait()
-                    train(model, optimizer, number + round)
+                    train(model, optimizer, number + round if trains else 0)
                     if number == 1 and before_exchange is not None:
                         await before_exchange(peer, round)
                     reports[number - 1].append(await peer.exchange(num_samples=number))
@@ -266,7 +281,7 @@ async def revoke(folder: Path, peer: AsyncPeer, round: int) -> None:
 
 
 def run_until_killed(folder: Path) -> None:
-    """Run until the first chunk of another peer arrives in round 4; then kill this process."""
+    """Kill this process when the first peer has published in round 4, and received a chunk."""
 
     async def kill(peer: AsyncPeer, round: int) -> None:
         if round > RECORDED_ROUNDS:
@@ -275,6 +290,8 @@ def run_until_killed(folder: Path) -> None:
     async def kill_when_received(peer: AsyncPeer) -> None:
         events = peer.events()
         while not any(isinstance(event, ChunkReceived) for event in events.drain()):
+            await trio.lowlevel.checkpoint()
+        while peer.statistics().phase == "training":
             await trio.lowlevel.checkpoint()
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import load_file
 
 from scripts.record_swarms import RECORDED_ROUNDS, SWARMS, TOTAL_ROUNDS, run_swarm
 from tests.compatibility.archives import FORMATS, unpack
@@ -46,3 +47,32 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
     for path, after in logged_rounds(tmp_path).items():
         assert after[-len(rounds) :] == rounds
         assert set(after).issuperset(logged.get(path, []))  # a killed peer may have logged fewer
+
+
+def mean_weight(state_dir: Path, round: int) -> float:
+    path = state_dir / "checkpoints" / f"round-{round}.safetensors"
+    return float(load_file(path)["0.weight"].mean())
+
+
+@pytest.mark.parametrize("archive", [each for each in ARCHIVES if "layers" in each.id])
+async def test_what_a_swarm_with_layers_has_stored_counts_at_most_once(
+    archive: Path, tmp_path: Path
+) -> None:
+    state_dirs = sorted(unpack(archive, tmp_path).glob("*/state"))
+    assert all((each / "remainder").is_dir() for each in state_dirs)
+    before = mean_weight(state_dirs[0], RECORDED_ROUNDS)
+    reports = await run_swarm(tmp_path, TOTAL_ROUNDS, trains=False)
+    assert len({of_peer[-1].model_hash for of_peer in reports}) == 1
+    owners = [owner for report in reports[0] for owner in report.owners]
+    merged = [(owner.owner, owner.trained_round) for owner in owners if owner.merged]
+    assert len(merged) == len(set(merged))
+    assert not {owner.status for owner in owners} & {"refused", "another base"}
+
+    # Peer n has lowered all weights by n + round in each round, and has n samples.
+    numbers = range(1, len(state_dirs) + 1)
+    was_killed = "killed" in archive.name
+    rounds = range(1, RECORDED_ROUNDS + 1 + was_killed)
+    trained = -sum(n * (n + round) for n in numbers for round in rounds) / sum(numbers)
+    after = mean_weight(state_dirs[0], TOTAL_ROUNDS)
+    assert trained < before / 0.9, "the recorded layers must have left out a good part"
+    assert 1.01 * trained <= after <= 0.99 * before
