@@ -337,7 +337,7 @@ def _exchange_modes() -> list[str]:
     """The names of all exchange modes; importing them takes a moment."""
     from p2pfl_torrent.core.routes import MODES
 
-    return list(MODES)
+    return ["auto", *MODES]
 
 
 def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
@@ -356,9 +356,9 @@ def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
     add("--mode", choices=_exchange_modes() if scenarios else None, default="swarm",
         metavar="MODE", help="exchange mode, as federate.mode (swarm)")  # fmt: skip
     add("--group-size", type=_whole_number(2), default=0, metavar="N",
-        help="with --mode reduce: average in groups, as topology.group_size")  # fmt: skip
+        help="with --mode auto or reduce: average in groups, as topology.group_size")  # fmt: skip
     add("--secure-sums", action="store_true",
-        help="with --mode reduce: mask updates, as federate.secure_sums")  # fmt: skip
+        help="with --mode auto or reduce: mask updates, as federate.secure_sums")  # fmt: skip
     add("--draw-settings", action="store_true",
         help="let each seed also choose mode, codec, aggregator and the rest")  # fmt: skip
     add("--seed", type=_whole_number(0), metavar="S",

@@ -11,6 +11,7 @@ import hashlib
 import struct
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbours, overlay_seed
@@ -340,18 +341,26 @@ class FaultyNetwork(SimulatedNetwork):
         self, node: SimulatedNode, event: ev.ExchangeEvent, stream: SimulatedStream | None
     ) -> None:
         assert isinstance(node, SimulatedProcess)
-        if node.frozen:
-            node.waiting.append(lambda: self._arrive(node, event, stream))
-            return
         if stream is not None:
-            sender = stream.holder if stream.fetcher == node.name else stream.fetcher
-            if not self.reaches(node.name, sender):
-                again = lambda: self._arrive(node, event, stream)  # noqa: E731
-                self._held_back.append((sender, node.name, again))
-                return
-            if stream.is_open and not node.killed:
-                node.mark_seen(sender)
-        super()._arrive(node, event, stream)
+            stream.unread[node.name].append(event)
+            self._read_oldest(node, stream)
+        elif node.frozen:
+            node.waiting.append(lambda: self._arrive(node, event, None))
+        else:
+            super()._arrive(node, event, None)
+
+    def _read_oldest(self, process: SimulatedProcess, stream: SimulatedStream) -> None:
+        """Pass on the oldest unread message of a stream, as soon as its receiver can read it."""
+        sender = stream.holder if stream.fetcher == process.name else stream.fetcher
+        if process.frozen:
+            process.waiting.append(lambda: self._read_oldest(process, stream))
+        elif not self.reaches(process.name, sender):
+            again = partial(self._read_oldest, process, stream)
+            self._held_back.append((sender, process.name, again))
+        else:
+            if stream.is_open and not process.killed:
+                process.mark_seen(sender)
+            super()._arrive(process, stream.unread[process.name].popleft(), stream)
 
     def _gossip(
         self, node: SimulatedNode, effect: ev.PublishManifest | ev.PublishAvailability

@@ -6,10 +6,18 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 from importlib.util import find_spec
+from itertools import islice, product
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.auto_mode import CODEC, OVERLAY, choose
+from p2pfl_torrent.config.open_keys import (
+    MODE,
+    OPEN_KEYS,
+    Origin,
+    aggregator_defaults,
+    with_settings,
+)
 from p2pfl_torrent.config.open_keys import Settings as Settings
-from p2pfl_torrent.config.open_keys import aggregator_defaults, with_settings
 from p2pfl_torrent.config.stages import check_stages
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -42,6 +50,30 @@ _CHOICES: Sequence[Sequence[Settings]] = (
     [{}, *({"bittorrent.fill": name} for name in ("recycle", "renormalise", "round_start"))],
 )
 """For each stage but the route, the settings from which one is drawn."""
+
+
+_ID_PREFIX = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSU"  # four digits make it a PeerId
+
+
+def resolve_auto(settings: Settings, peers: int) -> Settings:
+    """Return the settings with what real peers choose for ``federate.mode: auto``.
+
+    Raises:
+        ConfigError: no mode fits the other settings.
+    """
+    unset = replace(PeerConfig(), _origin=Origin(frozenset(OPEN_KEYS).intersection(settings)))
+    swarm: dict[str, object] = {"federate.client_num": peers}
+    if settings.get("federate.secure_sums"):  # they need an allowlist with well-formed ids
+        endings = islice(product("123456789", repeat=4), peers)
+        swarm["security.allow"] = [_ID_PREFIX + "".join(ending) for ending in endings]
+        swarm["security.admission"] = "allowlist"
+    chosen = choose(with_settings(unset, {**swarm, **settings}))
+    return {
+        **settings,
+        MODE: chosen.federate.mode,
+        OVERLAY: chosen.topology_type(),
+        CODEC: chosen.chunk.compression,
+    }
 
 
 def configure(settings: Settings) -> PeerConfig:

@@ -12,6 +12,7 @@ import hashlib
 import heapq
 import itertools
 import random
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -78,6 +79,7 @@ class SimulatedStream:
 
     Attributes:
         last_question, last_answer: when the latest message of each direction arrives.
+        unread: for each end, the messages that a partition or a frozen process holds back.
     """
 
     fetcher: PeerId
@@ -86,6 +88,9 @@ class SimulatedStream:
     is_open: bool = True
     last_question: float = 0.0
     last_answer: float = 0.0
+    unread: defaultdict[PeerId, deque[ev.ExchangeEvent]] = field(
+        default_factory=lambda: defaultdict(deque)
+    )
 
 
 async def _fetch_nothing(*_: object) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.open_keys import AUTO
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_table import MemberTable
@@ -28,7 +29,7 @@ from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
 from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.membership_rpc import BootstrapNode, MembershipRpc
-from p2pfl_torrent.simulation.run_settings import Settings, configure, draw_settings
+from p2pfl_torrent.simulation.run_settings import Settings, configure, draw_settings, resolve_auto
 from p2pfl_torrent.simulation.scenarios import SCENARIOS
 from p2pfl_torrent.simulation.simulated_links import Link, SharedLinks
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
@@ -92,13 +93,14 @@ class Case:
         if self.draws_settings:
             return draw_settings(self.seed, self.peers)
         groups = {"topology.type": "groups", "topology.group_size": self.group_size}
-        return {
+        settings = {
             "federate.mode": self.mode,
             "federate.aggregator": SCENARIOS[self.scenario].aggregator,
             "federate.secure_sums": self.secure_sums,
             **(groups if self.group_size else {}),
             **self.changes,
         }
+        return resolve_auto(settings, self.peers) if self.mode == AUTO else settings
 
     def config(self) -> PeerConfig:
         """Return the configuration of all peers; ConfigError if its settings conflict."""

@@ -57,3 +57,9 @@ def test_a_failed_seed_is_printed_with_the_command_that_repeats_it(
 def test_an_unknown_scenario_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "chrun"]) == 2
     assert "did you mean churn?" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("options", [[], ["--peers", "6", "--group-size", "3"], ["--secure-sums"]])
+def test_it_takes_the_mode_auto(options: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["simulate", "calm", *SMALL, "--seed", "0", "--mode", "auto", *options]) == 0
+    assert "all passed" in capsys.readouterr().out

@@ -16,6 +16,7 @@ from p2pfl_torrent.cli.commands import simulate_command
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.round_clock import RoundClock
+from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.simulation.fault_injector import KINDS, Fault, parse_fault
 from p2pfl_torrent.simulation.scenarios import SCENARIOS, Scenario
 from p2pfl_torrent.simulation.seed_runner import run, run_seeds, shrink
@@ -87,6 +88,37 @@ def test_no_update_counts_twice_if_only_distant_members_have_the_same_weights(
     simulated = SimulatedRun(Case("x", peers=7, rounds=5, seed=38))
     simulated.checker.open_faults += 1  # the window is too short for complete rounds
     assert not simulated.run().violation
+
+
+@pytest.mark.parametrize(
+    ("options", "chosen"),
+    [
+        ({}, ("reduce", "full", "progressive")),
+        ({"group_size": 3}, ("reduce", "groups", "progressive")),
+        ({"peers": 65}, ("reduce", "groups", "progressive")),
+        ({"secure_sums": True}, ("reduce", "full", "none")),
+        ({"changes": {"chunk.compression": "int8"}}, ("reduce", "full", "int8")),
+    ],
+)
+def test_the_mode_auto_chooses_as_real_peers_do(options: dict, chosen: tuple[str, ...]) -> None:
+    config = replace(Case("churn", peers=6, rounds=2, seed=0, mode="auto"), **options).config()
+    assert (config.federate.mode, config.topology.type, config.chunk.compression) == chosen
+
+
+def test_a_stream_keeps_its_order_when_a_partition_ends() -> None:
+    simulated = SimulatedRun(Case("calm", peers=2, rounds=9, seed=0))
+    network, (a, b), received = simulated.network, simulated.links.links, []
+    network.run_until(lambda: b in network.connected.get(a, ()))
+    network.feed = lambda peer, event: received.append(getattr(event, "message", None))
+    first, second = Cancel(1001), Cancel(1002)
+    network.partition([a])
+    network._request(a, b, first)
+    network.run(1)
+    network._request(a, b, second)
+    network.run(network.links.latency(a, b) / 2)
+    network.heal()
+    network.run(1)
+    assert [each for each in received if each in (first, second)] == [first, second]
 
 
 def test_no_request_stays_open_on_a_link_that_was_very_slow() -> None:
