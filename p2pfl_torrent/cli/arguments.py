@@ -224,7 +224,7 @@ def _run(commands: Any) -> None:
         help="arguments for the program: everything after FILE")  # fmt: skip
     add("--peers", type=_whole_number(1, MAX_DEMO_PEERS), default=2, metavar="N",
         help="number of copies; each finds its number in config.task.part (2)")  # fmt: skip
-    add("--run-dir", metavar="DIR", help="keep the logs and output of all copies in this directory")
+    add("--run-dir", metavar="DIR", help="keep the logs, output and state of all copies here")
     add("--plain", action="store_true", help="print lines instead of redrawing a view")
 
 

@@ -6,6 +6,8 @@ import shlex
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
+from torch.testing import assert_close
 
 from p2pfl_torrent.cli import main
 
@@ -25,6 +27,10 @@ def test_the_program_of_init_learns_and_saves_its_model(capsys) -> None:
     assert float(output.rpartition("round 3: accuracy ")[2].partition("%")[0]) > 50
     assert Path("model-1.safetensors").read_bytes() == Path("model-2.safetensors").read_bytes()
     assert not Path("state-1").exists()  # the site's real key and progress are not touched
+    assert "trial/peer-1/state model.safetensors` writes the model" in output
+    assert main(["export", "trial/peer-1/state", "model.safetensors"]) == 0
+    assert_close(load_file("model.safetensors"), load_file("model-1.safetensors"), rtol=0, atol=0)
+    assert main(["report", "trial"]) == 0
 
 
 def test_a_failing_program_is_shown_with_its_arguments_and_traceback(capsys) -> None:

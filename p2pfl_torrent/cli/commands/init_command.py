@@ -164,7 +164,7 @@ def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
     if program.exists():
         return []
     _write_new(str(program), Path(__file__).with_name(f"{PROGRAM}.txt").read_text("utf-8"))
-    peers = ["--peers", str(config.federate.client_num)]
+    peers = ["--peers", str(config.federate.client_num), "--run-dir", "trial"]
     return [
         f"For a model and data of your own, edit {program}. Try it on this machine:",
         f"  p2pfl-torrent run {shlex.join([*peers, str(program), str(configuration)])}",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import time
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
@@ -24,6 +25,7 @@ from p2pfl_torrent.runlog import EVENTS
 POLL = 0.2  # seconds between two reads of the peers' logs
 SHOWN_LINES = 20  # of each of a program's two outputs
 SHOWN_BYTES = 1 << 14
+STATE = "state"  # each copy's state directory, inside its run directory
 
 
 class ProgramError(P2PFLError):
@@ -60,6 +62,12 @@ def run(arguments: Namespace) -> int:
                 _print_output(console, dirs.run, label)
             raise
         _print_output(console, dirs.run, labels[0])
+        if arguments.run_dir:
+            state = shlex.quote(str(dirs.run / labels[0] / STATE))
+            hint = f"`p2pfl-torrent export {state} model.safetensors` writes the model"
+        else:
+            hint = "To keep the logs, and the model for `p2pfl-torrent export`, add --run-dir DIR."
+        console.print(hint, markup=False, highlight=False, soft_wrap=True)
     return 0
 
 
@@ -71,7 +79,7 @@ def _write_overrides(dirs: RunDirectories, labels: Sequence[str], bootstrap: str
     """
     from p2pfl_torrent.peer.peer_identity import identity_of  # libp2p takes a second to load
 
-    members = [identity_of(dirs.scratch / label) for label in labels]
+    members = [identity_of(dirs.run / label / STATE) for label in labels]
     files = [dirs.scratch / f"{label}.yaml" for label in labels]
     for part, (label, file) in enumerate(zip(labels, files, strict=True), 1):
         overrides = {
@@ -83,7 +91,9 @@ def _write_overrides(dirs: RunDirectories, labels: Sequence[str], bootstrap: str
             "security": {
                 "admission": "allowlist", "allow": members, "authorities": [], "invitation": "",
             },
-            "storage": {"state_dir": str(dirs.scratch / label), "run_dir": str(dirs.run / label)},
+            "storage": {
+                "state_dir": str(dirs.run / label / STATE), "run_dir": str(dirs.run / label),
+            },
             "metrics": {"prometheus_port": 0},
             "task": {"part": part, "parts": len(labels)},
         }  # fmt: skip
