@@ -9,6 +9,7 @@ from importlib import import_module
 from types import FrameType
 
 from p2pfl_torrent.cli.exit_status import FAILURE, INTERRUPTED, print_error, run_command
+from p2pfl_torrent.system.processes import RUNS_TESTNETS
 from testnet.arguments import parse
 
 
@@ -23,6 +24,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = parse(argv)
     except SystemExit as ending:  # argparse has printed help or an error
         return ending.code if isinstance(ending.code, int) else FAILURE
+    if not RUNS_TESTNETS:
+        print_error("testnet", "It needs Linux: run it there, or use `p2pfl-torrent demo` here.")
+        return FAILURE
     before = signal.signal(signal.SIGTERM, interrupt)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in shells' background jobs
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -18,6 +18,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
@@ -248,18 +249,22 @@ def _kill_untagged(folder: Path) -> None:
         if time.monotonic() > deadline:
             raise BackendError(f"Process {found[0]} of Ray was killed and does not end.")
         for pid in found:
-            try:
-                handle = os.pidfd_open(pid)
-            except ProcessLookupError:
-                continue
-            try:
-                if _writes_log(pid, folder):  # check again: from now on the id cannot be reused
-                    signal.pidfd_send_signal(handle, signal.SIGKILL)
-                    select.select([handle], [], [], max(0.0, deadline - time.monotonic()))
-            except ProcessLookupError:
-                continue
-            finally:
-                os.close(handle)
+            with suppress(ProcessLookupError):
+                _kill_writer(pid, folder, deadline)
+
+
+def _kill_writer(pid: int, folder: Path, deadline: float) -> None:
+    if not process_tags.HAS_PIDFD:
+        os.kill(pid, signal.SIGKILL)
+        time.sleep(process_tags.LOOK_SECONDS)
+        return
+    handle = os.pidfd_open(pid)
+    try:
+        if _writes_log(pid, folder):  # check again: from now on the id cannot be reused
+            signal.pidfd_send_signal(handle, signal.SIGKILL)
+            select.select([handle], [], [], max(0.0, deadline - time.monotonic()))
+    finally:
+        os.close(handle)
 
 
 def _writers(folder: Path) -> list[int]:

@@ -70,31 +70,32 @@ RULES = {
     "core": may_import(
         "", "blake3 cryptography numpy networkx safetensors msgspec zstandard", pure=True
     ),
-    "store": may_import("core", "blake3 numpy safetensors msgspec"),
+    "system": may_import("", "psutil"),
+    "store": may_import("core system", "blake3 numpy safetensors msgspec"),
     "exchange": may_import("core", f"{TRIO} numpy msgspec"),
     "protocols": may_import("core exchange", f"{TRIO} libp2p multiaddr msgspec numpy"),
     "overlay": may_import(
-        "core exchange",
+        "core exchange system",
         f"{TRIO} libp2p multiaddr dns psutil base58 nacl cryptography noise google msgspec "
         "h11 wsproto zeroconf miniupnpc",
     ),  # libp2p uses those from base58 to google for keys, handshakes and messages
     # the only package with torch
-    "learning": may_import("core", "torch torchvision numpy safetensors msgspec sklearn"),
-    "config": may_import("core", "yaml msgspec"),
+    "learning": may_import("core system", "torch torchvision numpy safetensors msgspec sklearn"),
+    "config": may_import("core system", "yaml msgspec"),
     "statistics": may_import("core", "msgspec"),
-    "runlog": may_import("core statistics", "msgspec"),
+    "runlog": may_import("core statistics system", "msgspec"),
     "metrics": may_import("core", "prometheus_client"),
-    "peer": may_import(f"{BELOW_PEER} progress wording", f"{TRIO} multiaddr numpy msgspec"),
-    "integrations": may_import("config core learning peer", "transformers lightning"),
-    "fleetlog": may_import("core runlog", "msgspec"),
+    "peer": may_import(f"{BELOW_PEER} progress system wording", f"{TRIO} multiaddr numpy msgspec"),
+    "integrations": may_import("config core learning peer system", "transformers lightning"),
+    "fleetlog": may_import("core runlog system", "msgspec"),
     "version": may_import(),
     "wording": may_import(),
-    "progress": may_import("fleetlog runlog statistics wording", "rich"),
-    "report": may_import("core fleetlog runlog wording", "matplotlib networkx"),
-    "simulation": may_import("core config statistics", "numpy networkx msgspec"),
+    "progress": may_import("fleetlog runlog statistics system wording", "rich"),
+    "report": may_import("core fleetlog runlog system wording", "matplotlib networkx"),
+    "simulation": may_import("core config statistics system", "numpy networkx msgspec"),
     "cli": may_import(
         "config core fleetlog learning peer progress report runlog simulation statistics "
-        "wording __init__",
+        "system wording __init__",
         f"{TRIO} argcomplete matplotlib rich msgspec numpy yaml",
     ),  # imports many, as any program that uses the library
     "__init__": may_import("config core integrations peer statistics version"),

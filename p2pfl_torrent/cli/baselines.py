@@ -7,21 +7,19 @@ any moment, and so does not need to import torch itself.
 
 from __future__ import annotations
 
-import os
 import sys
 from pathlib import Path
 
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 from p2pfl_torrent.cli.training_task import TrainingTask, limit_threads, load_tasks
 from p2pfl_torrent.config import PeerConfig
-
-NICENESS = 10  # leaves the processor to the peers, and uses the time in which they wait
+from p2pfl_torrent.system.processes import lower_priority
 
 
 def main(file: str, *parts: str) -> None:
     """Train on each part in turn and print its accuracy on a line."""
     exit_with_parent()
-    os.nice(NICENESS)
+    lower_priority()  # leaves the processor to the peers, and uses the time in which they wait
     limit_threads()
     config = PeerConfig.load(Path(file))
     tasks = load_tasks(config, config.federate.client_num, [int(part) for part in parts])

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -28,6 +27,8 @@ from typing import IO, Any
 
 from p2pfl_torrent.cli.exit_with_parent import EXIT_WITH_PARENT_VARIABLE
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.system.files import peek_at
+from p2pfl_torrent.system.processes import ask_to_end, own_group, read_pipe
 
 GRACE = 10.0  # seconds between SIGTERM and SIGKILL
 FIRST_LINE_TIMEOUT = 120.0  # seconds; importing is slow if many processes start at once
@@ -89,6 +90,7 @@ class ChildProcess:
         self._position = output.seek(0, os.SEEK_END) if output is not None else 0
         self._unread = b""
         variables = dict(os.environ if environment is None else environment)
+        variables.setdefault("PYTHONIOENCODING", "utf-8:backslashreplace")  # as it is decoded here
         try:
             self._process = subprocess.Popen(
                 [*program, *arguments],
@@ -97,7 +99,7 @@ class ChildProcess:
                 stdout=subprocess.PIPE if output is None else output,
                 stderr=errors,
                 env=variables if outlives else {**variables, EXIT_WITH_PARENT_VARIABLE: "1"},
-                start_new_session=True,  # so that Ctrl-C reaches only this process
+                **own_group(),
             )
         except OSError as error:
             raise ProcessFailedError(f"{label} cannot be started: {error}") from error
@@ -151,7 +153,7 @@ class ChildProcess:
                 raise self._failure(f"it printed nothing for {timeout:.0f} s.")
             self._unread += data or b""
         line, _, self._unread = self._unread.partition(b"\n")
-        return line.decode(errors="replace")
+        return line.removesuffix(b"\r").decode(errors="replace")
 
     def wait_for(self, key: str) -> dict[str, Any]:
         """Skip lines until one is a JSON object with this key, and return it.
@@ -174,7 +176,7 @@ class ChildProcess:
 
     def terminate(self) -> None:
         """Ask it to end, by SIGTERM."""
-        self._process.terminate()
+        ask_to_end(self._process)
 
     def kill(self) -> None:
         """Kill it. A thread that waits for a line gets a ProcessFailedError."""
@@ -201,11 +203,10 @@ class ChildProcess:
     def _read(self) -> bytes | None:
         """Return new output, b"" at its end, or None if there was none for a moment."""
         if self._process.stdout is not None:
-            pipe = self._process.stdout.fileno()
-            return os.read(pipe, READ_SIZE) if select.select([pipe], [], [], POLL)[0] else None
+            return read_pipe(self._process.stdout.fileno(), READ_SIZE, POLL)
         assert self._output is not None
         has_ended = self.exit_code() is not None  # before reading, so that no line is missed
-        data = os.pread(self._output.fileno(), READ_SIZE, self._position)
+        data = peek_at(self._output.fileno(), READ_SIZE, self._position)
         self._position += len(data)
         if data or has_ended:
             return data
@@ -215,7 +216,7 @@ class ChildProcess:
     def _error_output(self) -> bytes:
         descriptor = self._errors.fileno()
         start = max(self._begin, os.fstat(descriptor).st_size - READ_SIZE)
-        return os.pread(descriptor, READ_SIZE, start)
+        return peek_at(descriptor, READ_SIZE, start)
 
     def _failure(self, reason: str) -> ProcessFailedError:
         failure = ProcessFailedError(f"{self.label} failed: {reason}")

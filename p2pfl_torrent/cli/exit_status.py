@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.user_input import repair_text
+from p2pfl_torrent.system.files import open_descriptor
 from p2pfl_torrent.wording import printable
 
 FAILURE, INTERRUPTED = 1, 130
@@ -24,7 +25,7 @@ def run_command(program: str, run: Callable[[], int], *, debug: bool) -> int:
     except BrokenPipeError:
         # The reader of stdout is gone, as after `| head`. Python would fail again when it flushes
         # stdout at exit, so send that to /dev/null.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        os.dup2(open_descriptor(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FAILURE
     except Exception as error:  # noqa: BLE001 - a bug, too, is reported in one line
         if debug:

@@ -13,6 +13,8 @@ import signal
 import threading
 import time
 
+from p2pfl_torrent.system.processes import read_pipe, terminate_main_thread
+
 EXIT_WITH_PARENT_VARIABLE = "P2PFL_TORRENT_ENDS_WITH_STDIN"
 GRACE = 10.0  # seconds between SIGTERM and a forced exit
 
@@ -26,9 +28,8 @@ def exit_with_parent() -> None:
 
 
 def _exit_when_stdin_closes() -> None:
-    while os.read(0, 4096):  # not by sys.stdin, whose lock would block the interpreter's exit
+    while read_pipe(0, 4096):  # not by sys.stdin, whose lock would block the interpreter's exit
         pass
-    # Send it to the main thread: if another one received it, the main thread would not wake up.
-    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+    terminate_main_thread()
     time.sleep(GRACE)
     os._exit(128 + signal.SIGTERM)

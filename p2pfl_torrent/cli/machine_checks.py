@@ -24,10 +24,10 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.learning.torch_installation import find_torch
+from p2pfl_torrent.system.processes import OPEN_FILES, RUNS_TESTNETS, allow_open_files
 
 PYTHONS = ((3, 10), (3, 13))  # oldest and newest that libp2p supports
 DISK = 1 << 30  # bytes; enough for two rounds of a 10 MB model on six peers
-OPEN_FILES = 1024  # a peer with 50 neighbours has about 200 open: streams, chunks, its database
 PORT = 4001  # libp2p's usual port, which the examples use
 TESTNET_SECONDS = 120.0  # for all of the testnet's checks, which have shorter time limits
 DIAL_SECONDS = 15.0  # a DNS lookup alone may take 10
@@ -149,14 +149,13 @@ def _check_disk() -> CheckResult:
 
 
 def _check_open_files() -> CheckResult:
-    import resource
-
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= OPEN_FILES:
-        return CheckResult("open files", "works", f"{soft} at a time")
+    allowed = allow_open_files()
+    if allowed >= OPEN_FILES:
+        return CheckResult("open files", "works", f"at least {allowed} at a time")
     return CheckResult(
-        "open files", "missing", f"{soft} at a time, too few for large swarms: ulimit -n {hard}"
-    )
+        "open files", "missing", f"{allowed} at a time, too few for large swarms: ask an "
+        f"administrator to raise the hard limit (ulimit -Hn) to {OPEN_FILES}."
+    )  # fmt: skip
 
 
 def check_extras() -> Iterator[CheckResult]:
@@ -170,6 +169,9 @@ def check_extras() -> Iterator[CheckResult]:
 
 def check_testnet() -> Iterator[CheckResult]:
     """Check what testnets can use, by running ``python -m testnet.machine``."""
+    if not RUNS_TESTNETS:
+        yield CheckResult("testnet", "missing", "it runs only on Linux; peers do not need it.")
+        return
     try:
         done = subprocess.run(
             [sys.executable, "-m", "testnet.machine"],

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from rich.console import Console
 
 from p2pfl_torrent.cli.command_output import OutputError
 from p2pfl_torrent.runlog import EVENTS
+from p2pfl_torrent.system.files import temporary_directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ def open_run_directories(
     Args:
         run_dir: where to keep the logs; None removes them.
     """
-    with tempfile.TemporaryDirectory(prefix=f"p2pfl-{command}-") as temporary:
+    with temporary_directory(f"p2pfl-{command}-") as temporary:
         scratch, path = Path(temporary, "scratch"), Path(run_dir or f"{temporary}/run").absolute()
         scratch.mkdir()
         try:

@@ -10,10 +10,10 @@ Each line of the two logs has ``t``, ``what`` and ``text``; ``testnet`` writes m
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -23,6 +23,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.runlog import EVENTS, LineTail, RunLogError, read_json, read_statistics
+from p2pfl_torrent.system.files import replace, try_lock
 
 FLEET = "fleet.json"
 FLEET_EVENTS_FILE = "fleet.jsonl"
@@ -184,7 +185,7 @@ def write_fleet(directory: Path, fleet: FleetFile) -> None:
     """Write ``fleet.json`` in one step, so that readers never see a part of it."""
     fresh = directory / f"{FLEET}.new"
     fresh.write_bytes(msgspec.json.format(msgspec.json.encode(fleet)))
-    os.replace(fresh, directory / FLEET)
+    replace(fresh, directory / FLEET)
 
 
 def launcher_pid(directory: Path) -> int | None:
@@ -194,13 +195,10 @@ def launcher_pid(directory: Path) -> int | None:
     """
     try:
         with (directory / LOCK).open("rb") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                written = file.read().split()
-                return int(written[0]) if written and written[0].isdigit() else 0
-            except OSError:
-                pass  # a drive without locks; a run there must be a copy
+            with suppress(OSError):  # a drive without locks; a run there must be a copy
+                if not try_lock(file.fileno(), is_shared=True):
+                    written = file.read().split()
+                    return int(written[0]) if written and written[0].isdigit() else 0
     except FileNotFoundError:
         pass
     return None

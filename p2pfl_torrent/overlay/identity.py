@@ -16,6 +16,14 @@ from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.system.files import (
+    PRIVATE,
+    command_to_make_private,
+    open_descriptor,
+    remove,
+    sync_directory,
+    sync_file,
+)
 
 SEED_BYTES = 32
 _KEY_FILE_PREFIX = bytes.fromhex("08011220")  # PrivateKey{Type: Ed25519, Data: 32 bytes}
@@ -112,32 +120,27 @@ def _create(file: Path, seed: bytes) -> None:
     """
     file.parent.mkdir(0o700, parents=True, exist_ok=True)
     temporary = file.with_name(f".{file.name}.{secrets.token_hex(8)}")
-    descriptor = os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
+    descriptor = open_descriptor(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, PRIVATE)
     try:
         with os.fdopen(descriptor, "wb") as out:
             out.write(key_file(Identity(seed)))
             out.flush()
-            os.fsync(out.fileno())
+            sync_file(out.fileno())
         try:
             os.link(temporary, file)
         except FileExistsError:
             return  # another process created the file first; use its key
     finally:
-        temporary.unlink()
-    directory = os.open(file.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+        remove(temporary)
+    sync_directory(file.parent)
 
 
 def _read_seed(file: Path) -> bytes:
     with open(file, "rb") as source:
-        mode = os.fstat(source.fileno()).st_mode
         content = source.read(len(_KEY_FILE_PREFIX) + SEED_BYTES + 1)
-    if os.name == "posix" and mode & 0o077:
+    if command := command_to_make_private(file):
         raise IdentityError(
-            f"The identity key {file} can be read by other users: run 'chmod 600 {file}', or, if "
+            f"The identity key {file} can be read by other users: run '{command}', or, if "
             "someone may have copied it, start as a new peer with another state directory."
         )
     if len(content) != len(_KEY_FILE_PREFIX) + SEED_BYTES or not content.startswith(

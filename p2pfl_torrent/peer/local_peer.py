@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
@@ -25,6 +24,8 @@ from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.peer.router_port import open_router_port
 from p2pfl_torrent.store import StoreError, check_format, locked
+from p2pfl_torrent.system.files import temporary_directory
+from p2pfl_torrent.system.processes import allow_open_files
 
 ALL_INTERFACES = "/ip4/0.0.0.0/tcp/0"
 
@@ -139,9 +140,10 @@ async def _open_router_port(
 
 @contextmanager
 def _open_state_dir(configured: str) -> Iterator[Path]:
+    allow_open_files()
     if not configured:
-        with tempfile.TemporaryDirectory(prefix="p2pfl-torrent-") as temporary:
-            yield Path(temporary)
+        with temporary_directory("p2pfl-torrent-") as temporary:
+            yield temporary
         return
     state_dir = Path(configured)
     _make_directory(state_dir)

@@ -48,6 +48,7 @@ from p2pfl_torrent.peer.round.peer_storage import PeerStorage
 from p2pfl_torrent.peer.round.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.round.secure_sums import SecureSums
 from p2pfl_torrent.store import Checkpoints, StoreError, delete_swarm
+from p2pfl_torrent.system.files import open_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -449,7 +450,7 @@ class CheckpointSource:
 
     def read_state(self, round: int, offset: int, size: int) -> bytes:
         """Read bytes of the checkpoint that a round starts from."""
-        with self._checkpoints.path(max(0, round - 1)).open("rb") as file:
+        with open_file(self._checkpoints.path(max(0, round - 1))) as file:
             file.seek(offset)
             data = file.read(size)
         self.bytes_sent += len(data)

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
-import threading
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack
-from types import FrameType
 from typing import TextIO
 
 from rich.console import Console, ConsoleDimensions, RenderableType
@@ -18,6 +15,7 @@ from rich.live import Live
 from p2pfl_torrent.progress import frame
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.statistics import PeerEvent, PeerStatistics
+from p2pfl_torrent.system.processes import around_suspension
 
 REFRESH_INTERVAL = 0.25  # seconds between two frames
 PAUSE_FACTOR = 50  # wait this many times a frame's processor time: the view uses 2% of a core
@@ -49,9 +47,7 @@ class Display:
     def __enter__(self) -> Display:
         if self._live is not None:
             self._live.__enter__()
-            if threading.current_thread() is threading.main_thread():  # others cannot set handlers
-                before = signal.signal(signal.SIGTSTP, self._suspend)
-                self._after.callback(signal.signal, signal.SIGTSTP, before)
+            self._after.enter_context(around_suspension(self._show_cursor, self._resume))
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -105,14 +101,13 @@ class Display:
         pause = min(MAX_INTERVAL, max(REFRESH_INTERVAL, PAUSE_FACTOR * took))
         self._next_frame = time.monotonic() + pause
 
-    def _suspend(self, number: int, frame: FrameType | None) -> None:
-        """Handle Ctrl-Z: show the cursor for the shell, and redraw everything on return."""
-        terminal = self.console.file.fileno()
-        os.write(terminal, SHOW_CURSOR)  # directly, as the console may be writing a frame
-        signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-        signal.raise_signal(signal.SIGTSTP)  # returns after the user has typed `fg`
-        signal.signal(signal.SIGTSTP, self._suspend)
-        os.write(terminal, HIDE_CURSOR)
+    def _show_cursor(self) -> None:
+        """Leave the terminal to the shell. Writes directly: the console may be writing a frame."""
+        os.write(self.console.file.fileno(), SHOW_CURSOR)
+
+    def _resume(self) -> None:
+        """Take the terminal back, and redraw everything with the next frame."""
+        os.write(self.console.file.fileno(), HIDE_CURSOR)
         self._size = None
 
     def _redraw_after_resize(self) -> None:

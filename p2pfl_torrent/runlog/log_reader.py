@@ -20,6 +20,7 @@ from p2pfl_torrent.runlog.log_format import (
     decode_event,
 )
 from p2pfl_torrent.runlog.resource_samples import Sample
+from p2pfl_torrent.system.files import read_file
 
 MAX_LINE = 16 << 20  # bytes; enough for a round report with 50,000 owners
 
@@ -97,7 +98,7 @@ def read_json(path: Path, kind: type[T]) -> T | None:
         RunLogError: the file cannot be read or is not valid.
     """
     try:
-        return msgspec.json.decode(path.read_bytes(), type=prepared(kind))
+        return msgspec.json.decode(read_file(path), type=prepared(kind))
     except FileNotFoundError:
         return None
     except (OSError, msgspec.MsgspecError) as error:

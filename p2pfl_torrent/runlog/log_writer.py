@@ -42,6 +42,7 @@ from p2pfl_torrent.runlog.log_format import (
     exchange_line,
 )
 from p2pfl_torrent.runlog.resource_samples import Sample
+from p2pfl_torrent.system.files import replace
 
 _ABOUT_CONNECTIONS = (Joined, MemberChanged, EdgeChanged, ReachabilityChanged, PeerDropped, Left)
 _FINISHED = b'"event":"RoundFinished"'
@@ -154,7 +155,7 @@ class RunLogWriter:
         path = self._dir / name
         fresh = path.with_suffix(".new")
         fresh.write_bytes(data)
-        os.replace(fresh, path)
+        replace(fresh, path)
 
     def _record_connection(self, event: PeerEvent) -> None:
         if isinstance(event, Joined):

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.system.processes import resident_memory
 
 SAMPLE_INTERVAL = 1.0  # seconds between samples; a round on a fast link takes only a few
 SAMPLES_PER_INTERVAL = (
     3600  # samples until the spacing doubles, so that a week's log has about 5 MB
 )
-_STATM = Path("/proc/self/statm")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,19 +78,3 @@ class Sampler:
             missed=missed,
             relayed_down=snapshot.bytes_relayed_down,
         )
-
-
-def resident_memory() -> int | None:
-    """Return the bytes of memory that this process uses; None if the system does not report it."""
-    if sys.platform != "linux":
-        return None
-    try:
-        return int(_STATM.read_text().split()[1]) * _page_size()
-    except OSError:  # /proc is missing in some sandboxes
-        return None
-
-
-def _page_size() -> int:
-    import resource  # does not exist on Windows
-
-    return resource.getpagesize()

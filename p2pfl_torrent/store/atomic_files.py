@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from io import FileIO
@@ -10,6 +9,7 @@ from pathlib import Path
 
 from p2pfl_torrent.store.mapped import write_all
 from p2pfl_torrent.store.store_errors import storage_error
+from p2pfl_torrent.system.files import open_file, remove, replace, sync_directory, sync_file
 
 Part = bytes | bytearray | memoryview
 
@@ -38,22 +38,13 @@ def atomic_file(path: Path) -> Iterator[FileIO]:
     temporary = path.with_suffix(".tmp")
     try:
         try:
-            with temporary.open("w+b", buffering=0) as file:
+            with open_file(temporary, "w+") as file:
                 yield file
-                os.fsync(file.fileno())
-            temporary.replace(path)
+                sync_file(file.fileno())
+            replace(temporary, path)
             sync_directory(path.parent)
         except BaseException:
-            temporary.unlink(missing_ok=True)
+            remove(temporary)
             raise
     except OSError as error:
         raise storage_error(path, error) from error
-
-
-def sync_directory(path: Path) -> None:
-    """Make new and renamed files in a directory survive a power cut."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -5,10 +5,9 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
 
@@ -33,6 +32,7 @@ from p2pfl_torrent.core.model.tensors import (
 from p2pfl_torrent.store.atomic_files import atomic_file
 from p2pfl_torrent.store.mapped import map_file, write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
+from p2pfl_torrent.system.files import read_at, remove
 
 REMEDY = (
     "start this peer again while another member runs (network.bootstrap), and it takes the current "
@@ -93,7 +93,7 @@ class CheckpointWriter:
         while self._hashed[0] < len(self._spec.tensors):
             index, done = self._hashed
             count = min(READ_AT_A_TIME, self._spec.tensors[index].nbytes - done)
-            read = os.pread(self._file.fileno(), count, self._offsets[index] + done)
+            read = read_at(self._file.fileno(), count, self._offsets[index] + done)
             if not read:
                 raise OSError(f"{self._file.name} ends early")
             self._hasher.add(np.frombuffer(read, np.uint8))
@@ -135,7 +135,7 @@ class Checkpoints:
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
             for leftover in self.directory.glob("*.tmp"):  # from a crash during a write
-                leftover.unlink()
+                remove(leftover)
         except OSError as error:
             raise StoreError(
                 f"{self.directory} cannot be written ({error}): choose another storage.state_dir."
@@ -205,7 +205,8 @@ class Checkpoints:
 
     def _delete(self, round: int) -> None:
         if round != self.best_round:
-            self.path(round).unlink(missing_ok=True)
+            with suppress(PermissionError):  # open in another program: deleted in a later round
+                remove(self.path(round))
 
 
 def checkpoint_files(state_dir: Path) -> dict[int, Path]:

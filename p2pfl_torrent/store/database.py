@@ -6,7 +6,6 @@ queued, so nothing is lost while the process runs.
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -15,6 +14,7 @@ from typing import Any
 
 from p2pfl_torrent.store.database_schema import check_version, upgrade
 from p2pfl_torrent.store.store_errors import DamagedError, StoreError, storage_error
+from p2pfl_torrent.system.files import remove, replace
 
 DATABASE_NAME = "chunks.sqlite"
 QUARANTINED_NAME = "chunks.sqlite.damaged"
@@ -177,5 +177,5 @@ def quarantine(state_dir: Path) -> None:
     """
     path = state_dir / DATABASE_NAME
     for suffix in ("-wal", "-shm"):  # SQLite's files beside the database
-        path.with_name(path.name + suffix).unlink(missing_ok=True)
-    os.replace(path, state_dir / QUARANTINED_NAME)
+        remove(path.with_name(path.name + suffix))
+    replace(path, state_dir / QUARANTINED_NAME)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
+from p2pfl_torrent.system.files import open_descriptor, try_lock
+from p2pfl_torrent.system.processes import after_fork_in_child
 
 _held: set[int] = set()
 
@@ -22,7 +23,7 @@ def _release() -> None:
         os.close(_held.pop())
 
 
-os.register_at_fork(after_in_child=_release)
+after_fork_in_child(_release)
 
 
 @contextmanager
@@ -33,23 +34,23 @@ def locked(state_dir: Path) -> Iterator[None]:
         StoreError: another peer uses the directory, or it cannot be written.
     """
     try:
-        descriptor = os.open(state_dir / "lock", os.O_RDWR | os.O_CREAT, 0o644)
+        descriptor = open_descriptor(state_dir / "lock", os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as error:
         raise storage_error(state_dir, error) from error
     _held.add(descriptor)
     try:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise StoreError(
-                f"{state_dir} is in use by another peer: stop it, or give this one its own "
-                "storage.state_dir."
-            ) from None
+            is_ours = try_lock(descriptor)
         except OSError as error:
             raise StoreError(
                 f"{state_dir} is on a drive without file locks ({error.strerror}), such as some "
                 "network drives: set storage.state_dir to a directory on a local disk."
             ) from error
+        if not is_ours:
+            raise StoreError(
+                f"{state_dir} is in use by another peer: stop it, or give this one its own "
+                "storage.state_dir."
+            )
         yield
     finally:
         if descriptor in _held:  # a forked child has closed it already

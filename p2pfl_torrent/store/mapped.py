@@ -6,9 +6,10 @@ They are mapped for reading only: writing to a mapping kills the process if the 
 from __future__ import annotations
 
 import mmap
-import os
 from pathlib import Path
 from typing import IO
+
+from p2pfl_torrent.system.files import open_file, write_at
 
 
 def map_file(path: Path, offset: int = 0, size: int | None = None) -> memoryview:
@@ -18,7 +19,7 @@ def map_file(path: Path, offset: int = 0, size: int | None = None) -> memoryview
         OSError: the file does not exist or cannot be read.
         ValueError: the file is shorter than that, or empty.
     """
-    with path.open("rb") as file:
+    with open_file(path) as file:
         return map_open_file(file, offset, size)
 
 
@@ -42,5 +43,5 @@ def write_all(descriptor: int, data: bytes | bytearray | memoryview, offset: int
     """
     view = memoryview(data)
     while view:
-        written = os.pwrite(descriptor, view, offset)
+        written = write_at(descriptor, view, offset)
         view, offset = view[written:], offset + written

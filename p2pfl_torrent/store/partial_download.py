@@ -18,6 +18,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import storage_error
+from p2pfl_torrent.system.files import open_descriptor, remove, replace
 
 Ranges = Sequence[tuple[int, int]]
 """(start, stop) of each range of bytes."""
@@ -44,7 +45,8 @@ class PartialDownload:
         self.missing = self._recorded_missing()
         if self.missing == [(0, size)]:
             self.record(self.missing)  # before bytes of other weights are overwritten
-        file.truncate(size)
+        if os.fstat(file.fileno()).st_size != size:  # Windows does not truncate a mapped file
+            file.truncate(size)
 
     def _recorded_missing(self) -> Ranges:
         if self._record is not None and os.fstat(self._file.fileno()).st_size == self.size:
@@ -64,7 +66,7 @@ class PartialDownload:
         if self._record is not None:
             draft = self._record.with_suffix(".tmp")
             draft.write_bytes(msgspec.json.encode(_Record(1, self._model_hash, sorted(missing))))
-            draft.replace(self._record)
+            replace(draft, self._record)
 
     def view(self) -> memoryview:
         """Map the file. The view stays valid when the file is closed or deleted."""
@@ -90,7 +92,7 @@ def open_download(
             with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
                 yield PartialDownload(file, size, None, "")
         else:
-            with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b", 0) as file:
+            with os.fdopen(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b", 0) as file:
                 yield PartialDownload(file, size, path.with_suffix(".json"), model_hash.hex())
     except OSError as error:
         raise storage_error(path, error) from error
@@ -99,4 +101,4 @@ def open_download(
 def delete_download(directory: Path) -> None:
     """Delete the directory's download, if it has one."""
     for name in ("download.json", "download"):
-        (directory / name).unlink(missing_ok=True)
+        remove(directory / name)

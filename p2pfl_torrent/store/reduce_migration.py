@@ -7,7 +7,6 @@ derive the same new genesis from the old one, so they remain one swarm.
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -15,11 +14,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.genesis import Genesis, Terms
-from p2pfl_torrent.store.atomic_files import sync_directory
 from p2pfl_torrent.store.database import DATABASE_NAME, has_database, quarantine
 from p2pfl_torrent.store.store_errors import storage_error
 from p2pfl_torrent.store.stored_genesis import save_genesis
 from p2pfl_torrent.store.update_store import PUBLISHED
+from p2pfl_torrent.system import files
 
 
 def upgrade_genesis(genesis: Genesis, configured: Terms) -> Genesis:
@@ -49,7 +48,7 @@ def upgrade_directory(state_dir: Path, old: Genesis, new: Genesis) -> None:
         raise storage_error(state_dir, error) from error
     except sqlite3.DatabaseError:  # damaged: the peer takes the model from another member
         quarantine(state_dir)
-    (state_dir / PUBLISHED).unlink(missing_ok=True)
+    files.remove(state_dir / PUBLISHED)
     save_genesis(state_dir, new)
 
 
@@ -60,17 +59,17 @@ def _upgrade_rounds(state_dir: Path, old: Genesis, new: Genesis) -> None:
         if db.execute("SELECT id FROM swarm").fetchone() == (old.swarm_id,):
             last = folder / f"round-{_last_round(db) // 2 * 2}.safetensors"
             if last.exists():
-                os.replace(last, kept)
-                sync_directory(folder)
+                files.replace(last, kept)
+                files.sync_directory(folder)
             with db:
                 _renumber_rounds(db)
                 db.execute("UPDATE swarm SET id = ?", (new.swarm_id,))
         round = _last_round(db)
     if kept.exists():
         for path in folder.glob("round-*"):
-            path.unlink()
-        os.replace(kept, folder / f"round-{round}.safetensors")
-        sync_directory(folder)
+            files.remove(path)
+        files.replace(kept, folder / f"round-{round}.safetensors")
+        files.sync_directory(folder)
 
 
 def _last_round(db: sqlite3.Connection) -> int:

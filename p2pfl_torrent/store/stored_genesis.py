@@ -11,6 +11,7 @@ from p2pfl_torrent.core.genesis import Genesis, decode_genesis
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.database import DATABASE_NAME, QUARANTINED_NAME, has_database
 from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.system.files import remove
 
 
 def load_genesis(state_dir: Path) -> Genesis | None:
@@ -72,7 +73,7 @@ def delete_swarm(state_dir: Path) -> None:
     )
     for pattern in names:
         for path in state_dir.glob(pattern):
-            path.unlink()
+            remove(path)
 
 
 def _path(state_dir: Path) -> Path:

@@ -27,6 +27,14 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, Manifest, UpdateId
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
+from p2pfl_torrent.system.files import (
+    open_descriptor,
+    open_file,
+    read_at,
+    read_into,
+    remove,
+    replace,
+)
 
 MAX_OPEN_FILES = 64  # updates that are written or served at a time; reopening a file takes 20 us
 REMEDY = "start the peer again, and it downloads what is missing."
@@ -63,6 +71,11 @@ class _UpdateFile:
 def _begins_with(data: bytes, entry: ChunkEntry) -> bool:
     """Whether the bytes of one block begin with the first block of a chunk."""
     return blake3(data[: entry.size]).digest() == entry.block_hash(0)
+
+
+def _discard(path: str) -> None:
+    with suppress(PermissionError):  # open in another program: deleted at the next start
+        remove(path)
 
 
 class UpdateFiles:
@@ -103,7 +116,7 @@ class UpdateFiles:
         try:
             for path in self._directory.iterdir():
                 if path.name not in known:
-                    path.unlink()
+                    remove(path)
         except OSError as error:
             raise storage_error(self._directory, error) from error
 
@@ -114,7 +127,7 @@ class UpdateFiles:
             return
         unplaced = [chunk for chunk, entry in enumerate(file.entries) if entry.size]
         try:
-            while data := os.pread(self._opened(update).fileno(), self._block_size, file.size):
+            while data := read_at(self._opened(update).fileno(), self._block_size, file.size):
                 chunk = next((k for k in unplaced if _begins_with(data, file.entries[k])), None)
                 if chunk is None:
                     return
@@ -141,7 +154,7 @@ class UpdateFiles:
         file = self._files[update]
         position = file.offset_of(chunk, offset, len(into))
         try:
-            num_read = os.preadv(self._opened(update).fileno(), [into], position)
+            num_read = read_into(self._opened(update).fileno(), into, position)
         except OSError as error:
             raise storage_error(Path(file.path), error) from error
         if num_read != len(into):
@@ -154,7 +167,7 @@ class UpdateFiles:
         ends = {chunk: start + file.entries[chunk].size for chunk, start in starts.items()}
         first = min(starts.values())
         try:
-            with FileIO(file.path) as opened:
+            with open_file(file.path) as opened:
                 view = map_open_file(opened, first, max(ends.values()) - first)
         except (OSError, ValueError) as error:
             raise StoreError(f"{file.path} cannot be read ({error}): {REMEDY}") from error
@@ -174,7 +187,7 @@ class UpdateFiles:
             raise storage_error(Path(file.path), error) from error
         for block, offset in enumerate(range(0, entry.size, self._block_size)):
             size = min(self._block_size, entry.size - offset)
-            data = os.pread(descriptor, size, file.offsets[chunk] + offset)
+            data = read_at(descriptor, size, file.offsets[chunk] + offset)
             if blake3(data).digest() == entry.block_hash(block):
                 found.add(block)
         return found
@@ -186,7 +199,7 @@ class UpdateFiles:
             file = self._files[update]
             if not os.path.exists(file.path):
                 self._reuse_spare(file)
-            descriptor = os.open(file.path, os.O_RDWR | os.O_CREAT, 0o644)
+            descriptor = open_descriptor(file.path, os.O_RDWR | os.O_CREAT, 0o644)
             opened = self._open[update] = FileIO(descriptor, "r+")
             if len(self._open) > MAX_OPEN_FILES:
                 _, least_recently_used = self._open.popitem(last=False)
@@ -198,8 +211,7 @@ class UpdateFiles:
 
     def delete(self, update: UpdateId) -> None:
         """Delete an update's file. Chunks that are still mapped stay readable."""
-        with suppress(FileNotFoundError):
-            os.unlink(self._remove(update).path)
+        _discard(self._remove(update).path)
 
     def keep_for_reuse(self, update: UpdateId, complete: Bitfield) -> None:
         """Remove an update, and keep its file for another one unless it is still mapped.
@@ -212,8 +224,8 @@ class UpdateFiles:
             self.delete(update)
             return
         spare = next(self._spare_names)
-        with suppress(FileNotFoundError):  # nothing of it was fetched
-            os.rename(self._remove(update).path, spare)
+        with suppress(FileNotFoundError, PermissionError):  # nothing was fetched, or it is in use
+            replace(self._remove(update).path, spare)
             if file.is_packed:
                 if os.stat(spare).st_size > 2 * file.size:  # it had a far larger share before
                     os.truncate(spare, file.size)
@@ -224,8 +236,7 @@ class UpdateFiles:
     def delete_spares(self) -> None:
         """Delete the files that were kept for reuse."""
         for spare in (*self._spares, *self._packed_spares):
-            with suppress(FileNotFoundError):
-                os.unlink(spare)
+            _discard(spare)
         self._spares, self._packed_spares = {}, []
 
     def _remove(self, update: UpdateId) -> _UpdateFile:
@@ -238,10 +249,10 @@ class UpdateFiles:
 
         The old bytes in it do no harm: they do not match the new update's hashes.
         """
-        with suppress(FileNotFoundError):  # deleted by a user: a new file is created
+        with suppress(FileNotFoundError, PermissionError):  # deleted or in use: create a new one
             if file.is_packed:
                 if self._packed_spares:
-                    os.rename(self._packed_spares.pop(), file.path)
+                    replace(self._packed_spares.pop(), file.path)
                 return
             size, sizes = file.size, self._spares
             if fitting := [spare for spare in sizes if size / 2 <= sizes[spare] <= 2 * size]:
@@ -249,4 +260,4 @@ class UpdateFiles:
                 del sizes[spare]
                 if os.stat(spare).st_size > size:
                     os.truncate(spare, size)
-                os.rename(spare, file.path)
+                replace(spare, file.path)

@@ -19,11 +19,11 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.update_retention import averaged, expired
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.store.atomic_files import sync_directory
 from p2pfl_torrent.store.database import QUARANTINED_NAME, Database
 from p2pfl_torrent.store.mapped import write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.store.update_files import UpdateFiles
+from p2pfl_torrent.system.files import open_descriptor, remove, sync_directory, sync_file
 
 CHUNKS_PER_TRANSACTION = 64  # complete chunks that are written to the database at once
 PUBLISHED = "published.manifest"  # file with the manifest that this peer published last
@@ -187,11 +187,11 @@ class Store:
         """
         path, data = self._dir / PUBLISHED, manifest.encode()
         try:
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
+            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT, 0o644)
             try:
                 write_all(descriptor, data, 0)  # in place: a partial write was never published
                 os.ftruncate(descriptor, len(data))
-                getattr(os, "fdatasync", os.fsync)(descriptor)  # macOS has only fsync
+                sync_file(descriptor, with_times=False)
             finally:
                 os.close(descriptor)
             if not self._is_published_durable:  # the last process may have been killed before this
@@ -287,7 +287,7 @@ class Store:
         row = (round, closed_by, model_hash, report)
         self._db.enqueue("INSERT OR REPLACE INTO rounds VALUES (?, ?, ?, ?)", *row)
         self.record_merged(dict.fromkeys(merged_updates, round))
-        (self._dir / QUARANTINED_NAME).unlink(missing_ok=True)
+        remove(self._dir / QUARANTINED_NAME)
 
     def record_merged(self, merged_updates: Mapping[UpdateId, int]) -> None:
         """Record which updates were merged, here or into a state downloaded from another peer.

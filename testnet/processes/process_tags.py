@@ -25,6 +25,7 @@ READY_SECONDS = 120.0  # importing torch takes half a minute on a busy machine
 END_SECONDS = 10.0  # for killed processes to disappear, which takes longer on a busy machine
 EXEC_SECONDS, EXEC_LOOKS = 0.002, 100  # retries while `exec` leaves a process without environment
 LOOK_SECONDS = 0.02  # polling interval, if the kernel cannot report the end of a process
+HAS_PIDFD = hasattr(os, "pidfd_open") and hasattr(signal, "pidfd_send_signal")  # not in conda's
 
 STATE, STARTED, SIZE, ENVIRONMENT_END = 0, 19, 20, 48  # fields of /proc/PID/stat after the name
 
@@ -211,13 +212,13 @@ def _is_same_process(process: TaggedProcess) -> bool:
 
 @contextmanager
 def _open_pidfd(process: TaggedProcess) -> Iterator[int | None]:
-    """Open a pidfd for exactly this process; None if the kernel does not support it.
+    """Open a pidfd for exactly this process; None if the kernel or Python lacks them.
 
     Raises:
         ProcessLookupError: the process has ended.
     """
     try:
-        handle = os.pidfd_open(process.pid)
+        handle = os.pidfd_open(process.pid) if HAS_PIDFD else None
     except OSError as error:
         if isinstance(error, ProcessLookupError):
             raise

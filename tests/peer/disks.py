@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+
+from p2pfl_torrent.system.files import write_at
 
 
 class Disk:
@@ -15,10 +18,16 @@ class Disk:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.full = False
         self._directory = directory
-        self._pwrite = os.pwrite
-        monkeypatch.setattr(os, "pwrite", self.pwrite)
+        monkeypatch.setattr("p2pfl_torrent.store.mapped.write_at", self.write_at)
 
-    def pwrite(self, descriptor: int, data: bytes, offset: int) -> int:
-        if self.full and self._directory in Path(f"/proc/self/fd/{descriptor}").readlink().parents:
+    def write_at(self, descriptor: int, data: memoryview, offset: int) -> int:
+        if self.full and self._holds(os.fstat(descriptor)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return self._pwrite(descriptor, data, offset)
+        return write_at(descriptor, data, offset)
+
+    def _holds(self, file: os.stat_result) -> bool:
+        for path in self._directory.rglob("*"):
+            with suppress(OSError):  # another thread has removed it
+                if os.path.samestat(path.stat(), file):
+                    return True
+        return False

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.store import Checkpoints, StoreError
+from p2pfl_torrent.system.files import read_at
 from tests.core.small_models import finite_arrays, same_bits, specs
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (40, 10)), TensorSpec("n", "I64", ())))
@@ -193,13 +194,12 @@ def test_slices_written_in_order_are_not_read_back(
 ) -> None:
     arrays = finite_arrays(SPEC, 1)
     read: list[int] = []
-    pread = os.pread
 
     def counted(descriptor: int, count: int, place: int) -> bytes:
         read.append(count)
-        return pread(descriptor, count, place)
+        return read_at(descriptor, count, place)
 
-    monkeypatch.setattr(os, "pread", counted)
+    monkeypatch.setattr("p2pfl_torrent.store.checkpoints.read_at", counted)
     hashes = []
     for order in ((W_TOP, W_REST, N), (W_TOP, N, W_REST), (N, W_REST, W_TOP)):
         with Checkpoints(tmp_path, SPEC).open_writer(2) as draft:

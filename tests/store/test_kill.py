@@ -69,9 +69,9 @@ def killed_after(state: Path, lines: int) -> list[Any]:
     ) as child:
         assert child.stdout is not None
         lines_read = [child.stdout.readline() for _ in range(lines)]
-        child.send_signal(signal.SIGKILL)
+        child.kill()
         lines_read += child.stdout.readlines()  # reported before the signal took effect
-    assert child.returncode == -signal.SIGKILL
+    assert child.returncode == (1 if sys.platform == "win32" else -signal.SIGKILL)
     return [json.loads(line) for line in lines_read]
 
 

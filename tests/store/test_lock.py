@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import subprocess
 import sys
@@ -39,10 +38,10 @@ def test_a_second_peer_is_refused(tmp_path: Path) -> None:
 def test_a_drive_without_locks_is_reported(
     number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def flock(descriptor: int, operation: int) -> None:
+    def refuse(*_: object) -> None:
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(fcntl, "flock", flock)
+    monkeypatch.setattr("msvcrt.locking" if sys.platform == "win32" else "fcntl.flock", refuse)
     with pytest.raises(StoreError, match=r"a drive without file locks .* on a local disk"):
         with locked(tmp_path):
             raise AssertionError("must not enter")

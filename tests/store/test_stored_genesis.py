@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -31,11 +32,11 @@ def test_a_genesis_is_replaced_atomically(tmp_path: Path, monkeypatch: pytest.Mo
     save_genesis(tmp_path, GENESIS)
     other = Genesis(GENESIS.terms, "another run", "a", GENESIS.initial_hash)
 
-    def fail(self: Path, target: Path) -> None:
+    def fail(source: Path, target: Path) -> None:
         raise OSError("the power is gone")
 
     with monkeypatch.context() as patch, pytest.raises(StoreError, match="the power is gone"):
-        patch.setattr(Path, "replace", fail)
+        patch.setattr(os, "replace", fail)
         save_genesis(tmp_path, other)
     assert load_genesis(tmp_path) == GENESIS
     save_genesis(tmp_path, other)

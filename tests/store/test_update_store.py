@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -212,7 +213,7 @@ def test_a_full_disk_raises_a_store_error(store: Store, monkeypatch: pytest.Monk
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patched:
-        patched.setattr(os, "pwrite", full)
+        patched.setattr("p2pfl_torrent.store.mapped.write_at", full)
         with pytest.raises(StoreError, match="No space left"):
             store.write(update.id, 0, 0, b"x")
     update.put(store)
@@ -459,9 +460,10 @@ def test_a_file_that_is_still_mapped_is_not_reused(tmp_path: Path) -> None:
         old = Update("anna", 1).put(store)
         mapped = store.chunk(old.id, 0)
         store.prune(3)
-        assert files_in(tmp_path) == set()
-        Update("berta", 3).put(store)
+        new = Update("berta", 3).put(store)
         assert mapped == old.files[0]
+        del mapped  # Windows deletes the file only now
+        assert files_in(tmp_path) == {new.id.hex()}
 
 
 def test_unused_spare_files_are_deleted(tmp_path: Path) -> None:
@@ -522,7 +524,7 @@ def test_the_database_needs_no_shared_memory(tmp_path: Path) -> None:
 def test_the_directory_of_another_swarm_is_refused_unchanged(tmp_path: Path) -> None:
     with opened(tmp_path) as store:
         update = Update("a", 1).put(store)
-    with pytest.raises(StoreError, match=f"{tmp_path} holds the state of another swarm"):
+    with pytest.raises(StoreError, match=re.escape(f"{tmp_path} holds the state of another swarm")):
         Store(tmp_path, LAYOUT, swarm=b"\x09" * 32, keep_rounds=2, fill_max_age=5, decode=decode)
     with opened(tmp_path) as store:
         assert store.chunk(update.id, 0) == update.files[0]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import webbrowser
 from argparse import Namespace
 from collections.abc import Sequence
@@ -27,6 +26,7 @@ from p2pfl_torrent.report.round_attendance import (
     round_attendance,
     rounds_by_member,
 )
+from p2pfl_torrent.system.files import replace
 
 PAGE = "report.html"
 
@@ -82,4 +82,4 @@ def _write(path: Path, data: bytes) -> None:
     """Replace a file in one step, so that a browser never loads a half-written one."""
     fresh = path.with_name(f"{path.name}.new")
     fresh.write_bytes(data)
-    os.replace(fresh, path)
+    replace(fresh, path)

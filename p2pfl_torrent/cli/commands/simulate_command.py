@@ -7,8 +7,9 @@ from argparse import Namespace
 
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
 from p2pfl_torrent.simulation.fault_injector import parse_fault
-from p2pfl_torrent.simulation.seed_runner import cores, run_seeds, smallest
+from p2pfl_torrent.simulation.seed_runner import run_seeds, smallest
 from p2pfl_torrent.simulation.simulated_run import DEFAULT_MODE, Case, Result
+from p2pfl_torrent.system.processes import usable_cores
 
 DEFAULT_SEEDS = 10
 MAX_REDUCED = 2  # failed runs that are reduced; others are rarely another bug
@@ -37,7 +38,7 @@ def run(arguments: Namespace) -> int:
         print(f"  repeat it: {repeat_command(result.case)}", file=output, flush=True)
         failed_cases.append(result.case)
 
-    summary = run_seeds(cases, arguments.jobs or cores(), on_failure)
+    summary = run_seeds(cases, arguments.jobs or usable_cores(), on_failure)
     for case in failed_cases[:MAX_REDUCED] if faults is None else ():
         found = smallest(case)
         print(f"smallest run of seed {case.seed} that fails: {repeat_command(found)}", file=output)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from libp2p.io.exceptions import ConnectionClosedError
+
+from p2pfl_torrent.system import sockets
 
 if TYPE_CHECKING:
     from noise.backends.default.ciphers import CryptographyCipher
@@ -150,7 +151,7 @@ class PendingSend:
         assert self._buffer is not None  # release_buffer() was not called yet
         while self._sent_end < self._encrypted_end or self._encrypt(self._buffer):
             try:
-                count = os.write(
+                count = sockets.send(
                     self._socket.fileno(), self._buffer[self._sent_end : self._encrypted_end]
                 )
             except BlockingIOError:

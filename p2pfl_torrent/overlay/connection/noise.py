@@ -7,11 +7,8 @@ the socket reads.
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterable
-from contextlib import suppress
-from socket import IPPROTO_TCP, SO_RCVLOWAT, SOL_SOCKET, TCP_NOTSENT_LOWAT
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import trio
@@ -34,6 +31,7 @@ from p2pfl_torrent.overlay.connection.encryptor import (
 )
 from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
 from p2pfl_torrent.overlay.limits import MIN_PROGRESS, STALL_TIMEOUT
+from p2pfl_torrent.system import sockets
 
 if TYPE_CHECKING:
     from libp2p.abc import IRawConnection, ISecureConn
@@ -155,7 +153,7 @@ class NoiseSession(BaseSession):
         while True:
             room = self._buffers.receive[rest:]
             try:
-                count = os.readv(self._socket.fileno(), (room,))
+                count = sockets.receive_into(self._socket.fileno(), room)
             except BlockingIOError:
                 await self._wait_readable()
                 continue
@@ -175,8 +173,7 @@ class NoiseSession(BaseSession):
             missing = LENGTH_BYTES + int.from_bytes(have[:LENGTH_BYTES], "big") - len(have)
         if missing != self._wake_at_bytes:
             self._wake_at_bytes = missing
-            with suppress(OSError):  # the socket is closed, which the next read reports
-                self._socket.setsockopt(SOL_SOCKET, SO_RCVLOWAT, missing)
+            sockets.wake_at_bytes(self._socket, missing)
 
     async def _wait_readable(self) -> None:
         self._wake_when_message_is_here()
@@ -324,10 +321,7 @@ class NoiseSession(BaseSession):
 
     def limit_unsent(self, size: int) -> None:
         """Limit the data that waits in the kernel, because it delays what is sent later."""
-        try:
-            self._socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, size)
-        except OSError:
-            pass  # this kernel does not support the option
+        sockets.limit_unsent(self._socket, size)
 
     # Methods that py-libp2p calls
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket as stdlib_socket
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from weakref import WeakSet
 
 import trio
@@ -18,6 +17,8 @@ from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.route import Endpoint, Route
+from p2pfl_torrent.system.processes import after_fork_in_child
+from p2pfl_torrent.system.sockets import error_text, set_keep_alive
 
 # Bytes, two Noise messages; during the handshake a peer may announce any length.
 MAX_READ = 128 << 10
@@ -49,26 +50,21 @@ def _close_inherited_sockets() -> None:
             os.close(descriptor)
 
 
-os.register_at_fork(after_in_child=_close_inherited_sockets)
+after_fork_in_child(_close_inherited_sockets)
 
 
 def keep_alive(stream: trio.SocketStream) -> None:
     """Keep a silent TCP connection known to the routers on its way, and notice if it is lost."""
-    options = {
-        "TCP_KEEPIDLE": KEEPALIVE_IDLE,
-        "TCP_KEEPALIVE": KEEPALIVE_IDLE,  # the same on macOS
-        "TCP_KEEPINTVL": KEEPALIVE_INTERVAL,
-        "TCP_USER_TIMEOUT": UNACKNOWLEDGED_TIMEOUT * 1000,  # only on Linux
-    }
-    with suppress(OSError):  # it is closed already, or not TCP
-        for name, value in options.items():
-            if hasattr(stdlib_socket, name):
-                stream.setsockopt(stdlib_socket.IPPROTO_TCP, getattr(stdlib_socket, name), value)
-        stream.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_KEEPALIVE, 1)
+    set_keep_alive(
+        stream.socket,
+        idle=KEEPALIVE_IDLE,
+        interval=KEEPALIVE_INTERVAL,
+        timeout=UNACKNOWLEDGED_TIMEOUT,
+    )
 
 
 def _tcp_route(stream: trio.SocketStream) -> Route:
-    if stream.socket.family == stdlib_socket.AF_UNIX:
+    if stream.socket.family not in (stdlib_socket.AF_INET, stdlib_socket.AF_INET6):
         return Route()
     try:
         return Route(stream.socket.getpeername()[:2], stream.socket.getsockname()[:2])
@@ -183,9 +179,7 @@ def plain_reason(error: OSError) -> str:
     """Return the reasons of a failed dial, which trio keeps in a list behind a general message."""
     causes = getattr(error.__cause__, "exceptions", ()) or (error,)
     return "; ".join(
-        os.strerror(cause.errno)
-        if cause.errno and cause.errno > 0
-        else cause.strerror or str(cause)
+        error_text(cause.errno) if cause.errno and cause.errno > 0 else cause.strerror or str(cause)
         for cause in causes
         if isinstance(cause, OSError)
     )

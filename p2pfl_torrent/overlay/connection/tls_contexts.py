@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import os
 import ssl
-import tempfile
 from datetime import datetime, timedelta, timezone
 from functools import cache
-from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+
+from p2pfl_torrent.system.files import temporary_directory
 
 VALIDITY = timedelta(days=365)
 CLOCK_ERROR = timedelta(days=1)
@@ -42,8 +42,8 @@ def server_context() -> ssl.SSLContext:
     )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_alpn_protocols(["http/1.1"])
-    with tempfile.TemporaryDirectory(prefix="p2pfl-torrent-") as directory:
-        file = Path(directory) / "certificate.pem"
+    with temporary_directory("p2pfl-torrent-") as directory:
+        file = directory / "certificate.pem"
         file.write_bytes(chain)
         context.load_cert_chain(file, password=password)
     return context

@@ -9,6 +9,7 @@ from contextlib import suppress
 import trio
 
 from p2pfl_torrent.overlay.route import Endpoint
+from p2pfl_torrent.system.sockets import share_port
 
 REDIAL_PAUSE = 0.2  # seconds after a refusal: the other side may not have dialled yet
 
@@ -35,9 +36,10 @@ class PunchPort:
             if self._family == socket.AF_INET6:
                 bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             # Not before the system has chosen a port: it could choose one that is shared already.
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, bool(endpoint[1]))
+            if endpoint[1]:
+                share_port(bound)
             bound.bind(endpoint)
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            share_port(bound)
         except OSError:
             bound.close()
             raise

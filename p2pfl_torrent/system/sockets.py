@@ -1,0 +1,109 @@
+"""Calls and options of sockets that differ between systems, and between builds of Python."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Protocol
+
+if sys.platform == "win32":
+    import ctypes
+
+_FIRST_WINSOCK_ERROR = 10_000
+_LINUX_TCP_NOTSENT_LOWAT = 25  # conda-forge's Python is built with headers that lack the name
+
+
+class Configurable(Protocol):
+    """A socket of Python or of trio."""
+
+    def setsockopt(self, level: int, option: int, value: int, /) -> None: ...
+
+
+def receive_into(descriptor: int, buffer: memoryview) -> int:
+    """Read from a non-blocking socket; return the number of bytes, 0 at the connection's end.
+
+    Raises:
+        BlockingIOError: no bytes have arrived.
+        OSError: the connection broke, or the socket is closed.
+    """
+    if sys.platform == "win32":
+        with _borrowed(descriptor) as borrowed:
+            return borrowed.recv_into(buffer)
+    return os.readv(descriptor, (buffer,))
+
+
+def send(descriptor: int, data: memoryview) -> int:
+    """Write to a non-blocking socket; return the number of bytes. Raises as ``receive_into``."""
+    if sys.platform == "win32":
+        with _borrowed(descriptor) as borrowed:
+            return borrowed.send(data)
+    return os.write(descriptor, data)
+
+
+@contextmanager
+def _borrowed(descriptor: int) -> Iterator[socket.socket]:
+    """Yield a socket for a descriptor, and leave it open. On Windows, sockets are not files."""
+    if descriptor < 0:
+        raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+    borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
+    try:
+        borrowed.setblocking(False)  # a program may have called socket.setdefaulttimeout
+        yield borrowed
+    finally:
+        borrowed.detach()
+
+
+def wake_at_bytes(sock: Configurable, count: int) -> None:
+    """Report a socket as readable only when ``count`` bytes have arrived; only on Linux."""
+    if sys.platform == "linux":
+        with suppress(OSError):  # the socket is closed, which the next read reports
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
+
+
+def limit_unsent(sock: Configurable, size: int) -> None:
+    """Limit the bytes that wait in the kernel to be sent. Windows has no such limit."""
+    default = _LINUX_TCP_NOTSENT_LOWAT if sys.platform == "linux" else None
+    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", default)) is not None:
+        with suppress(OSError):  # an old kernel, or not TCP
+            sock.setsockopt(socket.IPPROTO_TCP, option, size)
+
+
+def set_keep_alive(sock: Configurable, *, idle: int, interval: int, timeout: int) -> None:
+    """Let TCP probe a silent connection. Does nothing if the socket is closed, or not TCP.
+
+    Args:
+        idle: seconds of silence before the first probe.
+        interval: seconds between unanswered probes.
+        timeout: seconds after which unanswered data or probes close it; only on Linux.
+    """
+    options = {
+        "TCP_KEEPIDLE": idle,
+        "TCP_KEEPALIVE": idle,  # the same on macOS
+        "TCP_KEEPINTVL": interval,
+        "TCP_USER_TIMEOUT": timeout * 1000,
+    }
+    for name, value in options.items():
+        if hasattr(socket, name):
+            with suppress(OSError):
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    with suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+
+def share_port(sock: Configurable) -> None:
+    """Let a socket use the same port as others that share it."""
+    if sys.platform == "win32":
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    else:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+
+
+def error_text(number: int) -> str:
+    """Return the system's words for the ``errno`` of a socket's error."""
+    if sys.platform == "win32" and number >= _FIRST_WINSOCK_ERROR:
+        return ctypes.FormatError(number).rstrip(". ")
+    return os.strerror(number)
