@@ -13,6 +13,7 @@ if TYPE_CHECKING:
         ConfigError,
         GenesisMismatchError,
         JoinError,
+        ModelMismatchError,
         P2PFLError,
         P2PFLWarning,
         UpdateError,
@@ -121,13 +122,17 @@ __all__ = [
     "CredentialError",
     "GenesisMismatchError",
     "JoinError",
+    "ModelMismatchError",
     "P2PFLError",
     "P2PFLWarning",
     "PeerStoppedError",
     "UpdateError",
 ]
 
-_ERRORS = "ConfigError GenesisMismatchError JoinError P2PFLError P2PFLWarning UpdateError".split()
+_ERRORS = (
+    "ConfigError GenesisMismatchError JoinError ModelMismatchError P2PFLError P2PFLWarning "
+    "UpdateError"
+).split()
 
 
 def __getattr__(name: str) -> Any:

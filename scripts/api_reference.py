@@ -35,6 +35,7 @@ GROUPS = {
         "CredentialError",
         "GenesisMismatchError",
         "JoinError",
+        "ModelMismatchError",
         "PeerStoppedError",
         "UpdateError",
         "P2PFLWarning",

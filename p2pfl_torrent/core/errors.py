@@ -52,6 +52,10 @@ class GenesisMismatchError(P2PFLError):
         self.theirs = theirs
 
 
+class ModelMismatchError(P2PFLError):
+    """This peer keeps computing another model than most members do from the same updates."""
+
+
 class LocalProtocolError(P2PFLError):
     """This program used the core wrongly, which is a bug in the library or in its caller."""
 

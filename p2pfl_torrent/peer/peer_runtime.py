@@ -15,7 +15,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.state_votes import Claim
+from p2pfl_torrent.core.rounds.state_votes import Claim, Derivation
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
 from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
@@ -111,6 +111,12 @@ class PeerRuntime:
         claims = await self._state_fetcher.ask_claims(members, patience)
         self._contained.update({peer: claim.contained for peer, claim in claims.items()})
         return {peer: (claim.round, claim.base_hash) for peer, claim in claims.items()}
+
+    async def ask_derivations(
+        self, members: Sequence[PeerId], round: int, patience: float
+    ) -> Mapping[PeerId, Derivation]:
+        """As ``Runtime.ask_derivations``."""
+        return await self._state_fetcher.ask_derivations(members, round, patience)
 
     def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
         """As ``Runtime.contained_at``."""

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.errors import (
     ConfigError,
     GenesisMismatchError,
     JoinError,
+    ModelMismatchError,
     P2PFLError,
     UpdateError,
 )
@@ -30,6 +31,7 @@ _ERRORS = (
     CredentialError,
     GenesisMismatchError,
     JoinError,
+    ModelMismatchError,
     PeerStoppedError,
     UpdateError,
 )

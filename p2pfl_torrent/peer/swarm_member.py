@@ -23,6 +23,7 @@ from p2pfl_torrent.core.pipeline.plan import make_plan
 from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RoundExchange
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.rounds.state_votes import Derivation
 from p2pfl_torrent.core.user_events import Joined, PeerDropped, RoundFinished, WarningIssued
 from p2pfl_torrent.peer.components import (
     make_exchange_machine,
@@ -433,13 +434,15 @@ class CheckpointSource:
             return None
         return round, self._rounds.base_hash, size or 0  # a restarted peer has no first weights
 
-    def kept_state(self, base_hash: bytes, is_begun: bool = False) -> tuple[int, int] | None:
-        """Return (round, bytes) of earlier start weights, to decode changes or end a download."""
-        if not (self._rounds.context.plan.serves_bases or is_begun):
-            return None
+    def kept_state(self, base_hash: bytes) -> tuple[int, int] | None:
+        """Return (round, bytes) of earlier start weights; None if they are not stored."""
         saved_round = self._bases.round_of(base_hash)
         size = None if saved_round is None else self._checkpoint_size(saved_round)
         return None if saved_round is None or size is None else (saved_round + 1, size)
+
+    def derivation(self, round: int) -> Derivation | None:
+        """Return how this peer got the model of a recent round; None if it has not merged it."""
+        return self._rounds.life.derivations.get(round)
 
     def _checkpoint_size(self, round: int) -> int | None:
         """Return the size of a round's checkpoint in bytes; None if it does not exist."""

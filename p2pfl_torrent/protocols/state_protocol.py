@@ -19,6 +19,7 @@ import trio
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds.state_votes import Derivation
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_registry import MAX_CONTAINED, SHORT_ID_BYTES
 from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
@@ -49,6 +50,8 @@ class GetState(msgspec.Struct, frozen=True, array_like=True, tag=1):
     Attributes:
         expected: with ``send``, the hash of the wanted weights. Other weights are not sent.
         start, stop: the range of bytes to send; ``stop`` is 0 for the end of the file.
+        merged: if not 0, the request is for a ``Merged`` of this round. Members of older versions
+            ignore it.
     """
 
     swarm: Hash
@@ -56,6 +59,7 @@ class GetState(msgspec.Struct, frozen=True, array_like=True, tag=1):
     expected: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     start: Offset = 0
     stop: Offset = 0
+    merged: Annotated[int, msgspec.Meta(ge=0, le=MAX_ROUND)] = 0
 
 
 class State(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -86,7 +90,15 @@ class NoState(msgspec.Struct, frozen=True, array_like=True, tag=3):
     reason: Annotated[str, msgspec.Meta(max_length=256)]
 
 
-_Response = State | NoState
+class Merged(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """How a member got the model of the requested round; the fields are those of ``Derivation``."""
+
+    sources: Hash
+    start_hash: Hash
+    model_hash: Hash
+
+
+_Response = State | NoState | Merged
 _decode_request = msgspec.msgpack.Decoder(prepared(GetState)).decode
 _decode_response = msgspec.msgpack.Decoder(prepared(_Response)).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -103,12 +115,12 @@ class StateSource(Protocol):
         """The fields of this member's claim: round, base hash and size. None while it has none."""
         ...
 
-    def kept_state(self, base_hash: bytes, is_begun: bool, /) -> tuple[int, int] | None:
-        """Round and size of an older checkpoint with these weights; None if it is not served.
+    def kept_state(self, base_hash: bytes) -> tuple[int, int] | None:
+        """Round and size of an older checkpoint with these weights; None if it is not served."""
+        ...
 
-        Args:
-            is_begun: whether the request continues a download.
-        """
+    def derivation(self, round: int) -> Derivation | None:
+        """How this member got the model of a round; None if it does not know."""
         ...
 
     def read_state(self, round: int, offset: int, size: int) -> bytes:
@@ -178,13 +190,16 @@ def _choose_response(request: GetState, swarm: bytes, source: StateSource) -> _R
     current = source.current_state()
     if request.swarm != swarm:
         return NoState("another swarm")
+    if request.merged:
+        derivation = source.derivation(request.merged)
+        return NoState("not merged") if derivation is None else Merged(*derivation)
     if current is None:
         return NoState("catching up")
     round, base_hash, size = current
     if not request.send or not size:
         return State(round, base_hash, size, follows=False)
     if request.expected not in (b"", base_hash):
-        older = source.kept_state(request.expected, request.start > 0)
+        older = source.kept_state(request.expected)
         if older is None:
             return State(round, base_hash, size, follows=False)
         (round, size), base_hash = older, request.expected
@@ -213,6 +228,15 @@ async def request_state(stream: ByteStream, swarm: bytes) -> State | None:
     await _write(stream, GetState(swarm, send=False))
     response = await _read(stream, _decode_response)
     return response if isinstance(response, State) else None
+
+
+async def request_derivation(stream: ByteStream, swarm: bytes, round: int) -> Derivation | None:
+    """Request how a member got the model of a round; None if it does not say."""
+    await _write(stream, GetState(swarm, send=False, merged=round))
+    response = await _read(stream, _decode_response)
+    if not isinstance(response, Merged):
+        return None
+    return Derivation(response.sources, response.start_hash, response.model_hash)
 
 
 async def fetch_state(

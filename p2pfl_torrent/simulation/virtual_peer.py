@@ -19,6 +19,7 @@ from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
+from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
@@ -28,14 +29,15 @@ from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RecordRou
 from p2pfl_torrent.core.pipeline.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import TAKEN, RoundReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Claim
+from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Claim, Derivation
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.simulation.coroutines import run_task, start_task
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
+from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 from p2pfl_torrent.simulation.simulated_storage import FunctionRanker, SimulatedStorage
@@ -199,6 +201,8 @@ class VirtualPeer:
 
     def emit(self, event: PeerEvent) -> None:
         """See ``Runtime.emit``."""
+        if isinstance(event, WarningIssued) and event.topic == OTHER_RESULT:
+            raise InvariantViolation(f"{self._process.name} reports a fault: {event.message}")
         self._process.events.append(event)
 
     def others(self) -> list[PeerId]:
@@ -229,15 +233,10 @@ class VirtualPeer:
     async def ask_claims(
         self, members: Sequence[PeerId], patience: float
     ) -> Mapping[PeerId, Claim]:
-        """See ``Runtime.ask_claims``. If any member does not answer, this takes ``patience``."""
-        network, local = self._network, self._process.name
+        """See ``Runtime.ask_claims``."""
+        network = self._network
         asked = self._process.rng.sample(members, min(MAX_ASKED, len(members)))
-        is_silent = any(network.is_silent(local, peer) for peer in asked)
-        latency = max((network.links.latency(local, peer) for peer in asked), default=0.0)
-        await self.sleep(patience if is_silent else min(patience, 4 * latency))
-        lives = {
-            peer: network.process(peer).life for peer in asked if network.is_answering(local, peer)
-        }
+        lives = await self._ask(asked, patience)
         found = {
             peer: (life.round, life.base_hash)
             for peer, life in lives.items()
@@ -247,6 +246,23 @@ class VirtualPeer:
         for peer in found:
             self._contained[peer] = network.process(peer).machine.contained_updates()
         return found
+
+    async def ask_derivations(
+        self, members: Sequence[PeerId], round: int, patience: float
+    ) -> Mapping[PeerId, Derivation]:
+        """See ``Runtime.ask_derivations``."""
+        lives = (await self._ask(members, patience)).items()
+        return {peer: life.derivations[round] for peer, life in lives if round in life.derivations}
+
+    async def _ask(self, asked: Sequence[PeerId], patience: float) -> dict[PeerId, Lifecycle]:
+        """Return the members that answer. If any does not, this takes ``patience``."""
+        network, local = self._network, self._process.name
+        is_silent = any(network.is_silent(local, peer) for peer in asked)
+        latency = max((network.links.latency(local, peer) for peer in asked), default=0.0)
+        await self.sleep(patience if is_silent else min(patience, 4 * latency))
+        return {
+            peer: network.process(peer).life for peer in asked if network.is_answering(local, peer)
+        }
 
     def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
         """See ``Runtime.contained_at``."""

@@ -21,6 +21,8 @@ from p2pfl_torrent.peer.swarm_member import SwarmMember
 
 TEST_TIMEOUT = 60.0  # seconds for any step, also on a busy machine
 NUM_CHUNKS = 8
+LAYERS = {"federate": {"mode": "auto"}, "chunk": {"progressive_share": 0.09}}
+"""Sections for `auto` with layers in use; without a share, loopback carries exact values."""
 Event = TypeVar("Event")
 
 

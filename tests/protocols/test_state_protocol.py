@@ -13,6 +13,7 @@ import trio.testing
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds.state_votes import Derivation
 from p2pfl_torrent.exchange.interfaces import EdgeClosedError
 from p2pfl_torrent.protocols.state_protocol import (
     PART_BYTES,
@@ -22,6 +23,7 @@ from p2pfl_torrent.protocols.state_protocol import (
     RateLimit,
     State,
     fetch_state,
+    request_derivation,
     request_state,
     serve_state,
 )
@@ -31,6 +33,7 @@ VECTORS: dict[str, Any] = json.loads(
 )
 SWARM, HASH, OTHER = bytes(range(32)), bytes(range(32, 64)), bytes(32)
 KEPT = b"\x01" * 32  # hash of an earlier round's weights
+DERIVATION = Derivation(HASH, bytes(range(64, 96)), bytes(range(96, 128)))
 
 
 class MemoryStream:
@@ -87,8 +90,11 @@ class Member:
     def current_state(self) -> tuple[int, bytes, int] | None:
         return self._state
 
-    def kept_state(self, base_hash: bytes, is_begun: bool) -> tuple[int, int] | None:
+    def kept_state(self, base_hash: bytes) -> tuple[int, int] | None:
         return (2, len(self._data)) if base_hash == KEPT else None
+
+    def derivation(self, round: int) -> Derivation | None:
+        return DERIVATION if round == 7 else None
 
     def read_state(self, round: int, offset: int, size: int) -> bytes:
         if self._parts == 0:
@@ -269,6 +275,24 @@ async def test_the_vectors_of_the_specification(vector: dict[str, Any]) -> None:
             nursery.start_soon(serve_state, other, SWARM, member, None, lambda: contained)
             assert bytes(await client.read_exactly(len(frame(vector)))) == frame(vector)
             nursery.cancel_scope.cancel()
+
+
+async def test_a_member_says_how_it_got_the_model_of_a_round() -> None:
+    request, response = map(frame, VECTORS["derivation"])
+    client, other = pair()
+    await other.write(response)
+    assert await request_derivation(client, SWARM, 7) == DERIVATION
+    assert await other.read_exactly(len(request)) == request
+    await client.write(request)
+    await serve_state(other, SWARM, Member((8, HASH, 10)))
+    assert await client.read_exactly(len(response)) == response
+
+
+@pytest.mark.parametrize("vector", VECTORS["messages"][3:], ids=lambda v: v["name"])
+async def test_an_older_member_has_no_derivation(vector: dict[str, Any]) -> None:
+    client, other = pair()
+    await other.write(frame(vector))
+    assert await request_derivation(client, SWARM, 7) is None
 
 
 def _request_for(answer: dict[str, Any]) -> dict[str, Any]:

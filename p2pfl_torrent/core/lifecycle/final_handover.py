@@ -143,6 +143,12 @@ class FinalHandover:
         self._life.base_hash = final
         if self._life.membership.result is not None:
             self._life.membership.result = self._life.total, final
+        message = (
+            f"In round {taken.round - 1}, this peer ended with another model than {len(holders)} "
+            "other members, and has taken theirs as its final model. Weights that your program "
+            "saved before it left the swarm differ from it."
+        )
+        self._runtime.emit(WarningIssued("other final model", message))
         return taken
 
     def _results(self) -> dict[PeerId, bool]:

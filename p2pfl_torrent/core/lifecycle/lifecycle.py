@@ -28,19 +28,25 @@ from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, quorum_round, rank_states
+from p2pfl_torrent.core.rounds.state_votes import (
+    ASK_PATIENCE,
+    Derivation,
+    quorum_round,
+    rank_states,
+)
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import WaitingForMembers
 
 FIRST_PAUSE = 0.2  # seconds between two attempts to find the weights of a later round
 MAX_PAUSE = 5.0  # seconds; the pause doubles, because each attempt opens streams to several members
+KEPT_DERIVATIONS = 4  # members that ask for one may be some rounds behind
 
 MakeUpdate = Callable[[], Awaitable[Manifest | None]]
 """Signs and stores this peer's update of the current round; None if it cannot be masked."""
 
-Aggregate = Callable[[ev.CloseRound], Awaitable[bytes]]
-"""Averages a round, records it as finished, and returns the hash of the new weights."""
+Aggregate = Callable[[ev.CloseRound], Awaitable[Derivation]]
+"""Averages a round, records it as finished, and returns how the new weights came about."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +79,7 @@ class Lifecycle:
         phase: as ``PeerStatistics.phase``.
         is_waiting: whether this peer waits for members to return in the middle of the run.
         closed_at: when the last exchange ended, before its updates were averaged.
+        derivations: of the models of the last rounds that were merged here, by round.
         last_members: the live members when the current round began.
         most_members: the most that this peer had in the rounds before it waited for members.
         sums: masks updates and opens their sums; None without secure sums.
@@ -103,6 +110,7 @@ class Lifecycle:
         self.phase = "joining"
         self.is_waiting = False
         self.closed_at = 0.0
+        self.derivations: dict[int, Derivation] = {}
         self.last_members: Collection[PeerId] = ()
         self.most_members = 0
         self._recent_members = recent_members
@@ -348,8 +356,10 @@ class Lifecycle:
             self.runtime.feed(ev.CloseMissedRound())
             outcome = await self.runtime.outcome()
         assert isinstance(outcome, ev.CloseRound)
-        new_hash = await aggregate(outcome)
-        self.begin(self.round + 1, new_hash)
+        derivation = self.derivations[self.round] = await aggregate(outcome)
+        if len(self.derivations) > KEPT_DERIVATIONS:
+            del self.derivations[min(self.derivations)]
+        self.begin(self.round + 1, derivation.model_hash)
         return None
 
     def _rejoin_after(self, missed: int) -> None:

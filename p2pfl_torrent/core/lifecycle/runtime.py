@@ -14,7 +14,7 @@ from p2pfl_torrent.core.rounds.exchange_events import (
     MissedRound,
     RoundOpened,
 )
-from p2pfl_torrent.core.rounds.state_votes import Claim
+from p2pfl_torrent.core.rounds.state_votes import Claim, Derivation
 from p2pfl_torrent.core.user_events import PeerEvent
 
 
@@ -88,6 +88,12 @@ class Runtime(Protocol):
         self, members: Sequence[PeerId], patience: float
     ) -> Mapping[PeerId, Claim]:
         """Ask some of the members for their round; returns the answers that arrive in time."""
+        ...
+
+    async def ask_derivations(
+        self, members: Sequence[PeerId], round: int, patience: float
+    ) -> Mapping[PeerId, Derivation]:
+        """Ask members how they got a round's model; returns the answers that arrive in time."""
         ...
 
     def contained_at(self, member: PeerId) -> tuple[bytes, ...]:

@@ -70,17 +70,6 @@ class Plan:
         return self.state.tensors != self.layout.spec.tensors
 
     @property
-    def serves_bases(self) -> bool:
-        """Whether other members may need the weights that an earlier round started from."""
-        return (
-            self.layout.compression.needs_base
-            or self.layout.is_masked
-            or self.averages_need_start
-            or self.terms.rounds.fill == "recycle"
-            or self.steps_from_start
-        )
-
-    @property
     def kept_checkpoints(self) -> int:
         """How many checkpoints a peer keeps: late changes and substitutes need older models."""
         rounds, needs_base = self.terms.rounds, self.layout.compression.needs_base

@@ -9,6 +9,7 @@ from functools import partial
 
 from p2pfl_torrent.core.errors import P2PFLError, UpdateError
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.model_check import ModelCheck
 from p2pfl_torrent.core.model.chunking import write_tensors
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.carry_over import carry_over, counted_chunks
@@ -18,6 +19,7 @@ from p2pfl_torrent.core.pipeline.round_merger import MergedRound, RoundMerger
 from p2pfl_torrent.core.pipeline.update_publisher import UpdatePublisher
 from p2pfl_torrent.core.round_report import SOLO, TAKEN, RoundReport, report_without_merging
 from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.rounds.state_votes import Derivation
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.user_events import ImportanceSwitched
 
@@ -76,6 +78,7 @@ class RoundExchange:
         self._storage = context.storage
         self._machine = life.machine
         self._record_round = record_round
+        self._model_check = ModelCheck(life)
         self._is_called = False
         self._pending: _PendingExchange | None = None
 
@@ -138,6 +141,7 @@ class RoundExchange:
         Raises:
             UpdateError: the update cannot be shared, or an exchange is under way.
             ConfigError: importance needs gradients, and none were seen.
+            ModelMismatchError: this peer keeps computing another model than the others.
         """
         with self.exclusive_call():
             solo = await self.publish(arrays, num_samples, metrics, began)
@@ -219,12 +223,13 @@ class RoundExchange:
     ) -> ExchangeResult:
         closed: list[tuple[ev.CloseRound, RoundReport]] = []
 
-        async def merge(close: ev.CloseRound) -> bytes:
-            merged = await self.merger.merge(close, self.base_hash)
+        async def merge(close: ev.CloseRound) -> Derivation:
+            common = await self._model_check.run()
+            merged = await self.merger.merge(close, self.base_hash, common)
             report = self._report(close, merged, pending, metrics)
             await self._record_round(report, close, merged)
             closed.append((close, report))
-            return merged.model_hash
+            return Derivation(merged.sources_hash, merged.start_hash, merged.model_hash)
 
         round, start = self.round, self._storage.checkpoint(self.round - 1)
         taken = await self.life.close(merge)

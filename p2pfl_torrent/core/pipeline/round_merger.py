@@ -7,6 +7,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+import msgspec
+from blake3 import blake3
+
+from p2pfl_torrent.core.lifecycle.model_check import CommonStart
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
 from p2pfl_torrent.core.model.codecs.progressive import EXACT
@@ -40,12 +44,14 @@ class MergedRound:
         model_hash: of the new weights.
         start_hash: of the start weights that were used.
         baseless: updates that were left out, because their base model is unavailable.
+        sources_hash: as ``Derivation.sources``.
     """
 
     result: AggregateResult
     model_hash: bytes
     start_hash: bytes
     baseless: Set[UpdateId]
+    sources_hash: bytes
 
 
 class RoundMerger:
@@ -61,8 +67,14 @@ class RoundMerger:
 
     # --- the end of a round ------------------------------------------------------------------
 
-    async def merge(self, close: ev.CloseRound, base_hash: bytes) -> MergedRound:
-        """Average a round that this peer started from ``base_hash`` into its checkpoint."""
+    async def merge(
+        self, close: ev.CloseRound, base_hash: bytes, common: CommonStart | None = None
+    ) -> MergedRound:
+        """Average a round that this peer started from ``base_hash`` into its checkpoint.
+
+        Args:
+            common: replaces this peer's start weights, unless the round's files need others.
+        """
         plan = plan_merge(self._layout, close, self._plan.terms, self._own_source(close.round))
         bases = await self._storage.bases(self._needing_bases(plan), fetch=True)
         baseless = {update for update, base in bases.items() if base is None}
@@ -71,15 +83,32 @@ class RoundMerger:
             for chunk, listed in plan.sources.items()
         }
         start_hash, start = await self._start(
-            close.round, base_hash, self._manifests_that_choose_start(close)
+            close.round, base_hash, self._manifests_that_choose_start(close), common
         )
         self._fetched.clear()
-        merge = partial(replace(plan, sources=sources).merge, self._storage.read, start)
+        plan = replace(plan, sources=sources)
+        sources_hash = self._hash_sources(plan)
+        merge = partial(plan.merge, self._storage.read, start)
         result, new_hash = await self._storage.write_checkpoint(
             close.round, lambda write: merge(write, lambda update: bases.get(update, start))
         )
         self._report_refused(result.refused, close.round)
-        return MergedRound(result, new_hash, start_hash, baseless)
+        return MergedRound(result, new_hash, start_hash, baseless, sources_hash)
+
+    def _hash_sources(self, plan: AggregationPlan) -> bytes:
+        """Hash all that decides a merge's result, besides the start weights and the terms."""
+
+        def content(update: UpdateId | None, chunk: int) -> bytes | None:
+            if update is None or not plan.has_averages:
+                return update
+            return self._registry[update].manifest.entries[chunk].blocks  # whoever has signed it
+
+        merged = [
+            (chunk, content(update, chunk), float(weight), update in plan.recycled)
+            for chunk, listed in sorted(plan.sources.items())
+            for _, update, weight in listed
+        ]
+        return blake3(msgspec.msgpack.encode(merged)).digest()
 
     def _own_source(self, round: int) -> ChunkSource | None:
         """This peer's update, for chunks that nobody else shared where each has its own model."""
@@ -110,10 +139,17 @@ class RoundMerger:
         return []
 
     async def _start(
-        self, round: int, base_hash: bytes, deciding: Sequence[Manifest]
+        self,
+        round: int,
+        base_hash: bytes,
+        deciding: Sequence[Manifest],
+        common: CommonStart | None = None,
     ) -> tuple[bytes, Arrays]:
         """Return the start weights that most manifests name, or else this peer's, with the hash."""
         own, wanted = self._storage.checkpoint(round - 1), common_start(m.header for m in deciding)
+        if wanted is None and common is not None:
+            found = await self._storage.fetch_start(*common, is_patient=True)
+            return (base_hash, own) if found is None else (common.base_hash, found)
         if wanted is None or wanted == base_hash:
             return base_hash, own
         if wanted not in self._fetched:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from p2pfl_torrent.core.peers import PeerId
 
@@ -18,6 +19,19 @@ MAX_ASKED = 8  # members asked at once, a sufficient sample of a swarm of any si
 
 Claim = tuple[int, bytes]
 """(round, hash of its start weights)."""
+
+
+class Derivation(NamedTuple):
+    """How a member got the model of a round. The same sources and start must give the same model.
+
+    Attributes:
+        sources: hash of what was merged into each chunk, with the weights.
+        start_hash: of the weights that the merge began with.
+    """
+
+    sources: bytes
+    start_hash: bytes
+    model_hash: bytes
 
 
 def quorum_round(claims: Mapping[PeerId, Claim], quorum: float) -> int:

@@ -11,6 +11,7 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from pathlib import Path
+from typing import TypeVar
 
 import trio
 
@@ -18,16 +19,28 @@ from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import checkpoint_layout, decode_plain_chunk
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, MAX_ASKED, MAX_EXTENSIONS
+from p2pfl_torrent.core.rounds.state_votes import (
+    ASK_PATIENCE,
+    MAX_ASKED,
+    MAX_EXTENSIONS,
+    Derivation,
+)
 from p2pfl_torrent.core.transfer.manifest import block_hashes
 from p2pfl_torrent.core.transfer.range_scheduler import ReceivedRange
 from p2pfl_torrent.core.user_events import PeerDropped, PeerEvent, StateProgress, StorageChanged
 from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.peer.joining.checkpoint_download import RETRY_DELAY, CheckpointDownload
-from p2pfl_torrent.protocols.state_protocol import State, fetch_state, request_state
+from p2pfl_torrent.protocols.state_protocol import (
+    State,
+    fetch_state,
+    request_derivation,
+    request_state,
+)
 from p2pfl_torrent.store.partial_download import PartialDownload, delete_download, open_download
 
 PROGRESS_INTERVAL = 5.0  # seconds between two events about a download; shorter ones report nothing
+
+_T = TypeVar("_T")
 
 OpenState = Callable[[PeerId], Awaitable[ByteStream]]
 """Opens a stream of the state protocol to a member; raises EdgeClosedError if that fails."""
@@ -70,25 +83,41 @@ class StateFetcher:
         Args:
             timeout: seconds for each answer. Members that do not answer in time are left out.
         """
-        claims: dict[PeerId, State] = {}
+        return await self._ask(members, lambda stream: request_state(stream, self._swarm), timeout)
+
+    async def ask_derivations(
+        self, members: Sequence[PeerId], round: int, timeout: float
+    ) -> dict[PeerId, Derivation]:
+        """As ``ask_claims``, but ask how the members got the model of a round."""
+        return await self._ask(
+            members, lambda stream: request_derivation(stream, self._swarm, round), timeout
+        )
+
+    async def _ask(
+        self,
+        members: Sequence[PeerId],
+        request: Callable[[ByteStream], Awaitable[_T | None]],
+        timeout: float,
+    ) -> dict[PeerId, _T]:
+        answers: dict[PeerId, _T] = {}
 
         async def ask(peer: PeerId) -> None:
             with trio.move_on_after(timeout):
                 try:
                     stream = await self._open(peer)
                     try:
-                        claim = await request_state(stream, self._swarm)
+                        answer = await request(stream)
                     finally:
                         await stream.reset()
                 except (EdgeClosedError, RemoteProtocolError):
                     return  # left out, like members that do not answer
-                if claim is not None:
-                    claims[peer] = claim
+                if answer is not None:
+                    answers[peer] = answer
 
         async with trio.open_nursery() as nursery:
             for peer in self._rng.sample(members, min(MAX_ASKED, len(members))):
                 nursery.start_soon(ask, peer)
-        return claims
+        return answers
 
     async def fetch_from_all(
         self, members: Callable[[], Sequence[PeerId]], base_hash: bytes, deadline: float

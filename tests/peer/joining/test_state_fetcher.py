@@ -62,7 +62,7 @@ class Holder:
     def current_state(self) -> tuple[int, bytes, int]:
         return 3, STATE_HASH, len(self._file)
 
-    def kept_state(self, base_hash: bytes, is_begun: bool) -> None:
+    def kept_state(self, base_hash: bytes) -> None:
         return None
 
     def read_state(self, round: int, offset: int, size: int) -> bytes:

@@ -1,0 +1,141 @@
+"""Notices that this peer has begun a round with another model than the other members.
+
+Every manifest names the weights that its round began with. A difference is normal if the round
+before ended with other updates at this peer, and the next common average removes it. It is a fault
+if the same updates gave another model. Members' ``Derivation`` tells the two apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from p2pfl_torrent.core.errors import ModelMismatchError
+from p2pfl_torrent.core.lifecycle.final_handover import most_common
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Derivation
+from p2pfl_torrent.core.user_events import WarningIssued
+
+PATIENCE = 2.0  # seconds for an answer; the round waits meanwhile
+MAX_FAULTS, RECENT_ROUNDS = 3, 10  # so many faults in so many rounds are an error
+OTHER_RESULT = "other result"  # the topic of the warning about a fault
+REMEDY = (
+    "Install the same versions of p2pfl-torrent and NumPy at all sites, use the same aggregator, "
+    "and check memory and disk."
+)
+
+Votes = Mapping[PeerId, bytes]
+"""For each member, the hash of the weights with which it began the round."""
+
+
+class CommonStart(NamedTuple):
+    """The weights that a round is to be merged from, and members that have them."""
+
+    base_hash: bytes
+    holders: Collection[PeerId]
+
+
+class ModelCheck:
+    """Compares this peer's model with those of the others, once in each round."""
+
+    def __init__(self, life: Lifecycle) -> None:
+        self._life = life
+        self._runtime = life.runtime
+        self._local = life.machine.local
+        self._faults: set[int] = set()  # recent rounds that a majority has computed otherwise
+        self._disputes: set[int] = set()  # the same, also where no majority agrees
+
+    async def run(self) -> CommonStart | None:
+        """Warn if most members began the current round with other weights.
+
+        Returns:
+            Their weights, unless this peer's differ only because it has merged other updates.
+
+        Raises:
+            ModelMismatchError: again and again, a majority got another model from the same updates.
+        """
+        life, own = self._life, self._life.base_hash
+        if life.round == 1 or not life.machine.route.has_common_model:
+            return None
+        owners, signers = self._votes()
+        if _has_majority(own, owners) and _has_majority(own, signers):
+            return None
+        votes, last = {**signers, **owners}, life.round - 1
+        asked = sorted(self._runtime.others(), key=lambda peer: votes.get(peer) == own)[:MAX_ASKED]
+        answers = await self._runtime.ask_derivations(asked, last, PATIENCE)
+        votes |= {peer: answer.model_hash for peer, answer in answers.items()}
+        if _has_majority(own, votes):
+            return None
+        theirs = most_common(base for base in votes.values() if base != own)
+        holders = [peer for peer, base in votes.items() if base == theirs]
+        ours, share = life.derivations.get(last), f"{len(holders)} of {len(votes)} members"
+        alike = [
+            answer
+            for answer in answers.values()
+            if ours is not None and (answer.sources, answer.model_hash) == (ours.sources, theirs)
+        ]
+        if ours is None or not alike:
+            self._warn(
+                "other model",
+                f"this peer ended with another model than {share}, as after a missed deadline or "
+                "a split. The next round that all complete makes one model again. If this "
+                "recurs, raise bittorrent.timeout at every peer.",
+            )
+            return None
+        if witnesses := _count_witnesses(ours, alike):
+            is_outvoted = _has_majority(theirs, votes) and 2 * witnesses > len(asked) + 1
+            self._report_fault(share, is_outvoted=is_outvoted)
+        is_half = 2 * len(holders) >= max(len(votes), len(asked) + 1)
+        is_chosen = is_half and most_common(votes.values()) == theirs
+        return CommonStart(theirs, holders) if is_chosen else None
+
+    def _votes(self) -> tuple[Votes, Votes]:
+        """Return the votes of the owners of updates, and of members that only sign averages.
+
+        The latter stand for the other groups. Both include this peer's vote.
+        """
+        life = self._life
+        manifests = [known.manifest for known in life.machine.registry]
+        current = [each for each in manifests if each.round == life.round]
+        # A total may name this peer's weights although its signer began with others.
+        current.sort(key=lambda each: each.header.base_hash != life.base_hash)
+        owners = {m.owner: m.header.base_hash for m in current if not m.has_averages}
+        signers = {m.owner: m.header.base_hash for m in current if m.owner not in owners}
+        own = {self._local: life.base_hash}
+        return owners | own, signers | own
+
+    def _report_fault(self, share: str, *, is_outvoted: bool) -> None:
+        """Report that the same updates gave another model. No single member can cause an error."""
+        last = self._life.round - 1
+        self._disputes = {each for each in self._disputes if each > last - RECENT_ROUNDS} | {last}
+        self._faults = (self._faults & self._disputes) | ({last} if is_outvoted else set())
+        if len(self._faults) >= MAX_FAULTS:
+            rounds = ", ".join(map(str, sorted(self._faults)))
+            raise ModelMismatchError(
+                f"In rounds {rounds}, this peer computed another model than most members from the "
+                f"same updates, so its results cannot be trusted. {REMEDY} Then start it again."
+            )
+        self._warn(
+            OTHER_RESULT,
+            f"this peer computed another model than {share} from the same updates. The next "
+            f"round is merged from the most common model. {REMEDY}",
+        )
+        if len(self._disputes) >= MAX_FAULTS:
+            self._warn(
+                "other results",
+                "the members have again computed different models from the same updates, and no "
+                f"majority shows which site is right. Stop the run. {REMEDY}",
+            )
+
+    def _warn(self, topic: str, problem: str) -> None:
+        self._runtime.emit(WarningIssued(topic, f"In round {self._life.round - 1}, {problem}"))
+
+
+def _has_majority(base_hash: bytes, votes: Votes) -> bool:
+    return 2 * sum(base == base_hash for base in votes.values()) > len(votes)
+
+
+def _count_witnesses(ours: Derivation, alike: Collection[Derivation]) -> int:
+    """Count the members that had the same start, too. Otherwise the difference is an older one."""
+    return sum(each.start_hash == ours.start_hash for each in alike)
