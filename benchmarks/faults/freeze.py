@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
-from benchmarks.faults.kills import PATIENCE, all_complete, newest_common, running_swarm
+from benchmarks.faults.kills import PATIENCE, ROUTE, all_complete, newest_common, running_swarm
 from benchmarks.harness.peer_process import KEEP, PeerProcess, wait_until, working_directory
 from benchmarks.harness.results_output import create_parser, format_table, write
 from p2pfl_torrent.core.user_events import MemberChanged
@@ -90,11 +90,13 @@ def measure(peers: Sequence[PeerProcess], seconds: float) -> FreezeResult:
 
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark and print its results."""
-    options = ("--peers", 6, "N"), ("--seconds", 60.0, "S"), KEEP
+    options = ("--peers", 6, "N"), ("--seconds", 60.0, "S"), *ROUTE, KEEP
     args = create_parser("freeze", "A peer that is stopped for a while.", *options).parse_args(argv)
     with (
         working_directory(args.keep) as directory,
-        running_swarm(directory, args.peers, 3, completed=2, pause=PAUSE) as peers,
+        running_swarm(
+            directory, args.peers, 3, completed=2, mode=args.mode, share=args.share, pause=PAUSE
+        ) as peers,
     ):
         found = measure(peers, args.seconds)
     result = asdict(found)

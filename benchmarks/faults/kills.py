@@ -6,7 +6,7 @@ Real processes train on scikit-learn's digits. Peers are killed with kill -9 at 
 they start, and restarted within ``--away`` seconds with the same state directory. In the end all
 must finish two rounds in a row with the same model. With ``--damage``, one file of the state
 directory is truncated, changed, zeroed or deleted before each restart. Then some work may be
-repeated, but no peer may fail.
+repeated, but no peer may fail. With ``--mode auto --share 0.09``, updates travel as layers.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from benchmarks.harness.peer_process import (
@@ -29,10 +30,15 @@ from benchmarks.harness.peer_process import (
 )
 from benchmarks.harness.results_output import PEERS, create_parser, format_table, write
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.user_events import ChunkReceived, RoundFinished, RoundStarted
+from p2pfl_torrent.core.user_events import RoundFinished, RoundStarted
 
 KEPT = ("identity.key", "lock")
 PATIENCE = 300.0  # seconds for the swarm to complete a round, at the start and at the end
+ROUTE = (
+    ("--mode", "swarm", "MODE", "as federate.mode"),
+    ("--share", 0.0, "X", "with --mode auto: as chunk.progressive_share, so that layers are used"),
+)
+"""Options of the benchmarks that use ``running_swarm``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +47,14 @@ class KillResult:
 
     Attributes:
         rounds: finished by the peer that got furthest.
-        chunks: received by all peers.
+        chunks: received by all peers; each layer and each average counts as one.
         fetched_twice: chunks that a peer received again although it had verified them.
         finished_twice: rounds that a peer finished more than once.
         forgotten: restarts after which a peer repeated a round that it had finished.
         missed: rounds whose result a peer downloaded, since the others had gone on.
         equal: whether all peers ended with the same model.
         damaged: number of damaged files.
+        depth: the median share of an update's bytes that has counted; below 1 with layers.
     """
 
     kills: int
@@ -60,6 +67,7 @@ class KillResult:
     missed: int
     equal: bool
     damaged: int = 0
+    depth: float = 1.0
 
     @property
     def sound(self) -> bool:
@@ -104,6 +112,14 @@ def ends_complete(peers: Sequence[PeerProcess]) -> bool:
     """Return whether the last two rounds that all have finished were complete."""
     newest = newest_common(peers)
     return newest > 1 and all_complete(peers, newest) and all_complete(peers, newest - 1)
+
+
+def median_depth(peers: Sequence[PeerProcess]) -> float:
+    """Return the median share of an update's bytes that has counted."""
+    reports = [report for peer in peers for report in merged_reports(peer).values()]
+    return median(
+        [each.depth for report in reports for each in report.owners if each.merged] or [1]
+    )
 
 
 def corrupt_file(state: Path, rng: random.Random) -> None:
@@ -170,15 +186,14 @@ def findings(
     peers: Sequence[PeerProcess], kills: int, seconds: float, *, damage: bool = False
 ) -> KillResult:
     """Evaluate the events of all peers."""
-    chunks: Counter[tuple[int, str, int, int]] = Counter()
+    chunks: Counter[tuple[int, str]] = Counter()
     rounds: Counter[tuple[int, int]] = Counter()
     forgotten = missed = 0
     for number, peer in enumerate(peers):
         done = 0
+        chunks.update((number, name) for name in peer.received_files())
         for event in peer.events:
-            if isinstance(event, ChunkReceived):
-                chunks[number, event.owner, event.round, event.chunk] += 1
-            elif isinstance(event, RoundStarted):
+            if isinstance(event, RoundStarted):
                 forgotten += event.round <= done
             elif isinstance(event, RoundFinished) and not event.report.solo:
                 done = max(done, event.report.round)
@@ -195,6 +210,7 @@ def findings(
         missed=missed,
         equal=ends_complete(peers),
         damaged=kills if damage else 0,
+        depth=median_depth(peers),
     )
 
 
@@ -206,15 +222,21 @@ def running_swarm(
     *,
     completed: int = 1,
     mode: str = "swarm",
+    share: float = 0.0,
     **options: float,
 ) -> Iterator[list[PeerProcess]]:
     """Start a swarm, and wait until all peers have completed a round.
 
     Args:
+        share: as ``chunk.progressive_share``; on loopback, ``auto`` uses layers only with one.
         options: see ``create_peers``.
     """
     settings = config(count, type="full" if mode == "reduce" else "mesh", connections=connections)
     settings["federate"]["mode"] = mode
+    if mode == "auto":
+        del settings["topology"]
+    if share:
+        settings["chunk"] |= {"compression": "progressive", "progressive_share": share}
     with create_peers(directory, count, settings, **options) as peers:
         for peer in peers:
             peer.start()
@@ -224,11 +246,14 @@ def running_swarm(
 
 def measure(
     count: int, kills: int, every: float, away: float, seed: int, keep: str = "", *,
-    damage: bool = False,
+    damage: bool = False, mode: str = "swarm", share: float = 0.0,
 ) -> KillResult:  # fmt: skip
     """Run one swarm, and kill its peers at random."""
     began = time.monotonic()
-    with working_directory(keep) as directory, running_swarm(directory, count, 4) as peers:
+    with (
+        working_directory(keep) as directory,
+        running_swarm(directory, count, 4, mode=mode, share=share) as peers,
+    ):
         killer = Killer(peers, every, away, seed, damage=damage)
         wait_until(peers, PATIENCE + 10 * kills * (every + away), lambda: killer.step(kills))
         back = newest_common(peers)
@@ -244,13 +269,14 @@ def main(argv: Sequence[str]) -> int:
         "kills", "Random kill -9 and restarts of a swarm.",
         PEERS, ("--kills", 200, "N"), ("--every", 1.5, "S", "mean time between kills"),
         ("--away", 2.0, "S", "longest time until restart"),
-        ("--seed", 0, "N", "of the random choices"), KEEP,
+        ("--seed", 0, "N", "of the random choices"), *ROUTE, KEEP,
     )  # fmt: skip
     parser.add_argument("--damage", action="store_true", help="damage a file before each restart")
     args = parser.parse_args(argv)
     found = measure(
-        args.peers, args.kills, args.every, args.away, args.seed, args.keep, damage=args.damage
-    )
+        args.peers, args.kills, args.every, args.away, args.seed, args.keep,
+        damage=args.damage, mode=args.mode, share=args.share,
+    )  # fmt: skip
     result = {**asdict(found), "sound": found.sound}
     write(args.json, result, format_table([result]))
     return 0 if found.sound else 1

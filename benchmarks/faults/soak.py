@@ -15,7 +15,7 @@ from statistics import median
 
 import msgspec
 
-from benchmarks.faults.kills import PATIENCE, ends_complete, newest_common, running_swarm
+from benchmarks.faults.kills import PATIENCE, ROUTE, ends_complete, newest_common, running_swarm
 from benchmarks.harness.peer_process import (
     KEEP,
     USAGE,
@@ -88,13 +88,21 @@ def main(argv: Sequence[str]) -> int:
     parser = create_parser(
         "soak", "What a long run takes of the machine.",
         ("--peers", 8, "N"), ("--minutes", 30.0, "M"), ("--pause", 15.0, "S", "before each round"),
-        ("--plot", "", "FILE", "draw the samples; needs matplotlib"), KEEP,
+        ("--plot", "", "FILE", "draw the samples; needs matplotlib"), *ROUTE, KEEP,
     )  # fmt: skip
     args = parser.parse_args(argv)
     seconds = 60 * args.minutes
     with (
         working_directory(args.keep) as directory,
-        running_swarm(directory, args.peers, 3, pause=args.pause, sampling=SAMPLING) as peers,
+        running_swarm(
+            directory,
+            args.peers,
+            3,
+            mode=args.mode,
+            share=args.share,
+            pause=args.pause,
+            sampling=SAMPLING,
+        ) as peers,
     ):
         wait_until(peers, seconds + PATIENCE, lambda: lasted(peers[0]) >= seconds)
         samples = [usage_of(peer) for peer in peers]

@@ -30,7 +30,7 @@ from p2pfl_torrent.core.user_events import Joined, PeerEvent, RoundFinished
 from p2pfl_torrent.runlog import EVENTS, EventTail, encode_event
 from testnet.processes import forkserver, process_tags
 
-USAGE = "usage.jsonl"
+USAGE, RECEIVED = "usage.jsonl", "received.txt"
 ERRORS, EXIT_CODE = "errors.log", "exit-code"
 POLL = 0.05  # seconds between two looks at the peers' logs
 
@@ -84,6 +84,7 @@ async def run_peer(spec: PeerProcessSpec, folder: Path) -> None:
 
     config = PeerConfig.from_mapping(spec.config)
     limit_threads()
+    _log_received_files(folder / RECEIVED)
     [task] = load_tasks(config, spec.parts, [spec.part])
     trainer = task.create_trainer()
     peer = AsyncPeer(config, trainer.model, evaluate=task.evaluate)
@@ -101,6 +102,21 @@ async def run_peer(spec: PeerProcessSpec, folder: Path) -> None:
                 await peer.exchange(num_samples=result.samples, metrics={"loss": result.loss})
         nursery.cancel_scope.cancel()
     writer.join()
+
+
+def _log_received_files(path: Path) -> None:
+    """Log each file that arrives. Events do not tell a chunk's layers and averages apart."""
+    from p2pfl_torrent.core.rounds.exchange_events import StoreComplete
+    from p2pfl_torrent.exchange.disk_writer import DiskWriter
+
+    write, log = DiskWriter.write, path.open("ab", buffering=0)
+
+    def write_and_log(self: DiskWriter, effect: Any) -> None:
+        write(self, effect)
+        if isinstance(effect, StoreComplete):
+            log.write(f"{effect.update.hex()}/{effect.chunk}\n".encode())
+
+    DiskWriter.write = write_and_log  # type: ignore[method-assign]
 
 
 def _write_events(events: Iterator[PeerEvent], path: Path) -> None:
@@ -225,6 +241,11 @@ class PeerProcess:
         """Return the time and the report of each finished round."""
         timed = zip(self.event_times, self.events, strict=True)
         return [(at, event.report) for at, event in timed if isinstance(event, RoundFinished)]
+
+    def received_files(self) -> list[str]:
+        """Return a name for each file of a chunk that has arrived, also before the last start."""
+        logs = self.folder.glob(f"life-*/{RECEIVED}")
+        return [name for log in logs for name in log.read_text().splitlines()]
 
     def events_of(self, kind: type[Event]) -> list[Event]:
         """Return all its events of one type."""

@@ -18,8 +18,10 @@ A = PeerId("a")
 @pytest.mark.slow
 @pytest.mark.quiet
 @pytest.mark.timeout(400)
-def test_killed_peers_lose_nothing_and_do_nothing_twice() -> None:
-    found = kills.measure(4, 8, every=0.5, away=0.5, seed=1)
+@pytest.mark.parametrize(("mode", "share"), [("swarm", 0.0), ("auto", 0.09)])
+def test_killed_peers_lose_nothing_and_do_nothing_twice(mode: str, share: float) -> None:
+    found = kills.measure(4, 8, every=0.5, away=0.5, seed=1, mode=mode, share=share)
+    assert (found.depth < 0.5) == bool(share)
     assert found.kills == 8
     assert found.rounds > 2
     assert found.chunks > 0
@@ -31,6 +33,9 @@ class RecordedPeer:
 
     def __init__(self, *events: PeerEvent) -> None:
         self.events = events
+
+    def received_files(self) -> list[str]:
+        return [repr(event) for event in self.events_of(ChunkReceived)]
 
     def events_of(self, kind: Any) -> list[Any]:
         return [event for event in self.events if isinstance(event, kind)]
