@@ -9,6 +9,9 @@ import msgspec
 
 T = TypeVar("T")
 
+MALFORMED = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+"""What decoding raises for damaged data."""
+
 _PREPARING = RLock()
 
 

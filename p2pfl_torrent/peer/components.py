@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 import trio
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
@@ -177,7 +177,7 @@ def recent_members(store: Store) -> list[int]:
     """Return the number of live members in each of the last rounds that this peer finished."""
     found = []
     for report in store.last_reports(RECENT_ROUNDS):
-        with suppress(msgspec.MsgspecError):
+        with suppress(*MALFORMED):
             found.append(msgspec.json.decode(report, type=prepared(_Finished)).members)
     return [members for members in found if members]
 

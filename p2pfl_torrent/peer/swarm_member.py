@@ -150,7 +150,9 @@ class SwarmMember:
         bases = BaseModels(
             self.store, self.checkpoints, state_fetcher, initial, FETCH_SHARE * timeout
         )
-        storage = PeerStorage(plan, local.state_dir, self.store, self.checkpoints, exchange, bases)
+        storage = PeerStorage(
+            plan, local.state_dir, self.store, self.checkpoints, exchange, bases, local.feed.emit
+        )
         context = Context(
             plan=plan,
             local=local.id,

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.runlog.log_format import (
     EVENTS,
@@ -101,7 +101,7 @@ def read_json(path: Path, kind: type[T]) -> T | None:
         return msgspec.json.decode(read_file(path), type=prepared(kind))
     except FileNotFoundError:
         return None
-    except (OSError, msgspec.MsgspecError) as error:
+    except (OSError, *MALFORMED) as error:
         raise RunLogError(f"{path} cannot be read: {error}.") from error
 
 

@@ -14,7 +14,7 @@ from typing import IO, Any
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import (
@@ -186,7 +186,7 @@ class RunLogWriter:
             self._rounds = msgspec.convert(before.get("rounds", []), prepared(list[dict[str, Any]]))
         except FileNotFoundError:
             pass
-        except msgspec.MsgspecError as error:
+        except MALFORMED as error:
             raise RunLogError(
                 f"{self._dir / METRICS} is not a peer's metrics: give another run directory."
             ) from error

@@ -122,6 +122,9 @@ class SimulatedStorage:
     def has_checkpoint(self, round: int) -> bool:
         return round in self.weights.checkpoints
 
+    async def check_checkpoint(self, round: int, expected: bytes) -> None:
+        """Do nothing: a simulated disk damages no file."""
+
     def save(self, round: int, state: Arrays) -> bytes:
         """Store the state that a round ended with, and return its hash."""
         state_hash = model_hash(self._plan.state, state)

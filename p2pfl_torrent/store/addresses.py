@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.atomic_files import replace_file
 
 _decode = msgspec.json.Decoder(prepared(dict[str, list[str]])).decode
@@ -20,7 +20,7 @@ def load_addresses(state_dir: Path) -> dict[str, list[str]]:
     """
     try:
         return _decode(_path(state_dir).read_bytes())
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+    except (OSError, *MALFORMED):
         return {}
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
+from p2pfl_torrent.core.errors import DiskFullError, LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import (
     Layout,
     TensorSlice,
@@ -137,6 +137,8 @@ class Checkpoints:
             for leftover in self.directory.glob("*.tmp"):  # from a crash during a write
                 remove(leftover)
         except OSError as error:
+            if isinstance(full := storage_error(self.directory, error), DiskFullError):
+                raise full from error
             raise StoreError(
                 f"{self.directory} cannot be written ({error}): choose another storage.state_dir."
             ) from error

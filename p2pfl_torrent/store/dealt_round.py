@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError
 
@@ -27,7 +27,7 @@ def load_dealt_round(state_dir: Path, swarm: bytes) -> int:
         stored = msgspec.json.decode(path.read_bytes(), type=prepared(_DealtRound))
     except FileNotFoundError:
         return 0
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (OSError, *MALFORMED) as error:
         raise StoreError(
             f"{path} cannot be read ({error}): wait until the other members have finished their "
             "current round, delete the file, and start this peer again."

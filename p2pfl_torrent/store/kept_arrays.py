@@ -2,39 +2,82 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
-from p2pfl_torrent.store.checkpoints import Checkpoints
+from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.store.checkpoints import Checkpoints, checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.store_errors import StoreError
-
-KEPT_ROUNDS = 2  # that of the update in progress, and the one before it
+from p2pfl_torrent.system.files import remove
 
 
 class StoredArrays:
-    """``<state>/<name>/checkpoints/round-N.safetensors``: what a stage kept after round N."""
+    """``<state>/<name>/checkpoints/round-N.safetensors``: what a stage kept after round N.
 
-    def __init__(self, state_dir: Path, name: str, spec: ModelSpec) -> None:
-        self._checkpoints = Checkpoints(state_dir / name, spec)
+    ``round-N.safetensors.hash`` is written first, with their hash. Earlier versions wrote none.
+
+    Args:
+        on_damage: called with the path of a file that is dropped.
+    """
+
+    def __init__(
+        self, state_dir: Path, name: str, spec: ModelSpec, on_damage: Callable[[Path], object]
+    ) -> None:
+        self._directory = state_dir / name
+        self._spec = spec
+        self._on_damage = on_damage
 
     def load_before(self, round: int) -> Arrays | None:
         """Return the arrays of the last earlier round; None if there is none, or it is damaged."""
-        last = self.last_before(round)
+        if (last := self.last_before(round)) is None:
+            return None
+        path = checkpoint_files(self._directory)[last]
         try:
-            return None if last is None else self._checkpoints.load(last)
-        except StoreError:  # losing them costs some accuracy; failing here would end the run
+            return read_checkpoint(path, self._spec, _stored_hash(path))
+        except (OSError, StoreError):  # losing them costs some accuracy; failing would end the run
+            self._delete(lambda saved: saved <= last)  # older ones have been used already
+            self._on_damage(path)
             return None
 
     def last_before(self, round: int) -> int | None:
         """Return the last earlier round that has arrays; None if there is none."""
-        return max((saved for saved in self._checkpoints.rounds() if saved < round), default=None)
+        return max(
+            (each for each in checkpoint_files(self._directory) if each < round), default=None
+        )
 
     @contextmanager
     def draft(self, round: int) -> Iterator[SliceWriter]:
-        """Yield a function that takes the slices of a round. They are stored at the block's end."""
-        with self._checkpoints.open_writer(round) as draft:
+        """Yield a function that takes the slices of a round. They are stored at the block's end.
+
+        Raises:
+            StoreError: the disk is full or fails.
+        """
+        checkpoints = Checkpoints(self._directory, self._spec)
+        with checkpoints.open_writer(round) as draft:
             yield draft.write_slice
-        self._checkpoints.prune(KEPT_ROUNDS)
+            arrays_hash = draft.model_hash()
+            self._delete(lambda saved: saved == round)  # a kill must not leave them with this hash
+            replace_file(_hash_path(checkpoints.path(round)), [arrays_hash])
+        before = self.last_before(round) or 0  # needed if this round is trained again
+        self._delete(lambda saved: saved < before)
+
+    def _delete(self, is_deleted: Callable[[int], bool]) -> None:
+        for round, path in sorted(checkpoint_files(self._directory).items()):
+            if is_deleted(round):
+                with suppress(OSError):  # open in another program: deleted in a later round
+                    remove(path)
+                    remove(_hash_path(path))
+
+
+def _hash_path(path: Path) -> Path:
+    return path.with_name(f"{path.name}.hash")
+
+
+def _stored_hash(path: Path) -> bytes | None:
+    try:
+        return _hash_path(path).read_bytes()
+    except FileNotFoundError:
+        return None

@@ -15,7 +15,7 @@ from typing import IO
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import storage_error
 from p2pfl_torrent.system.files import open_descriptor, remove, replace
@@ -50,7 +50,7 @@ class PartialDownload:
 
     def _recorded_missing(self) -> Ranges:
         if self._record is not None and os.fstat(self._file.fileno()).st_size == self.size:
-            with suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError):
+            with suppress(OSError, *MALFORMED):
                 found = msgspec.json.decode(self._record.read_bytes(), type=prepared(_Record))
                 ends = [0, *(end for ends in found.missing for end in ends), self.size]
                 if (found.version, found.model_hash, ends) == (1, self._model_hash, sorted(ends)):

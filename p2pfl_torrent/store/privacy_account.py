@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError
@@ -23,7 +23,7 @@ def load_account(state_dir: Path) -> PrivacyAccount:
         return msgspec.json.decode(path.read_bytes(), type=prepared(PrivacyAccount))
     except FileNotFoundError:
         return PrivacyAccount(0, 0.0)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (OSError, *MALFORMED) as error:
         raise StoreError(
             f"The privacy account {path} cannot be read ({error}): restore it from a backup, or "
             "delete it, after which reports count only the rounds of this run."

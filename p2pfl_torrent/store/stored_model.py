@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError
@@ -42,7 +42,7 @@ def load_spec(state_dir: Path) -> ModelSpec | None:
         stored = msgspec.json.decode(path.read_bytes(), type=prepared(StoredModel))
     except FileNotFoundError:
         return None
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (OSError, *MALFORMED) as error:
         raise StoreError(
             f"{path} cannot be read ({error}): start the peer once, and it writes the file again."
         ) from error
@@ -59,7 +59,7 @@ def spec_of_file(path: Path) -> ModelSpec:
         with path.open("rb") as file:
             size = min(int.from_bytes(file.read(8), "little"), path.stat().st_size)
             entries = msgspec.json.decode(file.read(size), type=prepared(dict[str, _Entry]))
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (OSError, *MALFORMED) as error:
         raise StoreError(f"{path} cannot be read ({error}): use that of another peer.") from error
     return ModelSpec(tuple(TensorSpec(name, e.dtype, e.shape) for name, e in entries.items()))
 

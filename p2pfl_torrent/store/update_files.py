@@ -6,11 +6,17 @@ share is fetched. It has no gaps: chunks follow in the order in which their firs
 
 The file of a pruned update is reused for the next round, because new pages cost the kernel more
 time than the bytes in them, on virtual machines several times as much.
+
+Files are not synchronised, so a disk can lose bytes after they were written; a reused file would
+then show an older update. So a chunk is hashed again before it is mapped, unless it is so fresh
+that it is still in the kernel's cache, and no write to its file has failed.
 """
 
 from __future__ import annotations
 
+import math
 import os
+import time
 import weakref
 from collections import OrderedDict
 from collections.abc import Collection
@@ -24,7 +30,7 @@ from blake3 import blake3
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import ChunkEntry, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import ChunkEntry, Manifest, UpdateId, block_hashes
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.system.files import (
@@ -37,6 +43,7 @@ from p2pfl_torrent.system.files import (
 )
 
 MAX_OPEN_FILES = 64  # updates that are written or served at a time; reopening a file takes 20 us
+FRESH_SECONDS = 10.0  # Linux begins to write to the disk after 30 s, unless memory is scarce
 REMEDY = "start the peer again, and it downloads what is missing."
 
 
@@ -49,6 +56,7 @@ class _UpdateFile:
         offsets: of the chunks that have a place in the file.
         size: where the last of them ends.
         mappings: of the file. It must not be reused while one of them is alive.
+        checked_at: when the oldest bytes of each chunk were last known to match their hashes.
     """
 
     path: str
@@ -57,6 +65,11 @@ class _UpdateFile:
     offsets: dict[int, int] = field(default_factory=dict)
     size: int = 0
     mappings: list[weakref.ref[object]] = field(default_factory=list)
+    checked_at: dict[int, float] = field(default_factory=dict)
+
+    def distrust(self) -> None:
+        """Hash all chunks before their next use: a network drive reports lost writes late."""
+        self.checked_at = dict.fromkeys(self.checked_at, -math.inf)
 
     def offset_of(self, chunk: int, offset: int, size: int) -> int:
         """Return the offset in the file of bytes in a chunk, which gets a place if it has none."""
@@ -95,9 +108,8 @@ class UpdateFiles:
 
     def close(self) -> None:
         """Close all files, and delete those that were kept for reuse."""
-        for opened in self._open.values():
-            opened.close()
-        self._open.clear()
+        for update in list(self._open):
+            self._close(update)
         self.delete_spares()
 
     def add(self, manifest: Manifest, *, is_packed: bool) -> None:
@@ -144,9 +156,11 @@ class UpdateFiles:
         """Write bytes at an offset in a chunk."""
         file = self._files[update]
         position = file.offset_of(chunk, offset, len(data))
+        file.checked_at.setdefault(chunk, time.monotonic())
         try:
             write_all(self._opened(update).fileno(), data, position)
         except OSError as error:
+            file.distrust()
             raise storage_error(Path(file.path), error) from error
 
     def read(self, update: UpdateId, chunk: int, offset: int, into: memoryview) -> None:
@@ -161,18 +175,29 @@ class UpdateFiles:
             raise StoreError(f"{file.path} has lost bytes: {REMEDY}")
 
     def map(self, update: UpdateId, chunks: Collection[int]) -> dict[int, memoryview]:
-        """Return chunks as read-only views of one memory mapping. May be called in a thread."""
+        """Return chunks as read-only views of one memory mapping. May be called in a thread.
+
+        Raises:
+            StoreError: a chunk is lost or damaged.
+        """
         file = self._files[update]
         starts = {chunk: file.offsets[chunk] for chunk in chunks}
         ends = {chunk: start + file.entries[chunk].size for chunk, start in starts.items()}
         first = min(starts.values())
         try:
-            with open_file(file.path) as opened:
+            # Closing a file that is open for writing makes a network drive report lost writes.
+            with open_file(file.path, "r+") as opened:
                 view = map_open_file(opened, first, max(ends.values()) - first)
         except (OSError, ValueError) as error:
             raise StoreError(f"{file.path} cannot be read ({error}): {REMEDY}") from error
         file.mappings.append(weakref.ref(view.obj))
-        return {chunk: view[starts[chunk] - first : ends[chunk] - first] for chunk in chunks}
+        views = {chunk: view[starts[chunk] - first : ends[chunk] - first] for chunk in chunks}
+        for chunk, data in views.items():
+            if time.monotonic() - file.checked_at.get(chunk, -math.inf) > FRESH_SECONDS:
+                if block_hashes(data, self._block_size) != file.entries[chunk].blocks:
+                    raise StoreError(f"{file.path} is damaged: check the disk, {REMEDY}")
+                file.checked_at[chunk] = time.monotonic()
+        return views
 
     def correct_blocks(self, update: UpdateId, chunk: int) -> Bitfield:
         """Return the blocks of a chunk that are on disk and match their hashes."""
@@ -202,10 +227,16 @@ class UpdateFiles:
             descriptor = open_descriptor(file.path, os.O_RDWR | os.O_CREAT, 0o644)
             opened = self._open[update] = FileIO(descriptor, "r+")
             if len(self._open) > MAX_OPEN_FILES:
-                _, least_recently_used = self._open.popitem(last=False)
-                least_recently_used.close()
+                self._close(next(iter(self._open)))  # the least recently used
         self._open.move_to_end(update)
         return opened
+
+    def _close(self, update: UpdateId) -> None:
+        if (opened := self._open.pop(update, None)) is not None:
+            try:
+                opened.close()
+            except OSError:
+                self._files[update].distrust()
 
     # --- deleting and reusing ----------------------------------------------------------------
 
@@ -240,8 +271,7 @@ class UpdateFiles:
         self._spares, self._packed_spares = {}, []
 
     def _remove(self, update: UpdateId) -> _UpdateFile:
-        if (opened := self._open.pop(update, None)) is not None:
-            opened.close()
+        self._close(update)
         return self._files.pop(update)
 
     def _reuse_spare(self, file: _UpdateFile) -> None:

@@ -283,7 +283,7 @@ class Store:
         report: bytes,
         merged_updates: Iterable[UpdateId],
     ) -> None:
-        """Record a finished round, whose checkpoint must have been written."""
+        """Record a finished round, whose checkpoint must have been written. Its row stays."""
         row = (round, closed_by, model_hash, report)
         self._db.enqueue("INSERT OR REPLACE INTO rounds VALUES (?, ?, ?, ?)", *row)
         self.record_merged(dict.fromkeys(merged_updates, round))

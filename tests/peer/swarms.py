@@ -158,6 +158,21 @@ def config(
     return PeerConfig.from_mapping(mapping)
 
 
+def claim_start(member: Member, base_hash: bytes) -> None:
+    """Make a member name other start weights than it has, without taking that for damage."""
+
+    async def check_nothing(round: int, expected: bytes) -> None:
+        pass
+
+    member.swarm_member.life.base_hash = base_hash
+    member.swarm_member.rounds.context.storage.check_checkpoint = check_nothing
+
+
+def has_layers(report: RoundReport) -> bool:
+    """Whether an update has counted with only a part of its bytes."""
+    return any(owner.merged and owner.depth < 0.5 for owner in report.owners)
+
+
 async def all_done(members: list[Member]) -> None:
     """Wait until these members have finished their rounds and left."""
     with trio.fail_after(TEST_TIMEOUT):

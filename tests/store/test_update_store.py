@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import sqlite3
@@ -113,6 +114,39 @@ def files_in(path: Path) -> set[str]:
 
 
 # --- bytes -----------------------------------------------------------------------------------
+
+
+def lose_pages(path: Path, update: Update) -> None:
+    """Put an older update's bytes into a file, as a reused one has where writes were lost."""
+    with (path / "updates" / update.id.hex()).open("r+b") as file:
+        file.write(b"".join(Update("older", 1).files))
+
+
+def test_a_chunk_that_has_lain_on_the_disk_is_hashed_again(store, tmp_path, monkeypatch) -> None:
+    sound, damaged = Update("a", 2).put(store), Update("b", 2).put(store)
+    lose_pages(tmp_path, damaged)
+    monkeypatch.setattr(update_files, "FRESH_SECONDS", -1.0)
+    assert store.chunk(sound.id, 0) == sound.files[0]
+    with pytest.raises(StoreError, match="is damaged: check the disk, start the peer again"):
+        store.chunk(damaged.id, 0)
+
+
+def test_a_fresh_chunk_is_hashed_again_after_a_failed_close(store, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(update_files, "MAX_OPEN_FILES", 1)
+    update = Update("a", 2).put(store)
+    lose_pages(tmp_path, update)
+    opened = store._files._open[update.id]
+
+    def close() -> None:  # as a network drive whose disk is full
+        type(opened).close(opened)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(opened, "close", close)
+    other = Update("b", 2).put(store)
+    monkeypatch.undo()
+    assert store.chunk(other.id, 0) == other.files[0]
+    with pytest.raises(StoreError, match="is damaged"):
+        store.chunk(update.id, 0)
 
 
 def test_stored_chunks_are_valid_safetensors_files(store: Store, tmp_path: Path) -> None:

@@ -71,6 +71,10 @@ class Storage(Protocol):
         """Whether ``checkpoint`` still has a round."""
         ...
 
+    async def check_checkpoint(self, round: int, expected: bytes) -> None:
+        """Download a checkpoint again unless it has this hash; P2PFLError if that fails."""
+        ...
+
     async def write_checkpoint(
         self, round: int, fill: Callable[[SliceWriter], _T]
     ) -> tuple[_T, bytes]:

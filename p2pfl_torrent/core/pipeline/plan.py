@@ -70,6 +70,17 @@ class Plan:
         return self.state.tensors != self.layout.spec.tensors
 
     @property
+    def reads_start(self) -> bool:
+        """Whether even a complete round depends on the stored start weights."""
+        return (
+            self.layout.compression.needs_base
+            or self.hides_updates
+            or self.averages_need_start
+            or self.steps_from_start
+            or bool(self.layout.spec.frozen)
+        )
+
+    @property
     def kept_checkpoints(self) -> int:
         """How many checkpoints a peer keeps: late changes and substitutes need older models."""
         rounds, needs_base = self.terms.rounds, self.layout.compression.needs_base

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from p2pfl_torrent.core.errors import P2PFLError, UpdateError
+from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import ModelCheck
 from p2pfl_torrent.core.model.chunking import write_tensors
@@ -104,11 +104,11 @@ class RoundExchange:
     async def resume(self) -> dict[str, Array]:
         """Return the first weights to train, with this peer's changes that the average lacks."""
         aggregate, last = self.start_weights(), self.round - 1
-        if not 1 <= last < self.life.total or not self._storage.has_checkpoint(last - 1):
+        own = self.context.registry.find(self.context.local, last)
+        if own is None or last >= self.life.total:
             return aggregate
-        try:
-            start = self._storage.checkpoint(last - 1)
-        except P2PFLError:  # a damaged file costs one round's change at most, like a missing one
+        start = (await self._storage.bases([own.manifest], fetch=False))[own.manifest.update]
+        if start is None:  # a missing or damaged file costs one round's change at most
             return aggregate
         return await carry_over(self.context, last, start, aggregate, None) or aggregate
 
@@ -186,6 +186,8 @@ class RoundExchange:
         self, arrays: Arrays, num_samples: int, began: float
     ) -> _PendingExchange | None:
         """Begin the exchange; None where there are too few members for one."""
+        if self._plan.reads_start:  # the file has lain on the disk during the training
+            await self._storage.check_checkpoint(self.round - 1, self.base_hash)
         await self.publisher.check(self.round, arrays, num_samples)
         machine, ranker = self._machine, self.context.ranker
         pending = _PendingExchange(

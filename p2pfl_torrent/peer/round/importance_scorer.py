@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfl_torrent.config import ChunkSection
 from p2pfl_torrent.config.config_schema import GRADIENT_METHODS
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import ConfigError, DiskFullError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
@@ -156,7 +156,7 @@ class GradientHistory:
         """Load the moments of each chunk by round; empty if there are none, or they are damaged."""
         try:
             kept = msgspec.msgpack.decode(self._path.read_bytes(), type=prepared(_SavedHistory))
-        except (OSError, ValueError):  # without them, the ranks are only a little worse
+        except (OSError, *MALFORMED):  # without them, the ranks are only a little worse
             return {}
         rounds = kept.rounds.values()
         if kept.swarm != self._swarm or any(len(each) != self._chunks for each in rounds):

@@ -22,9 +22,10 @@ from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.peer.round.base_models import BaseModels
-from p2pfl_torrent.store import Checkpoints, Store
+from p2pfl_torrent.store import Checkpoints, Store, StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays
 
 _T = TypeVar("_T")
@@ -46,7 +47,9 @@ class PeerStorage:
         checkpoints: Checkpoints,
         exchange: ExchangeDriver,
         bases: BaseModels,
+        emit: Callable[[PeerEvent], None],
     ) -> None:
+        self._emit = emit
         self._plan = plan
         self._state_dir = state_dir
         self._store = store
@@ -67,7 +70,14 @@ class PeerStorage:
         return os.urandom(count)
 
     def kept(self, name: str, spec: ModelSpec) -> StoredArrays:
-        return StoredArrays(self._state_dir, name, spec)
+        return StoredArrays(self._state_dir, name, spec, self._warn_of_dropped)
+
+    def _warn_of_dropped(self, path: Path) -> None:
+        message = (
+            f"{path} was damaged, and has been dropped. The run goes on without what this peer "
+            "had kept in it for the next round. Check the disk."
+        )
+        self._emit(WarningIssued("damaged file", message))
 
     # --- weights -----------------------------------------------------------------------------
 
@@ -76,6 +86,19 @@ class PeerStorage:
 
     def has_checkpoint(self, round: int) -> bool:
         return self._checkpoints.path(round).exists()
+
+    async def check_checkpoint(self, round: int, expected: bytes) -> None:
+        try:
+            await self.compute(partial(self._checkpoints.load, round, expected))
+        except StoreError:
+            others = self._machine.live.keys() - {self._machine.local}
+            state = await self.fetch_start(expected, others, is_patient=True) if others else None
+            if state is None:
+                raise
+            await self.write(partial(self._checkpoints.save, round, state))
+            path = self._checkpoints.path(round)
+            message = f"{path} was damaged, and has been downloaded again. Check the disk."
+            self._emit(WarningIssued("damaged checkpoint", message))
 
     async def write_checkpoint(
         self, round: int, fill: Callable[[SliceWriter], _T]
@@ -112,7 +135,7 @@ class PeerStorage:
             store.record_merged(machine.registry.merged_before(machine.round))
 
         await self._disk_writer.record(record)
-        stored = msgspec.json.encode(report) if close else b"{}"
+        stored = msgspec.json.encode({"members": report.members} if close else {})
         new_hash = bytes.fromhex(report.model_hash)
         await self._disk_writer.record(
             partial(store.finish_round, report.round, report.closed_by, new_hash, stored, counted)

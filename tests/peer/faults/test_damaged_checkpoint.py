@@ -28,7 +28,8 @@ SECTIONS = {"federate": {"total_round_num": 3}}
 class StoppedPeer:
     """Two peers. The second stops in a round, while the first trains until ``release`` is set."""
 
-    def __init__(self, directory: Path, stops_in: int = 2) -> None:
+    def __init__(self, directory: Path, stops_in: int = 2, sections=SECTIONS) -> None:
+        self._sections = sections
         self._directory = directory
         self._stops_in = stops_in
         self.release = trio.Event()
@@ -36,7 +37,9 @@ class StoppedPeer:
         self.first = self.member(1, [])
 
     def member(self, number: int, bootstrap: list[str]) -> Member:
-        return Member(config(2, bootstrap, str(self._directory / str(number)), SECTIONS), number)
+        return Member(
+            config(2, bootstrap, str(self._directory / str(number)), self._sections), number
+        )
 
     async def stay(self, member: Member, round: int) -> None:
         if round == self._stops_in:

@@ -14,11 +14,26 @@ from torch import nn
 
 from p2pfl_torrent import AsyncPeer
 from p2pfl_torrent.core.transfer.manifest import claimed_update
-from p2pfl_torrent.core.user_events import ChunkReceived, PeerDropped, RoundStarted, StorageChanged
+from p2pfl_torrent.core.user_events import (
+    ChunkReceived,
+    ManifestSeen,
+    PeerDropped,
+    RoundStarted,
+    StorageChanged,
+)
 from p2pfl_torrent.peer import components
 from p2pfl_torrent.store import Checkpoints, Store, StoreError, locked, save_genesis
 from tests.peer.faults.test_damaged_checkpoint import StoppedPeer
-from tests.peer.swarms import NUM_CHUNKS, Member, all_done, at_once, config, until
+from tests.peer.swarms import (
+    LAYERS,
+    NUM_CHUNKS,
+    Member,
+    all_done,
+    at_once,
+    config,
+    has_layers,
+    until,
+)
 
 
 def no_database(state: Path) -> None:
@@ -154,6 +169,47 @@ async def test_lost_chunks_of_the_own_update_are_downloaded_from_others(
     for mine, other in zip(again.reports, peers.first.reports[1:], strict=True):
         assert mine.model_hash == other.model_hash
         assert {owner.status for owner in mine.owners} == {"complete"}
+
+
+def altered_checkpoint(state: Path) -> None:
+    path = state / "checkpoints" / "round-1.safetensors"
+    path.write_bytes(path.read_bytes()[:-1] + b"\x7e")
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [altered_update, no_updates, no_database, altered_checkpoint],
+    ids=lambda damage: damage.__name__,
+)
+async def test_a_peer_with_damaged_files_continues_a_round_with_layers(
+    skipping_clock, damage: Callable[[Path], None], tmp_path: Path
+) -> None:
+    """It has published its layers, and the other peer is still training."""
+    sections = {**LAYERS, "federate": {**LAYERS["federate"], "total_round_num": 4}}
+    peers = StoppedPeer(tmp_path, sections=sections)
+
+    async def stop_after_publishing() -> None:
+        await until(lambda: any(seen.round == 2 for seen in peers.first.events_of(ManifestSeen)))
+        scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(peers.first.take_part, peers.stay)
+        nursery.start_soon(stop_after_publishing)
+        await until(lambda: bool(peers.first.peer.addrs))
+        with trio.CancelScope() as scope:
+            await peers.member(2, list(peers.first.peer.addrs)).take_part(at_once)
+        damage(tmp_path / "2")
+        again = peers.member(2, list(peers.first.peer.addrs))
+        nursery.start_soon(again.take_part, at_once)
+        await until(lambda: bool(again.events_of(RoundStarted)))
+        peers.release.set()
+        await all_done([peers.first, again])
+    assert peers.first.events_of(PeerDropped) == []
+    mine, other = again.reports[-2], peers.first.reports[-2]
+    assert (mine.round, mine.model_hash) == (3, other.model_hash)
+    assert [owner.status for owner in mine.owners] == ["complete"] * 2
+    assert has_layers(mine)
+    assert all(weight.abs().max() < 10 for weight in again.model.parameters())
 
 
 @pytest.mark.parametrize("step", [each.__name__ for each in (save_genesis, Store, Checkpoints)])

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from pathlib import Path
 
 import pytest
 
 from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen, StorageChanged
 from tests.peer.disks import Disk
-from tests.peer.swarms import Member, all_done, swarm, until
+from tests.peer.swarms import LAYERS, Member, all_done, has_layers, swarm, until
 
 
 @pytest.mark.parametrize("when", ["it publishes", "it receives"])
@@ -44,3 +46,32 @@ async def test_a_peer_with_a_full_disk_waits_for_free_space(
         (chunk.owner, chunk.round, chunk.chunk) for chunk in second.events_of(ChunkReceived)
     ]
     assert len(set(received)) == len(received)
+
+
+@pytest.mark.parametrize("when", [1, 2])
+@pytest.mark.parametrize(
+    "sections", [LAYERS, {"chunk": {"compression": "topk"}}], ids=["layers", "topk"]
+)
+async def test_a_disk_without_room_for_new_folders_is_waited_for(
+    skipping_clock, sections, when: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk, mkdir = Disk(tmp_path / "2", monkeypatch), Path.mkdir
+
+    def make_if_room(path: Path, *args, **options) -> None:
+        if disk.full and tmp_path / "2" in path.parents and not path.exists():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        mkdir(path, *args, **options)
+
+    async def fill(member: Member, round: int) -> None:
+        disk.full |= (member.number, round) == (2, when)
+
+    monkeypatch.setattr(Path, "mkdir", make_if_room)
+    sections = {**sections, "federate": {**sections.get("federate", {}), "total_round_num": 3}}
+    async with swarm(3, before_exchange=fill, state_dirs=tmp_path, **sections) as members:
+        await until(lambda: bool(members[1].events_of(StorageChanged)))
+        disk.full = False
+        await all_done(members)
+    reports = [member.reports[when - 1] for member in members]
+    assert len({report.model_hash for report in reports}) == 1
+    assert {len(report.counted) for report in reports} == {3}
+    assert has_layers(reports[0]) == ("progressive_share" in sections["chunk"])

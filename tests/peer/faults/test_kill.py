@@ -13,6 +13,7 @@ from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.peers import PeerId
 from tests.peer.processes import Member, Swarm, bootstrap_node, swarm, until
+from tests.peer.swarms import LAYERS
 
 TIMEOUT = 60.0  # seconds of the exchange window; no peer may wait that long here
 
@@ -25,6 +26,11 @@ def sections(count: int, rounds: int, **topology: object) -> dict[str, Any]:
         "topology": topology,
         "bittorrent": {"timeout": TIMEOUT},
     }
+
+
+def with_layers(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings in the mode ``auto``, with layers in use."""
+    return {**settings, **LAYERS, "federate": {**settings["federate"], **LAYERS["federate"]}}
 
 
 def start_members(fleet: Swarm, address: str, count: int) -> list[Member]:
@@ -130,6 +136,28 @@ def test_members_do_not_wait_for_one_killed_during_an_exchange(kind: str, tmp_pa
         assert_not_waited_for(reports)
         assert have_one_model_if_they_merged_the_same(reports)
         assert_complete_round(others, 3, terms)
+
+
+def test_a_member_killed_while_it_sends_layers_delays_nobody_and_returns(tmp_path: Path) -> None:
+    settings, state = with_layers(sections(4, 6)), str(tmp_path / "state")
+    with bootstrap_node() as (_, address), swarm(tmp_path, settings, megabytes=4) as fleet:
+        victim = fleet.start([address], state)
+        others = start_members(fleet, address, 3)
+        first = one_round([victim, *others], 1)
+        assert all(0 < owner["depth"] < 0.5 for owner in first[0]["owners"])
+        assert_not_waited_for(kill_in_mid_exchange(victim, others, 2))
+        again = fleet.start([address], state)
+        if again.wait_for("RoundStarted")["round"] == 2:
+            one_round([again], 2)
+        for member in others:
+            member.wait_for("MemberChanged", member=victim.peer_id, change="returned")
+        again.go()  # first, because the others do not wait for it in the round that it begins late
+        one_round(others, 3)
+        again.report(3)
+        reports = one_round([again, *others], 4)
+        assert have_one_model(reports)
+        assert [owner["status"] for owner in reports[0]["owners"]] == ["complete"] * 4
+        assert not any(member.find("PeerDropped") for member in others)
 
 
 def test_a_founder_killed_in_round_1_finds_the_others_while_they_train(tmp_path: Path) -> None:

@@ -7,7 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.peer.faults.test_kill import have_one_model, one_round, sections, start_members
+from tests.peer.faults.test_kill import (
+    have_one_model,
+    one_round,
+    sections,
+    start_members,
+    with_layers,
+)
 from tests.peer.processes import bootstrap_node, swarm
 
 pytestmark = pytest.mark.slow
@@ -15,8 +21,9 @@ ROUNDS_AWAY = (2, 3, 4)
 BACK = 5
 
 
-def test_a_member_stopped_for_several_rounds_catches_up(tmp_path: Path) -> None:
-    settings = sections(3, BACK + 2, type="full")
+@pytest.mark.parametrize("choose", [dict, with_layers], ids=["swarm", "layers"])
+def test_a_member_stopped_for_several_rounds_catches_up(choose, tmp_path: Path) -> None:
+    settings = choose(sections(3, BACK + 2, type="full"))
     settings["federate"]["train_timeout"] = 3600.0
     settings["bittorrent"]["timeout"] = 600.0
     with bootstrap_node() as (_, address), swarm(tmp_path, settings) as fleet:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.peer.faults.test_kill import with_layers
 from tests.peer.processes import Member, bootstrap_node, swarm, until
 
 ROUNDS = 4
@@ -48,12 +49,16 @@ def wait_for_report(member: Member, round: int) -> Any:
     return finished(member, round)
 
 
-@pytest.mark.parametrize("moment", ["exchanging", "merged"])
+@pytest.mark.parametrize(
+    ("moment", "settings"),
+    [("exchanging", SETTINGS), ("merged", SETTINGS), ("merged", with_layers(SETTINGS))],
+    ids=["exchanging", "merged", "merged-layers"],
+)
 def test_a_peer_killed_during_the_overlap_continues_and_each_update_counts_once(
-    moment: str, tmp_path: Path
+    moment: str, settings: dict[str, Any], tmp_path: Path
 ) -> None:
     state = str(tmp_path / "state")
-    with bootstrap_node() as (_, address), swarm(tmp_path, SETTINGS, megabytes=4) as fleet:
+    with bootstrap_node() as (_, address), swarm(tmp_path, settings, megabytes=4) as fleet:
         victim = fleet.start([address], state)
         others = [fleet.start([address]) for _ in range(2)]
         for member in (victim, *others):

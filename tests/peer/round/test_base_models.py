@@ -23,7 +23,7 @@ from p2pfl_torrent.store.kept_arrays import StoredArrays
 from tests.core.small_registries import WORLD
 from tests.peer.processes import Member as Process
 from tests.peer.processes import bootstrap_node, swarm, until
-from tests.peer.swarms import Member, all_done
+from tests.peer.swarms import Member, all_done, claim_start
 from tests.peer.swarms import swarm as members_of
 
 TOPK = {"compression": "topk", "topk_share": 0.05}
@@ -31,8 +31,8 @@ SPEC = ModelSpec((TensorSpec("n", "I64", (2,)), TensorSpec("w", "BF16", (4, 2)))
 LAYOUT = replace(cut_model(SPEC, num_chunks=1, block_size=64), compression=Compression("topk"))
 
 
-def unsent_in(state_dir: Path) -> Unsent:
-    storage = SimpleNamespace(kept=partial(StoredArrays, state_dir))
+def unsent_in(state_dir: Path, on_damage=pytest.fail) -> Unsent:
+    storage = SimpleNamespace(kept=partial(StoredArrays, state_dir, on_damage=on_damage))
     context = SimpleNamespace(plan=make_plan(WORLD.genesis, LAYOUT), storage=storage)
     return Unsent(context, "unsent")
 
@@ -103,12 +103,26 @@ def test_the_number_of_checkpoints_kept(
     assert make_plan(genesis, layout).kept_checkpoints == kept
 
 
-def test_damaged_residuals_are_ignored(tmp_path: Path) -> None:
-    residuals = unsent_in(tmp_path)
+@pytest.mark.parametrize("suffix", ["", ".hash"])
+@pytest.mark.parametrize("how", ["cut", "flipped"])
+def test_damaged_residuals_are_dropped_with_older_ones(suffix, how, tmp_path: Path) -> None:
+    dropped = []
+    residuals = unsent_in(tmp_path, dropped.append)
     keep(residuals, 1, 0.25)
-    [path] = (tmp_path / "unsent" / "checkpoints").iterdir()
-    path.write_bytes(path.read_bytes()[:-1])
-    assert residuals.load_before(2) is None
+    keep(residuals, 2, 0.5)
+    path = tmp_path / "unsent" / "checkpoints" / f"round-2.safetensors{suffix}"
+    data = path.read_bytes()
+    path.write_bytes(data[:-1] + (b"" if how == "cut" else bytes([data[-1] ^ 0x40])))
+    assert residuals.load_before(3) is None
+    assert residuals.load_before(3) is None
+    assert [each.name for each in dropped] == ["round-2.safetensors"]
+    assert not list(path.parent.iterdir())
+
+
+def test_residuals_of_an_earlier_version_have_no_hash(tmp_path: Path) -> None:
+    keep(unsent_in(tmp_path), 1, 0.25)
+    (tmp_path / "unsent" / "checkpoints" / "round-1.safetensors.hash").unlink()
+    assert (unsent_in(tmp_path).load_before(2)["w"] == 0.25).all()
 
 
 def change_round_1(member: Member, claimed: bytes | None = None) -> None:
@@ -119,9 +133,7 @@ def change_round_1(member: Member, claimed: bytes | None = None) -> None:
         for name, rows in member.swarm_member.checkpoints.load(1).items()
     }
     member.swarm_member.checkpoints.save(1, arrays)
-    member.swarm_member.life.base_hash = claimed or model_hash(
-        member.swarm_member.layout.spec, arrays
-    )
+    claim_start(member, claimed or model_hash(member.swarm_member.layout.spec, arrays))
     member.swarm_member.store.finish_round(1, "complete", rounds.base_hash, b"{}", ())
 
 
@@ -282,7 +294,7 @@ def test_a_killed_peer_continues_with_its_residuals(tmp_path: Path) -> None:
             reports = [member.report(round) for member in (stays, again)]
             assert {report["closed_by"] for report in reports} == {"complete"}
             assert len({report["model_hash"] for report in reports}) == 1
-        names = sorted(path.name for path in kept.iterdir())
+        names = sorted(path.name for path in kept.glob("*.safetensors"))
         assert names == ["round-2.safetensors", "round-3.safetensors"]
         # Independent noise of two rounds adds up to sqrt(2) times that of one.
         assert left_out(kept / "round-2.safetensors") > 1.2 * before

@@ -44,6 +44,7 @@ from tests.peer.swarms import (
     Member,
     all_done,
     at_once,
+    claim_start,
     config,
     identities,
     swarm,
@@ -162,7 +163,7 @@ async def test_members_with_different_models_agree_again(tmp_path: Path) -> None
         if (member.number, round) == (3, 1):  # as if it had missed an average
             other = {name: array + 1 for name, array in member.node.start_weights().items()}
             member.swarm_member.checkpoints.save(0, other)
-            member.swarm_member.life.base_hash = bytes(32)
+            claim_start(member, bytes(32))
             machine_of(member).begin_round(1, bytes(32))
             has_diverged.set()
         await has_diverged.wait()
