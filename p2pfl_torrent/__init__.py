@@ -40,6 +40,7 @@ if TYPE_CHECKING:
         EdgeChanged,
         ImportanceSwitched,
         Joined,
+        JoinRefused,
         Left,
         ManifestSeen,
         MemberChanged,
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
         Peer,
         PeerStoppedError,
         Scaffold,
+        join,
     )
 
     __version__: str
@@ -78,6 +80,7 @@ __all__ = [
     "LightningCallback",
     "Peer",
     "PeerConfig",
+    "join",
     # importance, control variates, aggregators
     "AggregationTerms",
     "Aggregator",
@@ -100,6 +103,7 @@ __all__ = [
     "DeadlineSet",
     "EdgeChanged",
     "ImportanceSwitched",
+    "JoinRefused",
     "Joined",
     "Left",
     "ManifestSeen",
@@ -152,6 +156,7 @@ def __getattr__(name: str) -> Any:
         "Peer",
         "PeerStoppedError",
         "Scaffold",
+        "join",
     ):
         from p2pfl_torrent import peer as home
     elif name == "PeerConfig":

@@ -19,7 +19,7 @@ PACKAGE = "p2pfl_torrent"
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 GROUPS = {
-    "A peer in your program": ("Peer", "DistributedPeer", "AsyncPeer", "PeerConfig"),
+    "A peer in your program": ("join", "Peer", "DistributedPeer", "AsyncPeer", "PeerConfig"),
     "In a trainer of another library": ("HuggingFaceCallback", "LightningCallback"),
     "Your own methods": (
         "GradientStats",
@@ -55,6 +55,7 @@ ON_THE_PAGE_OF_LOGS = {
     "Events": (
         "Joined",
         "WaitingForMembers",
+        "JoinRefused",
         "MemberChanged",
         "EdgeChanged",
         "ReachabilityChanged",
@@ -88,7 +89,7 @@ MEMBERS = {
         *("rounds", "exchange", "progress", "statistics", "events"),
         *("peer_id", "addrs"),
     ),
-    "PeerConfig": ("load", "from_mapping"),
+    "PeerConfig": ("load", "from_mapping", "with_values"),
     "GradientStats": ("on_before_step",),
 }
 """The methods and attributes to list; the library itself calls the others."""

@@ -44,6 +44,7 @@ T = 1797487179.009
 EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.Joined("0ae039184abc3457", A, 0, 6),
     user_events.WaitingForMembers(3, 6, 87.0),
+    user_events.JoinRefused(B, "it runs an older version of p2pfl-torrent, and must upgrade."),
     user_events.MemberChanged(B, "dead", (A,)),
     user_events.EdgeChanged(B, "open", seconds=0.142),
     user_events.PeerDiscovered(B, f"/ip4/192.168.1.12/tcp/40117/p2p/{B}"),

@@ -328,6 +328,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
     # only `join` reads.
     untried = set(scopes) - set(other)
     assert {path for path in untried if not path.startswith("task.")} == {
+        "swarm.site", "swarm.sites", "swarm.newcomer", "storage.previous_dir",
         "federate.collect_share", "topology.group_size",
         "federate.fragment_share", "topology.custom_graph", "topology.members",
         "chunk.importance_config.l2_norm.depth_boost",
@@ -360,7 +361,7 @@ def test_the_admission_policy_is_shared_but_a_peers_invitation_is_not() -> None:
     assert explain_differences(terms(), closed[1]).startswith(
         "security.admission is open here and allowlist"
     )
-    assert terms(admission="allowlist", allow=[other, PEER, PEER]) == closed[0]
+    assert terms(admission="allowlist", allow=[other, PEER]) == closed[0]
     assert terms(admission="invitation", authorities=[PEER], invitation="some.file") == closed[2]
 
 

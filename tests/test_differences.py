@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from p2pfl_torrent.config import PeerConfig, explain_differences
-from p2pfl_torrent.config.term_differences import MAX_OUTLINE, model_term
+from p2pfl_torrent.config.term_differences import MAX_OUTLINE, advise, model_term
 from p2pfl_torrent.core.genesis import MAX_GENESIS_BYTES, Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, TensorGroup, TensorRef
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -41,10 +41,11 @@ def terms(spec: ModelSpec = LINEAR, **values: object) -> Terms:
         ({"bittorrent__fill_max_age": 4}, "bittorrent.fill_max_age is 5 here and 4 there"),
         ({"bittorrent__fill_decay": 0.5}, "bittorrent.fill_decay is 0.7 here and 0.5 there"),
         ({"federate__overlap": True}, "federate.overlap is False here and True there"),
+        ({"privacy__clip_norm": 2.0}, "privacy.clip_norm is off here and on there"),
+        ({"federate__mode": "auto"}, "federate.mode is swarm here and reduce there"),
         (
-            {"privacy__clip_norm": 2.0},
-            "privacy.clip_norm is unset here and 2.0 there; privacy.noise_multiplier is unset here "
-            "and 0.0 there; the number of members that share the noise is unset here and 1 there",
+            {"federate__aggregator": "nesterov"},
+            "federate.aggregator is fedavg here and nesterov there",
         ),
         ({"topology__type": "ring"}, "topology.type is mesh here and ring there"),
         ({"chunk__architecture": "cnn"}, "chunk.architecture is auto here and cnn there"),
@@ -57,6 +58,34 @@ def terms(spec: ModelSpec = LINEAR, **values: object) -> Terms:
 )
 def test_a_difference_is_named_by_its_key(values: dict[str, object], expected: str) -> None:
     assert explain_differences(terms(LARGE), terms(LARGE, **values)) == expected
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({"federate__client_num": 5}, "federate.client_num is 3 here and 5 there"),
+        (
+            {"federate__aggregator": "fedmedian"},
+            "federate.aggregator is fedavg here and fedmedian there",
+        ),
+        ({"federate__clip_norm": 3}, "federate.clip_norm is 0.0 here and 3.0 there"),
+        (
+            {"federate__shared_metrics": ["loss"]},
+            "federate.shared_metrics is off here and on there",
+        ),
+        ({"chunk__compression": "int8"}, "chunk.compression is progressive here and int8 there"),
+    ],
+)
+def test_what_auto_derives_from_a_difference_is_not_listed(values, expected) -> None:
+    auto = {"federate__mode": "auto", "federate__client_num": 3}
+    assert explain_differences(terms(LARGE, **auto), terms(LARGE, **auto | values)) == expected
+
+
+def test_the_older_side_is_the_one_to_upgrade() -> None:
+    old = terms(federate__mode="auto")
+    new = msgspec.structs.replace(old, compression=f"{old.compression}+a later format")
+    assert advise(old, new, "north") == "Upgrade p2pfl-torrent at this site."
+    assert advise(new, old, "north").startswith("Upgrade p2pfl-torrent at north")
 
 
 OTHER_CHUNKS = "chunk.num_chunks or chunk.block_size differs"

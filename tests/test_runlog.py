@@ -21,6 +21,7 @@ from p2pfl_torrent.core.user_events import (
     EdgeChanged,
     ImportanceSwitched,
     Joined,
+    JoinRefused,
     Left,
     ManifestSeen,
     MemberChanged,
@@ -84,6 +85,7 @@ def report(round: int = 1) -> RoundReport:
 EVERY_KIND: tuple[PeerEvent, ...] = (
     Joined("swarm", A, 1, 2),
     WaitingForMembers(1, 2, 60.0),
+    JoinRefused(PeerId("b"), "it needs the swarm's current file"),
     MemberChanged(B, "dead", (A,)),
     EdgeChanged(B, "open", seconds=0.25),
     PeerDiscovered(B, f"/ip4/192.0.2.1/tcp/4001/p2p/{B}"),

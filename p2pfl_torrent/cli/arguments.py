@@ -64,6 +64,7 @@ def _parser(*, simulates: bool) -> CommandParser:
     _topology(commands)
     _id(commands)
     _invite(commands)
+    _next(commands)
     _report(commands)
     _export(commands)
     _doctor(commands)
@@ -130,10 +131,14 @@ def _init(commands: Any) -> None:
     add("--name", metavar="NAME", help="name of the swarm")
     add("--peers", type=_whole_number(1, MAX_MEMBERS), metavar="N",
         help="number of members that round 1 waits for")  # fmt: skip
+    add("--site", action="append", metavar="SITE",
+        help="a member of a closed swarm, repeatable: NAME=PEERID@HOST:PORT; NAME=PEERID if "
+        "nobody can dial it; NAME alone to rehearse on this machine")  # fmt: skip
     add("--sites", type=_whole_number(2, MAX_MEMBERS), metavar="N",
         help="also write site-1.yaml to site-N.yaml, with each site's own keys")  # fmt: skip
     add("--authority", metavar="DIR",
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
+    _add_consortium_options(command)
     add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds")
     add("--uplink", type=_megabits, metavar="MBIT",
         help="Mbit/s that this peer can send, as network.uplink")  # fmt: skip
@@ -144,6 +149,32 @@ def _init(commands: Any) -> None:
     add("--listen", metavar="MULTIADDR", help="address to listen on")
     add("--all", action="store_true", help="list every key; unused ones are commented out")
     add("--yes", action="store_true", help="ask no questions; use defaults for missing options")
+
+
+def _add_consortium_options(command: argparse.ArgumentParser) -> None:
+    add = command.add_argument
+    add("--days", type=_positive_number("days", CENTURY_DAYS), default=90.0, metavar="N",
+        help="days until the named sites' invitations expire (90)")  # fmt: skip
+    add("--secure-sums", action="store_true",
+        help="let no site read another's update; every round then needs all sites")  # fmt: skip
+    add("--bootstrap", action="append", metavar="MULTIADDR",
+        help="address of a bootstrap node, repeatable")  # fmt: skip
+
+
+def _next(commands: Any) -> None:
+    command = _add_command(
+        commands, "next", "write the files of the next run, which starts from this run's model",
+        "p2pfl-torrent next swarm.yaml --drop east --add west=12D3KooW...@203.0.113.9:4001",
+    )  # fmt: skip
+    add = command.add_argument
+    add("config", metavar="CONFIG",
+        help="the swarm's YAML file, with the sites' own files beside it")  # fmt: skip
+    add("--add", action="append", metavar="SITE",
+        help="a new site, or a site's new address, as in `init --site`; repeatable")  # fmt: skip
+    add("--drop", action="append", metavar="NAME", help="a site that leaves, repeatable")
+    add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds (as in this run)")
+    add("--authority", metavar="DIR", help="directory of the key that invites, if there is one")
+    _add_consortium_options(command)
 
 
 def _topology(commands: Any) -> None:
@@ -169,7 +200,8 @@ def _doctor(commands: Any) -> None:
         "p2pfl-torrent doctor swarm.yaml",
     )  # fmt: skip
     command.add_argument("config", nargs="*", default=None, metavar="CONFIG",
-        help="also check the addresses, directories and data in this file")  # fmt: skip
+        help="also check the addresses, key and directories in these files, and compare their "
+        "settings with those of running members")  # fmt: skip
     _add_link_options(command)
     _add_json_option(command, "every finding")
 
@@ -219,7 +251,7 @@ def _run(commands: Any) -> None:
         "p2pfl-torrent run --peers 3 train.py swarm.yaml",
     )  # fmt: skip
     add = command.add_argument
-    add("program", metavar="FILE", help="Python program that creates a Peer")
+    add("program", metavar="FILE", help="Python program that calls join or creates a Peer")
     add("arguments", nargs=argparse.REMAINDER, metavar="...",
         help="arguments for the program: everything after FILE")  # fmt: skip
     add("--peers", type=_whole_number(1, MAX_DEMO_PEERS), default=2, metavar="N",
@@ -294,7 +326,7 @@ def _invite(commands: Any) -> None:
     add("config", metavar="CONFIG",
         help="the swarm's YAML file, with the key's PeerId in security.authorities")  # fmt: skip
     add("peer", nargs="?", metavar="PEERID",
-        help="peer to invite; without it, the invited peers are listed")  # fmt: skip
+        help="PeerId or site name to invite; without it, the invited peers are listed")  # fmt: skip
     add("--authority", required=True, metavar="DIR",
         help="directory of the inviting key, from `p2pfl-torrent id`")  # fmt: skip
     add("--days", type=_positive_number("days", CENTURY_DAYS), default=30.0, metavar="N",

@@ -30,6 +30,8 @@ def _load_command(name: str) -> Callable[[Namespace], int]:
         from p2pfl_torrent.cli.commands.invite_command import show_id as run
     elif name == "invite":
         from p2pfl_torrent.cli.commands.invite_command import run
+    elif name == "next":
+        from p2pfl_torrent.cli.commands.next_command import run
     elif name == "init":
         from p2pfl_torrent.cli.commands.init_command import run
     elif name == "topology":

@@ -20,7 +20,7 @@ import msgspec
 from p2pfl_torrent.cli.commands.topology_command import build_overlay
 from p2pfl_torrent.cli.exchange_estimate import estimate_exchange
 from p2pfl_torrent.cli.training_task import prepare_data
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import PeerConfig, SiteNames, TaskSection
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.learning.torch_installation import find_torch
@@ -222,7 +222,9 @@ def check_configuration(config: PeerConfig) -> Iterator[CheckResult]:
     try:
         prepare_data(config.with_values(task__download=False).task)
     except ConfigError as error:
-        yield CheckResult("data", "broken", str(error))
+        # A program with data of its own leaves the recipe as it is.
+        is_chosen = config.task.recipe != TaskSection().recipe
+        yield CheckResult("data", "broken" if is_chosen else "missing", str(error))
     else:
         yield CheckResult("data", "works", f"the data of recipe {config.task.recipe} is there")
 
@@ -242,15 +244,16 @@ def _check_bootstrap(config: PeerConfig) -> Iterator[CheckResult]:
     except ConfigError as error:
         yield CheckResult("bootstrap", "broken", str(error))
         return
-    own_id = _own_id(config)
+    own_id, names = _own_id(config), SiteNames(config).by_id
     others = [(peer, address) for peer, address in listed if peer != own_id]
     can_be_first = len(others) < len(listed)  # this peer is listed, so it can start alone and wait
     for peer, address in others:
         why = why_unreachable(peer, address, DIAL_SECONDS)
+        name = f"{names[peer]}: " if peer in names else ""
         yield CheckResult(
             "bootstrap", "works" if not why else "missing" if can_be_first else "broken",
-            f"{why}. Check the address, whether that peer is running, and the firewalls in between."
-            if why else f"{address} answers",
+            f"{name}{why}. Check the address, whether that peer is running, and the firewalls in "
+            "between." if why else f"{name}{address} answers",
         )  # fmt: skip
     for peer, address in relays:
         if peer != own_id:
@@ -263,6 +266,8 @@ def _own_id(config: PeerConfig) -> str:
     """Return the PeerId in the configured state directory; empty if it has no key yet."""
     from p2pfl_torrent.peer.peer_identity import identity_of  # imports libp2p, which is slow
 
+    if config.swarm.site:
+        return config.swarm.sites[config.swarm.site]
     folder = Path(config.storage.state_dir)
     has_key = config.storage.state_dir and (folder / "identity.key").is_file()
     return identity_of(folder) if has_key else ""

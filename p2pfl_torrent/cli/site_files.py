@@ -85,4 +85,5 @@ def next_steps(common: Path, count: int, listen: str, authority: str | None) -> 
             f"  p2pfl-torrent invite {file} PEERID --authority {shlex.quote(authority)} "
             "--output invitation-1.txt"
         )
-    yield f"  p2pfl-torrent join {file} {shlex.quote(str(first))}    # or your own program"
+    yield f"  python {shlex.join(map(str, (common.with_name('train.py'), common, first)))}"
+    yield "With --site NAME=PEERID@HOST:PORT for each site, init does these steps for you."

@@ -9,6 +9,7 @@ address_validation  rejects malformed addresses and PeerIds
 peer_config       PeerConfig, and the terms and layout that follow from it
 stages            what each setting needs, prevents and reads; refusals follow from that
 privacy_settings  checks the keys about privacy, and derives their terms
+site_settings     checks the keys about sites, and gives PeerIds their names
 term_differences  lists the keys in which two peers' configurations differ
 key_texts         describes the keys, for docs/reference and in a new configuration file
 """
@@ -17,11 +18,14 @@ from p2pfl_torrent.config.config_schema import MAX_BOOTSTRAP, ChunkSection, Task
 from p2pfl_torrent.config.key_texts import KeyReference, annotated_yaml, list_keys
 from p2pfl_torrent.config.peer_config import (
     OVERRIDES_VARIABLE,
+    ConfigSource,
     PeerConfig,
+    combine_sources,
     config_warnings,
     learning_warnings,
 )
 from p2pfl_torrent.config.privacy_settings import privacy_warnings
+from p2pfl_torrent.config.site_settings import SiteNames
 from p2pfl_torrent.config.term_differences import explain_differences, tensor_order_in_swarm
 from p2pfl_torrent.config.text_file import read_text
 from p2pfl_torrent.config.value_conversion import coerce
@@ -31,11 +35,14 @@ __all__ = [
     "MAX_BOOTSTRAP",
     "OVERRIDES_VARIABLE",
     "ChunkSection",
+    "ConfigSource",
     "KeyReference",
     "PeerConfig",
+    "SiteNames",
     "TaskSection",
     "annotated_yaml",
     "coerce",
+    "combine_sources",
     "config_warnings",
     "explain_differences",
     "learning_warnings",

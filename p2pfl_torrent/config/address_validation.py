@@ -35,6 +35,7 @@ def check_addresses(config: PeerConfig) -> None:
         ("network.relay_nodes", network.relay_nodes, _ADDRESS_OF_PEER, of_peer),
         ("security.allow", security.allow, peer_id, "12D3KooW..."),
         ("security.authorities", security.authorities, peer_id, "12D3KooW..."),
+        ("swarm.sites", list(config.swarm.sites.values()), peer_id, "12D3KooW..."),
         ("topology.members", config.topology.members, peer_id, "12D3KooW..."),
     ):  # fmt: skip
         _check_form(name, values, form, example)

@@ -9,6 +9,7 @@ from dataclasses import Field, dataclass, field, fields, is_dataclass
 from functools import cache, partial
 from typing import Any, Literal, cast, get_type_hints
 
+from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.genesis import CRITICAL_SHARE
 from p2pfl_torrent.core.membership.credentials import MAX_AUTHORITIES, TEXT_PREFIX, Policy
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
@@ -65,7 +66,7 @@ def config_key(
     meaning: str,
     why: str,
     bounds: Bounds = Bounds(),
-    normalize: Callable[[str], str] | None = None,
+    normalize: Callable[[str], str | list[str]] | None = None,
     unit: QuantityKind | None = None,
 ) -> Any:
     """Define a configuration key.
@@ -74,7 +75,8 @@ def config_key(
         scope: ``GENESIS`` if all peers must have the same value, else ``LOCAL``.
         meaning: what the key does, for the reference page.
         why: the reason for the default.
-        normalize: converts a string to a standard form, such as an absolute path.
+        normalize: converts a string to a standard form, such as an absolute path. It may split
+            an entry of a list, and raise ValueError with the end of a sentence about the key.
         unit: the kind of quantity, if a value may be written with a unit.
     """
     metadata = {
@@ -99,12 +101,33 @@ def absolute_path(text: str) -> str:
         os.fsencode(text)
     except UnicodeEncodeError:
         text = os.fsdecode(text.encode(errors="surrogateescape"))
-    return os.path.join(os.getcwd(), os.path.expanduser(text)) if text else text
+    text = os.path.expanduser(text)
+    if not os.path.exists(text):  # earlier releases took the name of a variable literally
+        text = _VARIABLE.sub(_value_of_variable, text)
+    return os.path.join(os.getcwd(), text) if text else text
+
+
+_VARIABLE = re.compile(r"\$([A-Za-z_]\w*)|\$\{(\w+)\}|%([A-Za-z_]\w+)%")
+
+
+def _value_of_variable(found: re.Match[str]) -> str:
+    value = os.environ.get(found[1] or found[2] or found[3])
+    if not value:
+        raise ValueError(
+            f"has the variable {quoted(found[0])}, which is not set: set it, or write the path out"
+        )
+    return value
 
 
 def _without_blanks(text: str) -> str:
     """Remove white space and invisible characters, which copying can add to an address or id."""
     return re.sub(r"[\s\u00ad\u200b-\u200f\ufeff]+", "", text)
+
+
+def _entries(text: str) -> list[str]:
+    """Split addresses or PeerIds that are separated by commas, or stand on lines without dashes."""
+    parts = re.split(r"[,;]|(?<![/\s])\s+(?:-\s*)?(?=12D3KooW|/ip[46]/|/dns)", text)
+    return [entry for entry in map(_without_blanks, parts) if entry] or [""]
 
 
 def _invitation(text: str) -> str:
@@ -144,7 +167,7 @@ def iterate_keys(kind: type[Any], prefix: str = "") -> Iterator[tuple[str, Field
 
 @dataclass(frozen=True, slots=True)
 class SwarmSection:
-    """The swarm's name and seed."""
+    """The swarm's name, seed and sites."""
 
     name: str = shared_key(
         "swarm",
@@ -164,6 +187,25 @@ class SwarmSection:
         "name of this run; empty: the first peer draws a random one",
         "two runs with the same file are two swarms, so old messages cannot be replayed",
         Bounds(most=64),
+    )
+    sites: dict[str, str] = local_key(
+        {},
+        "each site's name with its PeerId, for messages, view and report; a name admits nobody",
+        "a peer without a name is shown by the end of its PeerId",
+        Bounds(most=4096),
+        normalize=_without_blanks,
+    )
+    site: str = local_key(
+        "",
+        "which of `swarm.sites` this peer is; it then starts with that site's key only",
+        "any key is accepted",
+        normalize=normalize_name,
+    )
+    newcomer: bool = local_key(
+        False,
+        "this site lacks the model that the run starts from: it downloads that from the others, "
+        "and never begins the swarm",
+        "any peer may begin; `p2pfl-torrent next` sets it for a site that it adds",
     )
 
 
@@ -398,7 +440,7 @@ class TopologySection:
         "for `custom`: PeerIds of members 1, 2, ...; empty: whoever joins",
         "works without knowing the PeerIds",
         Bounds(most=MAX_MEMBERS),
-        normalize=_without_blanks,
+        normalize=_entries,
     )
     timeout: float = local_key(
         30.0,
@@ -695,21 +737,21 @@ class NetworkSection:
         "multiaddrs to listen on",
         "this machine only; /ip4/0.0.0.0/tcp/4001 accepts other machines, too; [] nobody",
         Bounds(most=16),
-        normalize=_without_blanks,
+        normalize=_entries,
     )
     bootstrap: list[str] = local_key(
         [],
         "addresses of peers that know the swarm; empty: this peer begins it",
         "works for the first peer; others need a member's address, or several",
         Bounds(most=MAX_BOOTSTRAP),
-        normalize=_without_blanks,
+        normalize=_entries,
     )
     announce: list[str] = local_key(
         [],
         "addresses that others should use instead, such as a router's",
         "a bootstrap node finds out how this peer can be reached",
         Bounds(most=16),
-        normalize=_without_blanks,
+        normalize=_entries,
     )
     lan: bool = local_key(
         False,
@@ -731,7 +773,7 @@ class NetworkSection:
         "addresses of libp2p relays through which others reach this peer if it cannot be dialled",
         "the nodes in `bootstrap` relay",
         Bounds(most=16),
-        normalize=_without_blanks,
+        normalize=_entries,
     )
     uplink: float = local_key(
         0.0,
@@ -757,14 +799,14 @@ class SecuritySection:
         "included",
         "`p2pfl-torrent id` prints a PeerId",
         Bounds(most=4096),
-        normalize=_without_blanks,
+        normalize=_entries,
     )
     authorities: list[str] = shared_key(
         [],
         "for `invitation`: PeerIds of the keys that invite and revoke",
         "`p2pfl-torrent id` creates a key and prints its PeerId",
         Bounds(most=MAX_AUTHORITIES),
-        normalize=_without_blanks,
+        normalize=_entries,
     )
     invitation: str = local_key(
         "",
@@ -822,6 +864,13 @@ class StorageSection:
         "",
         "directory for the peer's key, updates and weights; empty: a temporary one",
         "set one to continue after a crash",
+        normalize=absolute_path,
+    )
+    previous_dir: str = local_key(
+        "",
+        "state directory of this site's previous run, whose last model, key and privacy account "
+        "this run starts with; it is not changed",
+        "a run starts from the program's weights; `p2pfl-torrent next` sets it",
         normalize=absolute_path,
     )
     run_dir: str = local_key(

@@ -11,7 +11,7 @@ from typing import Any, get_args
 import yaml
 
 from p2pfl_torrent.config.config_schema import GENESIS, iterate_keys
-from p2pfl_torrent.config.open_keys import AUTO, MODE, is_auto, with_settings
+from p2pfl_torrent.config.open_keys import AUTO, MODE, Settings, is_auto, with_settings
 from p2pfl_torrent.config.peer_config import PeerConfig
 
 WIDTH = 100
@@ -31,15 +31,33 @@ def annotated_yaml(config: PeerConfig, keys: Collection[str], commented: Collect
         keys: keys to write even if they have their default, such as ``swarm.name``.
         commented: keys to write as comments, if they are not written anyway.
     """
-    lines = [HEADER]
-    opened: list[str] = []
+    shown = {path: attrgetter(path)(config) for path in commented}
+    return yaml_with_comments(HEADER, written_keys(config, keys), shown)
+
+
+def written_keys(config: PeerConfig, keys: Collection[str]) -> dict[str, Any]:
+    """Return the values of ``keys`` and all that differ from the default, except chosen ones."""
     default = PeerConfig()
     as_written = with_settings(config, {MODE: AUTO}) if is_auto(config) else config
     filled = dict(config._origin.filled).keys() - {MODE}
+    values = {path: attrgetter(path)(as_written) for path, _, _ in iterate_keys(PeerConfig)}
+    return {
+        path: value
+        for path, value in values.items()
+        if path not in filled and (path in keys or value != attrgetter(path)(default))
+    }
+
+
+def yaml_with_comments(header: str, written: Settings, commented: Settings) -> str:
+    """Write values by their dotted keys as YAML, each below a comment with its meaning.
+
+    Args:
+        commented: values to write as comments, unless ``written`` has their key.
+    """
+    lines = [header]
+    opened: list[str] = []
     for path, item, hint in iterate_keys(PeerConfig):
-        value = attrgetter(path)(as_written)
-        is_written = path not in filled and (path in keys or value != attrgetter(path)(default))
-        if not is_written and path not in commented:
+        if path not in written and path not in commented:
             continue
         *groups, name = path.split(".")
         lines += _headings(opened, groups)
@@ -55,7 +73,13 @@ def annotated_yaml(config: PeerConfig, keys: Collection[str], commented: Collect
             initial_indent=f"{margin}# ",
             subsequent_indent=f"{margin}#   ",  # deeper, so that it does not look like a key
         )
-        lines.append(f"{margin}{'' if is_written else '# '}{name}: {_yaml_value(value)}")
+        if path not in written:
+            lines.append(f"{margin}# {name}: {_yaml_value(commented[path])}")
+        elif len(line := f"{margin}{name}: {_yaml_value(written[path])}") <= WIDTH:
+            lines.append(line)
+        else:  # an entry on each line
+            block = yaml.safe_dump({name: written[path]}, sort_keys=False, allow_unicode=True)
+            lines += textwrap.indent(block.replace("\n- ", "\n  - "), margin).splitlines()
     return "\n".join(lines) + "\n"
 
 
@@ -71,7 +95,7 @@ def _headings(opened: list[str], groups: list[str]) -> Iterator[str]:
 
 
 def _yaml_value(value: Any) -> str:
-    text = yaml.safe_dump(value, default_flow_style=True, width=1 << 20)
+    text = yaml.safe_dump(value, default_flow_style=True, width=1 << 20, allow_unicode=True)
     return text.removesuffix("\n").removesuffix("\n...")
 
 

@@ -33,10 +33,13 @@ class Origin:
     Attributes:
         given: the keys that the user has written.
         filled: the keys that were filled in, with their values.
+        state_beside_file: where a relative ``storage.state_dir`` would be if it counted from the
+            file that names it; empty if that is the same directory.
     """
 
     given: frozenset[str] = frozenset()
     filled: tuple[tuple[str, Any], ...] = ()
+    state_beside_file: str = ""
 
 
 def given_in(data: Mapping[str, Any]) -> Origin:

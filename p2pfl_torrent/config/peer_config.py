@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from importlib.util import find_spec
 from operator import attrgetter
@@ -48,6 +48,7 @@ from p2pfl_torrent.config.privacy_settings import (
     privacy_warnings,
     secure_sum_terms,
 )
+from p2pfl_torrent.config.site_settings import check_sites, missing_members
 from p2pfl_torrent.config.stages import check_stages, unread_keys
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
@@ -111,23 +112,15 @@ class PeerConfig:
         Raises:
             ConfigError: a file cannot be read or is not valid; the text names the file and key.
         """
-        files = [Path(each).expanduser() for each in (path, *others)]
-        hint = "give the path of a YAML file, or let `p2pfl-torrent init` write one."
-        merged: dict[str, Any] = {}
-        for file in files:
-            data = read_yaml(file, hint)
-            try:
-                merged = merge_keys(cls, merged, _convert(cls, data)[0])
-            except ConfigError as error:
-                raise ConfigError(f"{file}: {error}") from error
-        try:
-            return cls.from_mapping(merged)
-        except ConfigError as error:
-            raise ConfigError(f"{' with '.join(map(str, files))}: {error}") from error
+        return combine_sources(path, *others)
 
     @classmethod
     def from_mapping(cls, data: object) -> PeerConfig:
-        """Build it from nested dictionaries; raises ConfigError, which names the wrong key."""
+        """Build it from dictionaries, with nested keys or dotted ones such as ``federate.mode``.
+
+        Raises:
+            ConfigError: the text names the wrong key.
+        """
         if overrides := os.environ.get(OVERRIDES_VARIABLE):
             replacing = check_keys(cls, read_yaml(Path(overrides)))
             data = merge_keys(cls, check_keys(cls, data), replacing)
@@ -142,17 +135,7 @@ class PeerConfig:
         Raises:
             ConfigError: as ``from_mapping``.
         """
-        data = as_given(self, self.to_mapping())
-        for name, value in values.items():
-            *groups, inner = name.split("__")
-            mapping = data
-            for group in groups:
-                found = mapping.setdefault(group, {})
-                if not isinstance(found, dict):
-                    raise ConfigError(f"{name.replace('__', '.')} is not a key.")
-                mapping = found
-            mapping[inner] = value
-        return self.from_mapping(data)
+        return combine_sources(self, dotted(values))
 
     def checked(self) -> PeerConfig:
         """Return a validated copy, with each value converted to the type of its key.
@@ -162,9 +145,7 @@ class PeerConfig:
         Raises:
             ConfigError: as ``from_mapping``.
         """
-        data = asdict(self)
-        del data["_origin"]
-        return self.from_mapping(as_given(self, data))
+        return combine_sources(self)
 
     def to_mapping(self) -> dict[str, Any]:
         """Return nested dictionaries, which ``from_mapping`` reads.
@@ -196,6 +177,7 @@ class PeerConfig:
             elif not bounds.contains(value):
                 raise ConfigError(f"{path} is {quoted(value)}: it must be {bounds}.")
         check_addresses(self)
+        check_sites(self)
         self._check_admission()
         check_importance_method(self.chunk.importance_method)
         federate = self.federate
@@ -222,6 +204,8 @@ class PeerConfig:
             )
         self._check_num_updates(aggregator)
         check_privacy(self)
+        if federate.secure_sums and (problem := missing_members(self)):
+            raise ConfigError(problem)
         check_metrics(self)
         return self
 
@@ -487,6 +471,67 @@ class PeerConfig:
         return self.swarm.run_id or secrets.token_hex(16)
 
 
+ConfigSource = PeerConfig | str | os.PathLike[str] | Mapping[str, Any]
+"""A configuration, the path of a YAML file, or a dictionary with nested or dotted keys."""
+
+
+def dotted(values: Mapping[str, object]) -> dict[str, object]:
+    """Return keyword arguments such as ``federate__mode`` by the dotted names of their keys."""
+    return {name.replace("__", "."): value for name, value in values.items()}
+
+
+def combine_sources(*sources: ConfigSource) -> PeerConfig:
+    """Return the configuration in which each key of a later source replaces an earlier one.
+
+    Raises:
+        ConfigError: the text names the wrong key, and its file if there is one.
+    """
+    merged: dict[str, Any] = {}
+    files, beside = [], ""
+    for source in sources:
+        if isinstance(source, PeerConfig):
+            data = asdict(source)
+            del data["_origin"]
+            keys = check_keys(PeerConfig, as_given(source, data))
+            state = source._origin.state_beside_file
+        elif isinstance(source, Mapping):
+            keys, state = check_keys(PeerConfig, source), ""
+        elif isinstance(source, (str, os.PathLike)):
+            files.append(Path(source).expanduser())
+            keys, state = _read_file(files[-1])
+        else:
+            raise ConfigError(
+                f"The configuration is {quoted(source)}: give a PeerConfig, the path of a YAML "
+                "file, or a dictionary."
+            )
+        merged = merge_keys(PeerConfig, merged, keys)
+        beside = state if "state_dir" in keys.get("storage", {}) else beside
+    try:
+        config = PeerConfig.from_mapping(merged)
+    except ConfigError as error:
+        if not files:
+            raise
+        raise ConfigError(f"{' with '.join(map(str, files))}: {error}") from error
+    if config.storage.state_dir != merged.get("storage", {}).get("state_dir"):
+        return config  # OVERRIDES_VARIABLE has replaced it
+    return replace(config, _origin=replace(config._origin, state_beside_file=beside))
+
+
+def _read_file(file: Path) -> tuple[dict[str, Any], str]:
+    """Return the keys in a file, and its ``Origin.state_beside_file``."""
+    data = read_yaml(file, "give the path of a YAML file, or let `p2pfl-torrent init` write one.")
+    try:
+        keys, config = _convert(PeerConfig, data)
+    except ConfigError as error:
+        raise ConfigError(f"{file}: {error}") from error
+    if not (state := config.storage.state_dir):
+        return keys, ""
+    written = data.get("storage.state_dir") or data["storage"]["state_dir"]
+    is_relative = state == os.path.join(os.getcwd(), written)
+    beside = os.path.abspath(file.parent / written)
+    return keys, beside if is_relative and beside != os.path.abspath(state) else ""
+
+
 def _convert(kind: type[PeerConfig], data: object) -> tuple[dict[str, Any], PeerConfig]:
     """Check the keys and types; return the data and the configuration, which is not validated."""
     plain = check_keys(kind, data)
@@ -501,6 +546,8 @@ def config_warnings(config: PeerConfig) -> Iterator[str]:
     yield from unread_keys(config, make_aggregator(config.federate.aggregator))
     yield from learning_warnings(config)
     yield from privacy_warnings(config)
+    if problem := missing_members(config):  # round 1 still begins after federate.join_timeout
+        yield problem
 
 
 def learning_warnings(config: PeerConfig) -> Iterator[str]:

@@ -6,16 +6,22 @@ import hashlib
 import re
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import shorten
 from p2pfl_torrent.core.genesis import EVEN_CUT, Terms, difference
+from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, ModelSpec, TensorSpec
 
 MAX_OUTLINE = 4096
 """Most bytes for the list of tensors in a genesis: about 100 tensors, which is enough to find the
 first difference between two models. A large model's full list would not fit."""
+
+OTHER_VERSION = "the swarm there was started by another version of p2pfl-torrent"
+_LABELS = {*CODECS, "delta", "zstd"}  # other parts of a label tell versions apart
+_CHOSEN_CODECS = {"progressive", "none"}  # by ``federate.mode: auto``
 
 _KEYS = {
     "name": "swarm.name",
@@ -32,9 +38,9 @@ _KEYS = {
     "topology.graph": "the hash of topology.custom_graph and topology.members",
     "admission.policy": "security.admission",
     "admission.authorities": "security.authorities",
-    "privacy.noise_shares": "the number of members that share the noise",
-    "secure_sums.needed": "the size of a sum (federate.secure_sums, secure_absent)",
-    "secure_sums.members": "the hash of security.allow",
+    "privacy.noise_shares": "the number of members that share the noise (privacy.conspirators)",
+    "secure_sums.needed": "the size of a sum (federate.secure_absent)",
+    "topology.groups": "the number of groups (topology.group_size)",
     "secure_sums.range": "federate.secure_range",
     "rounds.total": "federate.total_round_num",
     "rounds.exchange_timeout": "bittorrent.timeout",
@@ -106,31 +112,30 @@ def tensor_order_in_swarm(spec: ModelSpec, term: str) -> list[str] | None:
 def explain_differences(ours: Terms, theirs: Terms) -> str:
     """List every difference by its key: ``federate.total_round_num is 8 here and 10 there``.
 
-    Of a layout only the hash is known. Its possible causes are listed if model and
-    ``chunk.architecture`` are the same, as a difference in these explains it.
+    Terms that only follow from another difference are left out. Of a layout only the hash is known.
+    Its possible causes are listed if model and ``chunk.architecture`` are the same, as a difference
+    in these explains it.
     """
+    found = _switched_features(ours, theirs)
+    theirs = _without_consequences(ours, theirs)
     is_even = EVEN_CUT in (ours.architecture, theirs.architecture)  # no key chooses that
-    admission = msgspec.structs.replace(theirs.admission, allowed=ours.admission.allowed)
-    alike = msgspec.structs.replace(
+    alike = replace(
         theirs,
         model=ours.model,
         layout=ours.layout,
         architecture=ours.architecture if is_even else theirs.architecture,
         compared=ours.compared,
-        admission=admission,
+        admission=replace(theirs.admission, allowed=ours.admission.allowed),
         compression=_as_configured(theirs.compression),
     )
     configured = _as_configured(ours.compression)
-    text = difference(msgspec.structs.replace(ours, compression=configured), alike)
+    text = difference(replace(ours, compression=configured), alike)
     for path, key in _KEYS.items():
         text = re.sub(rf"(^|; ){re.escape(path)} is ", rf"\g<1>{key} is ", text)
-    found = (
-        [re.sub(r"(^|; )(?:rounds|aggregation|metrics)\.", r"\g<1>federate.", text)] if text else []
-    )
-    if ours.admission.allowed != theirs.admission.allowed:
-        found.append("security.allow differs")
+    text = re.sub(r"(^|; )(?:rounds|aggregation|metrics)\.", r"\g<1>federate.", text)
+    found += [text] if text else []
     if ours.compression != theirs.compression and configured == alike.compression:
-        found.append("the swarm there was started by another version of p2pfl-torrent")
+        found.append(OTHER_VERSION)
     found += _frozen_differences(dict(ours.compared), dict(theirs.compared))
     if ours.model != theirs.model:
         found.append(_model_difference(ours.model, theirs.model))
@@ -139,6 +144,141 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     elif is_even and ours != theirs and not found:
         found.append(_layout_difference(EVEN_CUT))
     return "; ".join(found)
+
+
+def _switched_features(ours: Terms, theirs: Terms) -> list[str]:
+    """Describe the features that only one side has, and lists of members that differ."""
+    found = []
+    for key, here, there in (
+        ("federate.secure_sums", ours.secure_sums, theirs.secure_sums),
+        ("privacy.clip_norm", ours.privacy, theirs.privacy),
+        ("federate.shared_metrics", ours.metrics, theirs.metrics),
+    ):
+        if (here is None) != (there is None):
+            states = ("off", "on") if here is None else ("on", "off")
+            found.append(f"{key} is {states[0]} here and {states[1]} there")
+    if _have_other_lists(ours, theirs):
+        found.append("security.allow differs")
+    return found
+
+
+def _have_other_lists(ours: Terms, theirs: Terms) -> bool:
+    here, there = (
+        terms.admission.allowed or (terms.secure_sums.members if terms.secure_sums else "")
+        for terms in (ours, theirs)
+    )
+    return bool(here and there) and here != there
+
+
+def _without_consequences(ours: Terms, theirs: Terms) -> Terms:
+    """Return their terms with our values for ``_switched_features``, and for what nobody wrote."""
+    same: set[str] = set()
+    if (ours.secure_sums is None) != (theirs.secure_sums is None):
+        same |= {"secure_sums", "privacy.noise_shares", "start_weights"}
+    if (ours.privacy is None) != (theirs.privacy is None):
+        same |= {"privacy", "secure_sums.range"}
+    if (ours.metrics is None) != (theirs.metrics is None):
+        same |= {"metrics", "model", "layout"}
+    elif ours.metrics and theirs.metrics and ours.metrics != theirs.metrics:
+        same |= {"model", "layout"}  # the metrics travel as tensors
+    if _have_other_lists(ours, theirs):
+        same |= {"secure_sums.needed", "secure_sums.members", "privacy.noise_shares"}
+    if ours.admission.policy != theirs.admission.policy:
+        same |= {"admission.authorities", "secure_sums.members"}
+    if ours.secure_sums != theirs.secure_sums:
+        same |= {"privacy.noise_shares"}
+        if any(
+            t.secure_sums and t.secure_sums.needed == t.rounds.min_members for t in (ours, theirs)
+        ):
+            same |= {"rounds.min_members"}
+    if ours.privacy != theirs.privacy and (ours.privacy or theirs.privacy):
+        same |= {"secure_sums.range"}
+    if ours.aggregator != theirs.aggregator:
+        same |= {"aggregation"}
+    has_other_mode = ours.mode != theirs.mode
+    if has_other_mode:
+        same |= {"collect_share", "fragment_share", "rounds.max_staleness", "rounds.fill", "layout"}
+        if "reduce" in (ours.mode, theirs.mode):
+            same |= {"topology", "architecture", "compared"}
+    has_other_stages = any(
+        getattr(ours, name) != getattr(theirs, name)
+        for name in ("secure_sums", "aggregator", "clip_norm")
+    )
+    if {_as_configured(ours.compression), _as_configured(theirs.compression)} == _CHOSEN_CODECS:
+        same |= {"compression"} if has_other_mode or has_other_stages else set()
+    if ours.compression != theirs.compression or has_other_stages:
+        same |= {"layout"}
+        if _have_same_tensors(ours.model, theirs.model):
+            same |= {"model"}  # some stages add the names of the buffers
+    if ours.rounds.client_num != theirs.rounds.client_num or ours.topology != theirs.topology:
+        same |= {"topology.groups", "topology.sections"} if ours.rounds != theirs.rounds else set()
+        same |= {"layout"} if ours.mode == "reduce" else set()  # which is cut for the members
+    for path in sorted(same):
+        outer, _, inner = path.partition(".")
+        here, there = getattr(ours, outer), getattr(theirs, outer)
+        if not inner:
+            theirs = replace(theirs, **{outer: here})
+        elif here is not None and there is not None:
+            theirs = replace(theirs, **{outer: replace(there, **{inner: getattr(here, inner)})})
+    return theirs
+
+
+def _have_same_tensors(ours: str, theirs: str) -> bool:
+    a, b = _decode_outline(ours), _decode_outline(theirs)
+    return a is not None and b is not None and a.fingerprint == b.fingerprint
+
+
+def protects_more(ours: Terms, theirs: Terms) -> bool:
+    """Whether a site would give up some protection of its data by taking the other terms."""
+    return any(a > b for a, b in zip(_protection(ours), _protection(theirs), strict=True))
+
+
+def _protection(terms: Terms) -> tuple[float, ...]:
+    sums, privacy = terms.secure_sums, terms.privacy
+    is_protected = sums is not None or privacy is not None
+    return (
+        terms.admission.policy != "open",
+        sums.needed if sums else 0,
+        privacy is not None,
+        privacy.noise_multiplier if privacy else 0,
+        is_protected and terms.start_weights == "same",
+    )
+
+
+def compare_versions(ours: Terms, theirs: Terms) -> int:
+    """Return 1 if our terms are of a later version of the package, -1 if theirs are, else 0.
+
+    Versions differ in terms that no key sets: the details of a codec's label, and the cut.
+    """
+    here, there = ours.compression, theirs.compression
+    if here != there and _as_configured(here) == _as_configured(there):
+        return 1 if (len(here), here) > (len(there), there) else -1
+    has_same_route = ours.mode == theirs.mode and ours.topology.type == theirs.topology.type
+    return has_same_route * ((ours.architecture == EVEN_CUT) - (theirs.architecture == EVEN_CUT))
+
+
+def advise(ours: Terms, theirs: Terms, other: str) -> str:
+    """Say what a peer that a swarm has refused should do; never to give up protection.
+
+    Args:
+        other: names the peer that has the other terms.
+    """
+    if protects_more(ours, theirs):
+        return (
+            f"Keep this site's settings, which protect more: ask {other} to start again with the "
+            "swarm's current file, and then start this site again."
+        )
+    if protects_more(theirs, ours):
+        return "Get the swarm's current file, and start this site again."
+    if (order := compare_versions(ours, theirs)) != 0:
+        who = "this site" if order < 0 else f"{other}, and begin a new run"
+        return f"Upgrade p2pfl-torrent at {who}."
+    if (ours.mode, theirs.mode) == ("swarm", "reduce"):
+        return "Set federate.mode: auto here, which follows the swarm."
+    return (
+        "Use the same configuration and model as its members, or another swarm.name for a swarm of "
+        "your own."
+    )
 
 
 def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[str]:
@@ -162,8 +302,9 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
 
 
 def _as_configured(compression: str) -> str:
-    """Return the value of ``chunk.compression``; the terms add a number, as in ``int8:1024``."""
-    return re.sub(r"\bint8:\d+", "int8", compression)
+    """Return a codec's label without what no key sets, such as the number in ``int8:1024``."""
+    parts = [part for part in compression.split("+") if part.partition(":")[0] in _LABELS]
+    return re.sub(r"\bint8:\d+", "int8", "+".join(parts) or compression)
 
 
 def _layout_difference(architecture: str) -> str:

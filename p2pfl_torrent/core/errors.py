@@ -45,11 +45,13 @@ class GenesisMismatchError(P2PFLError):
 
     Attributes:
         theirs: the other peer's settings (``core.genesis.Terms``).
+        where: the other peer's address.
     """
 
-    def __init__(self, message: str, theirs: object = None) -> None:
+    def __init__(self, message: str, theirs: object = None, where: str = "") -> None:
         super().__init__(message)
         self.theirs = theirs
+        self.where = where
 
 
 class ModelMismatchError(P2PFLError):
@@ -80,3 +82,7 @@ class RemoteProtocolError(P2PFLError):
 
 class JoinError(P2PFLError):
     """The swarm could not be joined; the text says why and what to do."""
+
+
+class PeerStoppedError(P2PFLError):
+    """The peer's network has stopped. The message says why."""

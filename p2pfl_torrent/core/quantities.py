@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.user_input import match_word
@@ -21,11 +21,13 @@ class QuantityKind:
         name: with its article, as in "a rate".
         units: the factor of each unit. A number without a unit has factor 1.
         example: a valid value, for error messages.
+        words: the units that are written out, in the singular.
     """
 
     name: str
     units: Mapping[str, float]
     example: str
+    words: Mapping[str, str] = field(default_factory=dict)
 
 
 RATE = QuantityKind(
@@ -44,6 +46,7 @@ SIZE = QuantityKind(
         "KiB": 2.0**10, "MiB": 2.0**20, "GiB": 2.0**30, "TiB": 2.0**40,
     },
     "2 GB",
+    {"byte": "B", "kilobyte": "kB", "megabyte": "MB", "gigabyte": "GB", "terabyte": "TB"},
 )  # fmt: skip
 MEGABITS = QuantityKind(
     "a rate", {unit: factor / 1e6 for unit, factor in RATE.units.items()}, "50 Mbit"
@@ -53,8 +56,12 @@ TIME = QuantityKind(
     "a time",
     {"us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0},
     "20 ms",
-)
-SHARE = QuantityKind("a share", {"%": 0.01}, "2 %")
+    {
+        "millisecond": "ms", "sec": "s", "second": "s", "min": "min", "minute": "min", "hr": "h",
+        "hour": "h", "day": "d",
+    },
+)  # fmt: skip
+SHARE = QuantityKind("a share", {"%": 0.01}, "2 %", {"percent": "%"})
 NUMBER = QuantityKind("a number", {}, "0.5")
 
 
@@ -68,7 +75,8 @@ def parse_quantity(value: object, kind: QuantityKind) -> float:
         if math.isfinite(value):
             return float(value)
     elif isinstance(value, str) and (found := _FORM.fullmatch(value)) is not None:
-        factor = kind.units.get(match_word(found[2], kind.units)) if found[2] else 1.0
+        unit = kind.words.get(found[2].lower().removesuffix("s"), found[2])
+        factor = kind.units.get(match_word(unit, kind.units)) if unit else 1.0
         if factor is not None:
             return float(found[1]) * factor
         known = ", ".join(unit for unit in kind.units if "/" not in unit) or "none"

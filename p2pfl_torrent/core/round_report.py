@@ -126,6 +126,7 @@ class RoundReport:
             otherwise.
         loss_before, accuracy_before, loss_after, accuracy_after: results of ``evaluate``, if given,
             before and after merging.
+        scores_before, scores_after: all results of ``evaluate`` by name, those two included.
         metrics: the values that the caller passed to ``exchange``.
         expected: number of members whose updates the round should have had: all that have not left,
             and at least ``federate.client_num`` less the revoked ones. 0 if it is unknown: in a
@@ -187,6 +188,8 @@ class RoundReport:
     group: int | None = None
     shared_metrics: Mapping[str, float] = field(default_factory=dict)
     best_round: int | None = None
+    scores_before: Mapping[str, float] = field(default_factory=dict)
+    scores_after: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def counted(self) -> tuple[PeerId, ...]:

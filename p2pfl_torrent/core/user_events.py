@@ -26,6 +26,7 @@ class Joined:
         mode: the swarm's ``federate.mode``; empty in logs of older versions.
         settings: this peer's settings for training and exchange that differ from the defaults.
         choice: a sentence that says what ``federate.mode: auto`` has chosen; empty without it.
+        names: the sites' names from ``swarm.sites``, by PeerId.
     """
 
     swarm: str
@@ -35,6 +36,7 @@ class Joined:
     mode: str = ""
     settings: Mapping[str, str] = field(default_factory=dict, hash=False)
     choice: str = ""
+    names: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,12 +48,29 @@ class WaitingForMembers:
         wanted: members for which it waits.
         in_seconds: until it stops waiting for more.
         advice: what to do if the others may have finished the run without this peer; else empty.
+        missing: the peers in ``swarm.sites`` or ``security.allow`` that are not here.
+        refused: the peers that have tried to join and were refused, as ``JoinRefused`` reported.
     """
 
     members: int
     wanted: int
     in_seconds: float
     advice: str = ""
+    missing: tuple[PeerId, ...] = ()
+    refused: tuple[PeerId, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class JoinRefused:
+    """Another peer has tried to join through this one, and could not.
+
+    Attributes:
+        peer: the other peer.
+        reason: why, and who must do what; "here" is this peer.
+    """
+
+    peer: PeerId
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -376,6 +395,7 @@ class Left:
 PeerEvent = (
     Joined
     | WaitingForMembers
+    | JoinRefused
     | MemberChanged
     | EdgeChanged
     | PeerDiscovered

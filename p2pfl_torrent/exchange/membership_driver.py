@@ -100,6 +100,7 @@ class MembershipDriver:
 
     Attributes:
         machine: the membership machine. Read it freely, but change it only through this driver.
+        on_join: called with each request to join, and its sender. Must return quickly.
     """
 
     def __init__(
@@ -117,6 +118,7 @@ class MembershipDriver:
         clock: Callable[[], float] = trio.current_time,
     ) -> None:
         self.machine = machine
+        self.on_join: Callable[[Join, PeerId], None] = lambda join, sender: None
         self._genesis = genesis
         self._terms = terms or genesis.terms
         self._network = network
@@ -216,6 +218,7 @@ class MembershipDriver:
         """
         self.mark_seen(sender)
         if isinstance(request, Join):
+            self.on_join(request, sender)
             return self._answer_join(request, sender)
         if request.swarm != self._genesis.swarm_id:
             return Refused("this peer is in another swarm")

@@ -26,7 +26,7 @@ class PeerHistory:
         peer: its PeerId; empty until it has joined.
         round: the last round that it began.
         reports: its last report of each round, the latest report last.
-        mode, settings: as in ``Joined``.
+        mode, settings, choice, names: as in ``Joined``.
     """
 
     label: str
@@ -35,6 +35,8 @@ class PeerHistory:
     reports: dict[int, RoundReport] = field(default_factory=dict)
     mode: str = ""
     settings: Mapping[str, str] = field(default_factory=dict)
+    choice: str = ""
+    names: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def last_report(self) -> RoundReport | None:
@@ -45,6 +47,7 @@ class PeerHistory:
         """Process an event."""
         if isinstance(event, Joined):
             self.peer, self.mode, self.settings = event.peer, event.mode, event.settings
+            self.choice, self.names = event.choice, event.names
         elif isinstance(event, RoundStarted):
             self.round = event.round
         elif isinstance(event, RoundFinished):
@@ -246,8 +249,9 @@ class RunHistory(Generic[P]):
         return found if has_layers else {}
 
     def name_of(self, peer: str) -> str:
-        """Return the label of a PeerId, or its last characters if the run has no such peer."""
-        return self.label_of(peer) or short_id(peer)
+        """Return the label of a PeerId, else its site's name, else its last characters."""
+        names = (each.names[peer] for each in self.peers.values() if peer in each.names)
+        return self.label_of(peer) or next(names, None) or short_id(peer)
 
     def label_of(self, peer: str) -> str | None:
         """Return the label of a PeerId; None if the run has no such peer."""

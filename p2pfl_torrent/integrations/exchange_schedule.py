@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import atexit
 import math
+import os
 from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import dataclass
 from typing import Any
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.rank_group import count_ranks
@@ -62,11 +63,13 @@ class ExchangeSchedule:
 
     def __init__(
         self,
-        peer: Peer | DistributedPeer | PeerConfig,
+        peer: Peer | DistributedPeer | ConfigSource,
         steps_per_round: int | None,
         num_samples: int | None,
         options: Mapping[str, Any] | None = None,
     ) -> None:
+        if isinstance(peer, (str, os.PathLike, Mapping)):
+            peer = combine_sources(peer)
         self._joins = isinstance(peer, PeerConfig)
         if not self._joins and not isinstance(peer, (Peer, DistributedPeer)):
             raise ConfigError(f"The callback got {quoted(peer)}: give it a PeerConfig or a Peer.")

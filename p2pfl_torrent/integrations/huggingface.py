@@ -8,7 +8,7 @@ from typing import Any
 
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import ConfigSource
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
@@ -42,7 +42,7 @@ class HuggingFaceCallback(TrainerCallback):
 
     def __init__(
         self,
-        peer: PeerConfig | Peer | DistributedPeer,
+        peer: ConfigSource | Peer | DistributedPeer,
         *,
         steps_per_round: int | None = None,
         num_samples: int | None = None,

@@ -9,7 +9,7 @@ from typing import Any
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DeepSpeedStrategy
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import ConfigSource
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.peer import DistributedPeer, Peer
@@ -33,7 +33,7 @@ class LightningCallback(Callback):
 
     def __init__(
         self,
-        peer: PeerConfig | Peer | DistributedPeer,
+        peer: ConfigSource | Peer | DistributedPeer,
         *,
         steps_per_round: int | None = None,
         num_samples: int | None = None,

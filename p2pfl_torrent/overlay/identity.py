@@ -72,8 +72,8 @@ class Identity:
         return cls(secrets.token_bytes(SEED_BYTES) if seed is None else seed)
 
     @classmethod
-    def load_or_create(cls, path: str | os.PathLike[str]) -> Identity:
-        """Load the identity from ``path``, or create the file if there is none.
+    def load_or_create(cls, path: str | os.PathLike[str], new: Identity | None = None) -> Identity:
+        """Load the identity from ``path``, or create the file, with ``new`` if that is given.
 
         Raises:
             IdentityError: the file is damaged, readable by other users, or cannot be created; or it
@@ -83,7 +83,7 @@ class Identity:
         try:
             if not file.exists():
                 _check_key_is_not_lost(file)
-                _create(file, secrets.token_bytes(SEED_BYTES))
+                _create(file, (new or cls.ephemeral()).seed)
             return cls(_read_seed(file))
         except OSError as error:
             reason = error.strerror or str(error)

@@ -10,8 +10,17 @@ if TYPE_CHECKING:
     from p2pfl_torrent.peer.async_peer import AsyncPeer
     from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
     from p2pfl_torrent.peer.distributed_peer import DistributedPeer
+    from p2pfl_torrent.peer.entry_point import join
 
-__all__ = ["AsyncPeer", "DistributedPeer", "GradientStats", "Peer", "PeerStoppedError", "Scaffold"]
+__all__ = [
+    "AsyncPeer",
+    "DistributedPeer",
+    "GradientStats",
+    "Peer",
+    "PeerStoppedError",
+    "Scaffold",
+    "join",
+]
 
 
 def __getattr__(name: str) -> Any:
@@ -28,6 +37,8 @@ def __getattr__(name: str) -> Any:
         from p2pfl_torrent.peer import async_peer as module
     elif name == "DistributedPeer":
         from p2pfl_torrent.peer import distributed_peer as module
+    elif name == "join":
+        from p2pfl_torrent.peer import entry_point as module
     else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(module, name)

@@ -7,7 +7,7 @@ streams are opened.
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
@@ -40,6 +40,7 @@ from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.adapters import STREAM_TIMEOUT, StreamAdapter
+from p2pfl_torrent.peer.joining.refusals import other_swarm_reason
 from p2pfl_torrent.protocols.admission_protocol import (
     MAX_REASON,
     PROTOCOL_ID,
@@ -80,6 +81,9 @@ class AdmissionController:
         state_dir: where revocations are stored, so that they survive a restart.
         relay_nodes: those of the configuration. They may stay connected without being admitted.
 
+    Attributes:
+        on_refusal: called with each peer that is not admitted, and the reason.
+
     Raises:
         CredentialError: this peer itself is not admitted.
         ConfigError: its invitation cannot be read.
@@ -95,6 +99,7 @@ class AdmissionController:
     ) -> None:
         terms = config.admission_terms()
         self.machine = Admission(terms, config.swarm.name, verify, time.time())
+        self.on_refusal: Callable[[PeerId, str], None] = lambda peer, reason: None
         self._local = local
         self._bootstrap_nodes = frozenset(bootstrap_nodes)
         self._relay_nodes = frozenset(relay_nodes)
@@ -111,7 +116,8 @@ class AdmissionController:
         if not config.storage.state_dir:
             raise ConfigError(
                 "storage.state_dir is empty, so this peer gets a new PeerId at each start, which "
-                "nobody can invite: set it to a directory that keeps the peer's key."
+                "nobody can invite: give the site's own file after the swarm's, or set it to a "
+                "directory that keeps the peer's key."
             )
         if self._path.exists():
             try:
@@ -193,18 +199,28 @@ class AdmissionController:
     def answer(self, request: AdmissionRequest, peer: PeerId) -> AdmissionResponse:
         """Answer an admission request."""
         if request.swarm != self.machine.swarm:
-            return NotAdmitted(f"This peer is not in the swarm {request.swarm!r}.", b"")
+            ours = self.machine.swarm
+            self.on_refusal(peer, other_swarm_reason(ours, request.swarm))
+            reason = f"This peer is not in the swarm {request.swarm!r}."
+            if peer in (*self._config.swarm.sites.values(), *self._config.security.allow):
+                reason = (  # strangers do not get the name
+                    f"It runs the swarm {ours!r}, not {request.swarm!r}: both sites need the file "
+                    "of the same run."
+                )
+            return NotAdmitted(reason, b"")
         if isinstance(request, Present):
             try:
                 self.machine.present_credential(peer, request.credential)
             except CredentialError as error:
                 if not self.is_allowed(peer):  # else an earlier credential still admits it
+                    self.on_refusal(peer, str(error))
                     return NotAdmitted(str(error)[:MAX_REASON], b"")
         self._wake.set()
         if isinstance(request, Revoked):
             return exchange_revocations(self.machine, request, peer)
         refusal = self.machine.refusal_reason(peer)
         if refusal is not None:
+            self.on_refusal(peer, refusal)
             return NotAdmitted(refusal[:MAX_REASON], self.machine.revocation_of(peer))
         return Admitted(self.machine.credential(self._local), self.machine.digest())
 

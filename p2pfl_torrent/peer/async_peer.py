@@ -10,14 +10,14 @@ from typing import Any
 
 import trio
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import ConfigSource, SiteNames
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
-from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
+from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
@@ -51,7 +51,7 @@ class AsyncPeer:
 
     def __init__(
         self,
-        config: PeerConfig,
+        config: ConfigSource,
         model: Module,
         *,
         evaluate: Evaluate | None = None,
@@ -62,8 +62,8 @@ class AsyncPeer:
         on_address: Callable[[str], object] | None = None,
         show_progress: bool = False,
     ) -> None:
-        config = config.checked()
-        feed = EventFeed()
+        config = read_config(config, show_progress=show_progress)
+        feed = EventFeed(SiteNames(config))
         self._model = LocalModel(
             config,
             model,

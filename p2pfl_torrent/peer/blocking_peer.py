@@ -12,15 +12,15 @@ from typing import Any, TypeVar, cast
 import trio
 from outcome import Error, Outcome, Value
 
-from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.config import ConfigSource, PeerConfig, SiteNames
+from p2pfl_torrent.core.errors import PeerStoppedError as PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
-from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
+from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
@@ -30,10 +30,6 @@ T = TypeVar("T")
 
 SIGNAL_LATENCY = 0.2  # seconds after which Ctrl-C is noticed at the latest
 PROGRESS_INTERVAL = 0.1  # seconds between two reports of training progress
-
-
-class PeerStoppedError(P2PFLError):
-    """The peer's network has stopped. The message says why."""
 
 
 class Peer:
@@ -47,7 +43,7 @@ class Peer:
     `P2PFLWarning` says what it holds instead.
 
     Args:
-        config: this peer's configuration.
+        config: a `PeerConfig`, the path of a YAML file, or a dictionary with nested or dotted keys.
         model: any ``torch.nn.Module``. Its ``state_dict`` is exchanged, except for what
             ``chunk.include``, ``exclude`` and ``norm_policy`` leave out.
         evaluate: returns the model's scores, which the report shows for before and after each
@@ -64,7 +60,8 @@ class Peer:
             ``print``. Joining waits for other peers, which may need this address. It is called in
             the network's thread.
         show_progress: show what the peer waits for, a bar for downloads, and a line for each round,
-            on standard error or in the notebook. A file or pipe gets plain lines.
+            on standard error or in the notebook. A file or pipe gets plain lines. A `P2PFLError`
+            that ends the program is printed as one line; ``python -X dev`` keeps its traceback.
 
     Raises:
         ConfigError: the configuration does not fit the arguments.
@@ -72,7 +69,7 @@ class Peer:
 
     def __init__(
         self,
-        config: PeerConfig,
+        config: ConfigSource,
         model: Module,
         *,
         evaluate: Evaluate | None = None,
@@ -83,8 +80,8 @@ class Peer:
         on_address: Callable[[str], object] | None = None,
         show_progress: bool = False,
     ) -> None:
-        config = config.checked()
-        feed = EventFeed()
+        config = read_config(config, show_progress=show_progress)
+        feed = EventFeed(SiteNames(config))
         self._model = self._make_local_model(
             config,
             model,
@@ -192,6 +189,8 @@ class Peer:
         return PeerStoppedError(f"This peer has stopped{why.rstrip('.')}.")
 
     def __enter__(self) -> Peer:
+        if self._thread.ident is not None:
+            raise PeerStoppedError("This peer has been started before: make a new one.")
         try:
             self._thread.start()
         except BaseException:
@@ -274,6 +273,7 @@ class Peer:
         other member took part. The rounds end early if ``privacy.max_epsilon`` is reached,
         or by ``federate.patience``.
         """
+        self._running_token()
         return self._node.rounds()
 
     def exchange(self, num_samples: int, metrics: Mapping[str, float] | None = None) -> RoundReport:
@@ -296,6 +296,7 @@ class Peer:
                 Nothing was shared.
             PeerStoppedError: the network has failed.
         """
+        self._running_token()
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = self._model.score()
         arrays = self._model.arrays()

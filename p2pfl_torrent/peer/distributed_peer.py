@@ -8,7 +8,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import ConfigSource, PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
@@ -17,6 +17,7 @@ from p2pfl_torrent.learning.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
 from p2pfl_torrent.peer.first_rank import FirstRankPeer, check_config, rank_tasks
+from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.round.local_model import Evaluate
 from p2pfl_torrent.peer.site_ranks import SiteRanks
 
@@ -43,7 +44,7 @@ class DistributedPeer:
 
     def __init__(
         self,
-        config: PeerConfig,
+        config: ConfigSource,
         model: Module,
         *,
         evaluate: Evaluate | None = None,
@@ -52,7 +53,8 @@ class DistributedPeer:
         on_address: Callable[[str], object] | None = None,
         show_progress: bool = False,
     ) -> None:
-        self._config, self._model = config.checked(), model
+        config = read_config(config, show_progress=show_progress)
+        self._config, self._model = config, model
         self._peer: Peer  # at rank 0 only
         self._is_running = False  # whether this is rank 0, and its peer is in the swarm
         self._group = RankGroup() if count_ranks() > 1 else None
@@ -61,7 +63,7 @@ class DistributedPeer:
         make: Callable[..., Peer] = partial(Peer, config, model)
 
         def create() -> None:
-            check_config(config)
+            check_config(self._config)
             self._peer = make(
                 evaluate=evaluate,
                 optimizer=optimizer,
@@ -147,6 +149,7 @@ class DistributedPeer:
 
     def rounds(self) -> Iterator[int]:
         """As ``Peer.rounds``."""
+        self.statistics()  # raises outside a with block
         rounds = self._peer.rounds() if self._is_running else iter(())
         while (round := self._call("rounds", partial(next, rounds, None), int | None)) is not None:
             yield round

@@ -6,7 +6,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import replace
 
+from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
@@ -67,11 +69,15 @@ class Subscription(Iterator[PeerEvent]):
 class EventFeed:
     """Delivers each event to all subscriptions.
 
+    Args:
+        names: replace the PeerIds in warnings and in Python's logging.
+
     Attributes:
         warnings: keeps the events `WarningIssued` until the user's thread issues them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, names: SiteNames | None = None) -> None:
+        self._with_names = str if names is None else names.in_text
         self.warnings = UserWarnings()
         self._subscriptions: list[Subscription] = []
         self._lock = threading.Lock()
@@ -91,9 +97,11 @@ class EventFeed:
 
         A warning of a topic that was already warned of is dropped.
         """
-        if isinstance(event, WarningIssued) and not self.warnings.add(event):
-            return
-        log_event(event)
+        if isinstance(event, WarningIssued):
+            event = replace(event, message=self._with_names(event.message))
+            if not self.warnings.add(event):
+                return
+        log_event(event, self._with_names)
         t = time.time()
         for subscription in self._subscriptions:
             subscription.put(event, t)

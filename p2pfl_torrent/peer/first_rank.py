@@ -111,8 +111,8 @@ class _SiteModel(LocalModel):
         elif final.has_noise:  # the other ranks no longer take part
             self._emit(WarningIssued("final model", NOT_COVERED))
 
-    def score(self) -> tuple[float | None, float | None]:
-        return (None, None) if self._evaluate is None else scores(self._ranks.run("evaluate"))
+    def score(self) -> dict[str, float]:
+        return {} if self._evaluate is None else scores(self._ranks.run("evaluate"))
 
     def _recalibrate(self) -> None:
         if self._calibration is not None:

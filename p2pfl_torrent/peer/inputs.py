@@ -5,9 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
+from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_float, as_int
+from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.outputs.event_logging import log
+
+
+def read_config(config: ConfigSource, *, show_progress: bool) -> PeerConfig:
+    """Return the validated configuration of a new peer; ConfigError if it is wrong."""
+    if show_progress:
+        print_errors_briefly()
+    return combine_sources(config)
 
 
 def sample_count(num_samples: object) -> int:
@@ -37,18 +46,22 @@ def metric_values(metrics: object) -> dict[str, float]:
         raise UpdateError(
             f"metrics is {quoted(metrics)}: it must be names with numbers, such as {{'loss': 0.3}}."
         )
+    return _numbers(metrics, "Metric")
+
+
+def _numbers(given: Mapping[object, object], kind: str) -> dict[str, float]:
     values: dict[str, float] = {}
-    for name, value in metrics.items():
+    for name, value in given.items():
         number = as_float(value)
-        if number is None:
-            log.warning("Metric %r is not a number, so the report leaves it out.", name)
-        else:
+        if number is not None:
             values[str(name)] = number
+        elif value is not None or kind == "Metric":
+            log.warning(kind + " %r is not a number, so the report leaves it out.", name)
     return values
 
 
-def scores(result: object) -> tuple[float | None, float | None]:
-    """Return (loss, accuracy) from the result of the user's ``evaluate``; None for a missing one.
+def scores(result: object) -> dict[str, float]:
+    """Convert the result of the user's ``evaluate``, as ``metric_values`` does.
 
     Raises:
         UpdateError: it is not a mapping.
@@ -58,7 +71,7 @@ def scores(result: object) -> tuple[float | None, float | None]:
             f"evaluate returned {quoted(result)}: it must return names with numbers, such as "
             "{'loss': 0.3, 'accuracy': 0.9}."
         )
-    return as_float(result.get("loss")), as_float(result.get("accuracy"))
+    return _numbers(result, "Score")
 
 
 def training_steps(done: object, total: object, loss: object) -> tuple[int, int, float | None]:

@@ -23,7 +23,9 @@ from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.peer.router_port import open_router_port
+from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
 from p2pfl_torrent.store import StoreError, check_format, locked
+from p2pfl_torrent.store.previous_run import inherit_account
 from p2pfl_torrent.system.files import temporary_directory
 from p2pfl_torrent.system.processes import allow_open_files
 
@@ -70,8 +72,12 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
         CredentialError, ConfigError: this peer is not admitted to its closed swarm.
         HostError, IdentityError: it cannot listen, or its key cannot be used.
     """
+    if (key := existing_key(config)) is None:
+        warn_of_second_directory(config, feed.emit)
     with _open_state_dir(config.storage.state_dir) as state_dir, ExitStack() as resources:
-        identity = Identity.load_or_create(state_dir / "identity.key")
+        if config.storage.previous_dir:
+            inherit_account(Path(config.storage.previous_dir), state_dir)
+        identity = Identity.load_or_create(state_dir / KEY_FILE, key)
         bootstrap_nodes = group_by_peer(parse_bootstrap(config.network.bootstrap))
         relays = group_by_peer(parse_bootstrap(config.network.relay_nodes))
         local = PeerId(identity.peer_id)

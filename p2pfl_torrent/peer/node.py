@@ -9,19 +9,20 @@ import trio
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.metric_settings import metric_terms
-from p2pfl_torrent.core.errors import JoinError
+from p2pfl_torrent.core.errors import JoinError, PeerStoppedError
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import with_metrics
-from p2pfl_torrent.core.user_events import Left, TrainingProgress
+from p2pfl_torrent.core.user_events import Left, TrainingProgress, WarningIssued
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.pubsub.gossip import GossipCounters
 from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.joining.start_weights import continue_previous_run
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
@@ -30,6 +31,11 @@ from p2pfl_torrent.peer.network.connectivity import describe_unreachable
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.round.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
+
+NO_EXCHANGE = (
+    "Round {} is repeated, and the others wait, because the loop has not called "
+    "peer.exchange(num_samples=...): call it at the end of each round."
+)
 
 
 class Node:
@@ -66,12 +72,14 @@ class Node:
         self._method = choose_method(config.chunk, architecture, gradients)
         self._gradients = gradients
         self._on_address = on_address
+        weights = continue_previous_run(config, spec, weights)
         if (metrics := metric_terms(config)) is not None:
             spec = with_metrics(spec, metrics)
         setup = make_setup(config, spec, architecture, weights)
         self._search: SwarmSearch | None = SwarmSearch(config, setup)
         self._local: LocalPeer | None = None
         self._member: SwarmMember | None = None
+        self._exchanges = 0  # calls so far
 
     @property
     def local(self) -> LocalPeer:
@@ -82,7 +90,8 @@ class Node:
     @property
     def member(self) -> SwarmMember:
         """This peer in its swarm, once it joins one."""
-        assert self._member is not None, "the node has not joined a swarm"
+        if self._member is None:
+            raise PeerStoppedError("This peer is not running: use it in a with block.")
         return self._member
 
     @property
@@ -138,6 +147,8 @@ class Node:
             unreachable = self._member.connection.connectivity.unreachable
             if unreachable:
                 raise JoinError(describe_unreachable(unreachable)) from error
+            if absent := self._member.refusals.describe_absent():
+                raise JoinError(f"{error} {absent}") from error
             raise
         if other is None:
             self._search = None  # frees the start weights, which are in a checkpoint now
@@ -186,6 +197,7 @@ class Node:
         self, arrays: dict[str, Array], num_samples: int, metrics: Mapping[str, float]
     ) -> ExchangeResult:
         """Share an update and merge those of all members; see ``RoundExchange.exchange``."""
+        self._exchanges += 1
         return await self.member.exchange(arrays, num_samples, metrics)
 
     def finished(self, report: RoundReport) -> None:
@@ -209,7 +221,11 @@ class Node:
                 "federate.total_round_num at every peer."
             )
         while self.member.has_next_round():
+            before = self._exchanges
             yield self.round
+            if self._exchanges == before:
+                self.feed.emit(WarningIssued("no exchange", NO_EXCHANGE.format(self.round)))
+                self.feed.warnings.issue()
         self.feed.warnings.issue()
 
     def progress(self, done: int, total: int, loss: float | None) -> None:

@@ -9,10 +9,13 @@ from typing import TypeVar
 import trio
 from exceptiongroup import BaseExceptionGroup
 
+from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.local_peer import open_local_peer
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.outputs.run_outputs import export_metrics, record_run
+from p2pfl_torrent.peer.site_key import existing_key
 
 T = TypeVar("T")
 
@@ -26,12 +29,17 @@ async def open_node(node: Node) -> AsyncIterator[Node]:
     members do not wait until they detect that it is gone.
     """
     try:
+        existing_key(node.config)  # fails before any directory is made
         async with (
             record_run(node.config.storage.run_dir, node.feed, node.snapshot),
             export_metrics(node.config.metrics, node.feed, node.snapshot),
             _run(node),
         ):
             yield node
+    except P2PFLError as error:
+        if len(error.args) == 1:
+            error.args = (SiteNames(node.config).in_text(str(error), keep_ids=True),)
+        raise
     finally:
         node.feed.end()
 

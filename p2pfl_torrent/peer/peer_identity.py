@@ -6,6 +6,7 @@ from pathlib import Path
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.identity import is_peer_id as is_peer_id
 
 
 def identity_of(state_dir: Path) -> PeerId:

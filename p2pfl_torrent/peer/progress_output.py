@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 
 import trio
 
+from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import RoundFinished
@@ -35,6 +36,7 @@ class ProgressOutput:
     ) -> None:
         self._node, self._token = node, token
         self._events = node.feed.subscribe() if is_on else None
+        self._names = SiteNames(node.config).by_id
         self._reported: set[str] = set()
         self._snapshot: PeerStatistics | None = None
 
@@ -60,7 +62,7 @@ class ProgressOutput:
             self._handle_events(progress, time.monotonic() - began)
 
         with open_status_line() as line:
-            progress = PeerProgress(line, activity, self._reported)
+            progress = PeerProgress(line, activity, self._reported, self._names)
             thread = threading.Thread(target=run, args=(progress,), name="progress", daemon=True)
             try:
                 thread.start()
@@ -74,7 +76,7 @@ class ProgressOutput:
         """Print the line of a round now; its event may reach the feed only later."""
         if self._events is not None:
             with open_status_line() as line:
-                progress = PeerProgress(line, "", self._reported)
+                progress = PeerProgress(line, "", self._reported, self._names)
                 self._handle_events(progress, 0.0)
                 progress.handle_event(RoundFinished(report), 0.0)
 

@@ -9,6 +9,7 @@ from functools import partial
 
 import trio
 
+from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
@@ -33,7 +34,8 @@ from p2pfl_torrent.peer.components import (
     open_store,
     restore_updates,
 )
-from p2pfl_torrent.peer.joining.start_weights import check_start_weights
+from p2pfl_torrent.peer.joining.refusals import Refusals
+from p2pfl_torrent.peer.joining.start_weights import warn_of_start_weights
 from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
@@ -98,7 +100,7 @@ class SwarmMember:
         self._local = local
         self._swarm = swarm
         self._has_bootstrap = bool(config.network.bootstrap or local.lan or search.known_members)
-        check_start_weights(local, genesis, setup.start)
+        warn_of_start_weights(local, genesis)
         self._resources = local.resources.enter_context(ExitStack())
         self.store, self.checkpoints = open_store(local, genesis, setup, self._resources)
         last = self.store.last_round()
@@ -116,6 +118,10 @@ class SwarmMember:
             on_shared_identity=self._report_shared_identity,
         )
         exchange = self.connection.exchange
+        self.refusals = Refusals(config, genesis, setup.terms, self._present, local.feed.emit)
+        self.connection.membership.on_join = self.refusals.join_received
+        local.admission.on_refusal = self.refusals.not_admitted
+        nursery.start_soon(self.refusals.run)
         state_fetcher = StateFetcher(
             setup.spec,
             genesis.swarm_id,
@@ -134,7 +140,7 @@ class SwarmMember:
             checkpoints=self.checkpoints,
             connection=self.connection,
             state_fetcher=state_fetcher,
-            emit=local.feed.emit,
+            emit=lambda event: local.feed.emit(self.refusals.with_absent(event)),
             bytes_sent=self._bytes_sent,
         )
         self._accountant = PrivacyAccountant(local, plan, exchange.disk_writer)
@@ -216,6 +222,7 @@ class SwarmMember:
             self.genesis.terms.mode,
             changed_settings(local.config),
             describe_choice(local.config),
+            SiteNames(local.config).by_id,
         )
         local.feed.emit(Joined(self.genesis.swarm_id.hex(), local.id, 0, num_members, *about))
         own, damage = await self.runtime.load_own_state()
@@ -238,6 +245,10 @@ class SwarmMember:
         self._resumed = await self.rounds.resume()
         self._has_joined = True
         return None
+
+    def _present(self) -> set[str]:
+        machine = self.connection.membership.machine
+        return {machine.local, *machine.joining(), *(member.peer for member in machine.roster())}
 
     def _phase(self) -> str:
         """The first round begins for the network while this peer still waits for the members."""

@@ -58,6 +58,7 @@ class EventNarrator:
                 return [f"{label}: {text}"]
             case (
                 events.BlockRefused()
+                | events.JoinRefused()
                 | events.PeerDiscovered()
                 | events.PeerDropped()
                 | events.ReachabilityChanged()

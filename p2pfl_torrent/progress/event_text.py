@@ -16,6 +16,7 @@ from p2pfl_torrent.wording import (
     rate,
     rounded_up,
     size,
+    some_of,
 )
 
 NameOf = Callable[[str], str]
@@ -43,15 +44,14 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Joined():
             members = counted(event.members, "member")
             choice = event.choice and f"; {event.choice}"
-            return f"joined swarm {event.swarm[:8]} with {members} as {event.peer}{choice}"
+            name = event.names.get(event.peer, event.peer)
+            return f"joined swarm {event.swarm[:8]} with {members} as {name}{choice}"
         case events.WaitingForMembers() if event.members >= event.wanted:
             return "waits for the current model from the other members"
         case events.WaitingForMembers():
-            missing = counted(event.wanted - event.members, "more member")
-            return (
-                f"waits up to {duration(event.in_seconds)} for {missing}: {event.members} of "
-                f"{event.wanted} are here{event.advice and f'. {event.advice}'}"
-            )
+            return _describe_wait(event, name_of)
+        case events.JoinRefused():
+            return f"refused {name_of(event.peer)}: {event.reason}"
         case events.MemberChanged(is_revoked=True):
             return f"{name_of(event.member)} was revoked, or its invitation has ended"
         case events.MemberChanged():
@@ -113,6 +113,18 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {event.reason}"
     return None
+
+
+def _describe_wait(event: events.WaitingForMembers, name_of: NameOf) -> str:
+    needed, names = event.wanted - event.members, list(map(name_of, event.missing))
+    whom = counted(needed, "more member")
+    if len(names) >= needed:
+        whom = some_of(names) if len(names) == needed else f"{needed} of {some_of(names)}"
+    here = f"{event.members} of {event.wanted} are here"
+    text = f"waits up to {duration(event.in_seconds)} for {whom}: {here}"
+    if refused := list(map(name_of, event.refused)):
+        text += f"; {some_of(refused)} {'was' if len(refused) == 1 else 'were'} refused"
+    return f"{text}{event.advice and f'. {event.advice}'}"
 
 
 def _describe_reachability(event: events.ReachabilityChanged, name_of: NameOf) -> str:

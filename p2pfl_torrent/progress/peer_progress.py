@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
+from dataclasses import replace
 
 from p2pfl_torrent import statistics as events
 from p2pfl_torrent.fleetlog.run_history import short_id
@@ -15,7 +17,7 @@ WINDOW = 10.0  # seconds of progress from which the remaining time is estimated
 
 PRINTED = (
     events.Joined, events.ReachabilityChanged, events.StorageChanged, events.BlockRefused,
-    events.UpdateRefused, events.AverageRejected, events.PeerDropped,
+    events.UpdateRefused, events.AverageRejected, events.PeerDropped, events.JoinRefused,
 )  # fmt: skip
 """Events that always get a line. Python itself prints warnings and errors."""
 
@@ -26,13 +28,24 @@ class PeerProgress:
     Args:
         idle: the status while no event or snapshot gives a better one.
         reported: the lines of the rounds that earlier calls have printed; this call adds its own.
+        names: the sites' names by PeerId.
     """
 
-    def __init__(self, line: StatusLine, idle: str, reported: set[str]) -> None:
+    def __init__(
+        self,
+        line: StatusLine,
+        idle: str,
+        reported: set[str],
+        names: Mapping[str, str] | None = None,
+    ) -> None:
+        self._names = names or {}
         self._line, self._idle, self._reported = line, idle, reported
         self._wait: events.WaitingForMembers | events.StateProgress | None = None
         self._wait_began = 0.0
         self._verified: deque[tuple[float, int]] = deque()
+
+    def _name_of(self, peer: str) -> str:
+        return self._names.get(peer) or short_id(peer)
 
     def handle_event(self, event: events.PeerEvent, seconds: float) -> None:
         """Process an event, ``seconds`` after the call began."""
@@ -44,9 +57,9 @@ class PeerProgress:
             case events.StateProgress():
                 self._wait = event
             case events.RoundStarted():
-                self._wait = None
+                self._wait, self._idle = None, ""  # the call is about to return
             case events.RoundFinished() if not event.report.underway:
-                text = describe_round(event.report, short_id)
+                text = describe_round(event.report, self._name_of)
                 if text not in self._reported:
                     self._reported.add(text)
                     self._line.print(text)
@@ -55,7 +68,7 @@ class PeerProgress:
             case events.EdgeChanged():
                 is_printed = event.change == "unreachable"
         if is_printed:
-            self._line.print(describe_event(event, short_id) or "")
+            self._line.print(describe_event(event, self._name_of) or "")
 
     def show_status(self, snapshot: events.PeerStatistics | None, seconds: float) -> None:
         """Show what the peer waits for, ``seconds`` after the call began."""
@@ -68,8 +81,8 @@ class PeerProgress:
             status = f"downloads the model ({size(wait.total)}) {bar}"
         elif wait is not None:
             left = max(0, round(wait.in_seconds - (seconds - self._wait_began)))
-            now = events.WaitingForMembers(wait.members, wait.wanted, left)
-            status = (describe_event(now, short_id) or "") if self._line.is_live else ""
+            now = replace(wait, in_seconds=left, advice="")
+            status = (describe_event(now, self._name_of) or "") if self._line.is_live else ""
         elif snapshot is not None and snapshot.phase in ("exchanging", "aggregating"):
             status = f"round {snapshot.round}: {self._describe_exchange(snapshot, seconds)}"
         else:

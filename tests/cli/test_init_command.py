@@ -140,7 +140,7 @@ def test_every_commented_key_is_valid_without_its_comment_sign() -> None:
 
 def test_files_for_several_sites(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["init", "ward.yaml", "--sites", "5", "--authority", "keys", "--yes"]) == 0
-    assert "p2pfl-torrent join ward.yaml site-1.yaml" in capsys.readouterr().out
+    assert "python train.py ward.yaml site-1.yaml" in capsys.readouterr().out
     configs = [PeerConfig.load("ward.yaml", f"site-{site}.yaml") for site in range(1, 6)]
     for site, config in enumerate(configs, 1):
         assert (config.federate.client_num, config.federate.min_members) == (5, 3)
@@ -172,10 +172,10 @@ def test_files_for_sites_overwrite_none(capsys: pytest.CaptureFixture[str]) -> N
 def test_printed_commands_name_files_that_exist(capsys: pytest.CaptureFixture[str]) -> None:
     Path("my conf").mkdir()
     assert main(["init", "my conf/swarm.yaml", "--sites", "3", "--yes"]) == 0
-    commands = [line for line in capsys.readouterr().out.splitlines() if "p2pfl-torrent " in line]
+    commands = [line for line in capsys.readouterr().out.splitlines() if line.startswith("  p")]
     words = [word for line in commands for word in shlex.split(line, comments=True)]
     files = [word for word in words if word.endswith((".yaml", ".py"))]
-    assert len(files) == 4
+    assert len(files) == 5
     assert all(Path(file).exists() for file in files)
 
 

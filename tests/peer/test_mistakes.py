@@ -118,7 +118,7 @@ def test_a_missing_or_damaged_key(name: str, content: bytes, message: str, tmp_p
     (state / name).write_bytes(content)
     (state / name).chmod(0o600)
     assert message in failure(IdentityError, config(storage__state_dir=str(state)))
-    assert {path.name for path in state.iterdir()} == {name, "lock"}
+    assert {path.name for path in state.iterdir()} - {"lock"} == {name}
 
 
 @pytest.mark.parametrize("below", ["", "folder"])

@@ -19,6 +19,7 @@ from p2pfl_torrent.cli.machine_checks import (
     check_testnet,
     check_timeout,
 )
+from p2pfl_torrent.cli.site_checks import check_site
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.progress.display import create_console
@@ -38,7 +39,11 @@ def run(arguments: Namespace) -> int:
     ]
     if config is not None:
         size, rate = arguments.model_size, arguments.rate
-        about = [*check_configuration(config), *check_timeout(config, size, rate)]
+        about = [
+            *check_configuration(config),
+            *check_site(config),
+            *check_timeout(config, size, rate),
+        ]
         groups.insert(1, (" with ".join(arguments.config), about))
     elif arguments.model_size or arguments.rate:
         raise ConfigError(
@@ -53,7 +58,7 @@ def run(arguments: Namespace) -> int:
     broken = [finding for finding in found if finding.state == "broken"]
     write_json(arguments.json, {"ok": not broken, "findings": found})
     if broken:
-        names = ", ".join(finding.name for finding in broken)
+        names = ", ".join(dict.fromkeys(finding.name for finding in broken))
         print(f"p2pfl-torrent: No peer can run here until this is fixed: {names}.", file=sys.stderr)
     return 1 if broken else 0
 

@@ -11,11 +11,15 @@ from operator import attrgetter
 from pathlib import Path
 
 from p2pfl_torrent.cli.command_output import STDOUT
+from p2pfl_torrent.cli.consortium_files import SECURE_SUMS, RunFiles, first_site_keys, member_keys
+from p2pfl_torrent.cli.named_sites import Site, check_distinct, parse_site, with_local_keys
 from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, list_keys
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice
+from p2pfl_torrent.config.key_texts import written_keys
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
+from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
 from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.learning.recipes import RECIPES
 
@@ -38,7 +42,7 @@ QUESTIONS = (
     Question("federate.client_num", "peers", "How many peers are there?"),
     Question("federate.total_round_num", "rounds", "How many rounds do they train?"),
     Question("topology.type", "topology", "How are they connected: mesh, ring, star, tree, full?"),
-    Question("task.recipe", "recipe", f"What does `join` train: {', '.join(RECIPES)}?"),
+    Question("task.recipe", "recipe", f"What does the command `join` train: {', '.join(RECIPES)}?"),
     Question(
         "network.listen",
         "listen",
@@ -64,7 +68,8 @@ SECURE_SUMS_KEYS = ("federate.secure_sums", "federate.start_weights", "security.
 
 def run(arguments: Namespace) -> int:
     """Ask the questions, write the file and print the next steps."""
-    target = arguments.file
+    target, sites = arguments.file, _named_sites(arguments)
+    arguments.sites = len(sites) or arguments.sites
     if arguments.sites and target == STDOUT:
         raise InitError("--sites writes several files: give a file name instead of -.")
     if arguments.sites and (arguments.peers or 0) > arguments.sites:
@@ -89,11 +94,15 @@ def run(arguments: Namespace) -> int:
                 continue  # the number of peers decides its topology
         if question.option == "peers" and arguments.sites:
             continue
+        if question.option in ("recipe", "listen") and sites:
+            continue
         if is_interactive and getattr(arguments, question.option) is None:
             config = _ask(config, question)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
     keys = [question.key for question in QUESTIONS]
     keys += ["federate.mode", *(["network.uplink"] if arguments.mode == "reduce" else [])]
+    if sites:
+        return _write_for_named_sites(arguments, config, keys, offered, sites)
     if choice := describe_choice(config):
         print(choice, file=sys.stderr)
     if arguments.sites or arguments.all:
@@ -107,7 +116,57 @@ def run(arguments: Namespace) -> int:
         print(text, end="")
         return 0
     _write_new(target, text)
-    print(*_next_steps(target, config), *_write_program(Path(target), config), sep="\n")
+    print(
+        f"Wrote {target}.",
+        *_write_program(Path(target), config),
+        *_next_steps(target, config),
+        sep="\n",
+    )
+    return 0
+
+
+def _named_sites(arguments: Namespace) -> list[Site]:
+    """Return the sites of ``--site``, or local ones for ``--sites`` with secure sums."""
+    given = arguments.site or []
+    if len(given) == 1 and given[0].isdecimal() and not arguments.sites:  # short for --sites
+        arguments.sites, given = int(given[0]), []
+    if not given and arguments.secure_sums:
+        given = [f"site-{number}" for number in range(1, (arguments.sites or 0) + 1)]
+        if not given:
+            raise InitError(
+                "Secure sums need all members to be known: name each with --site "
+                "NAME=PEERID@HOST:PORT."
+            )
+    if given and arguments.listen:
+        raise InitError("--listen is not for named sites: write --site NAME=PEERID@HOST:PORT.")
+    if given and (arguments.sites or len(given)) != len(given):
+        raise InitError(f"--sites is {arguments.sites}, but {len(given)} are named: leave it out.")
+    if given and len(given) < (least := MIN_SUM_MEMBERS if arguments.secure_sums else 2):
+        raise InitError(f"This swarm needs {least} sites or more: give --site once for each.")
+    sites = list(map(parse_site, given))
+    check_distinct(sites)
+    return sites
+
+
+def _write_for_named_sites(
+    arguments: Namespace,
+    config: PeerConfig,
+    keys: list[str],
+    offered: Collection[str],
+    sites: list[Site],
+) -> int:
+    """Write the files of a closed swarm, with which every site can start."""
+    path = Path(arguments.file)
+    common = written_keys(config, set(keys) - {"network.listen", "task.recipe"})
+    common.setdefault("security.admission", "allowlist")
+    common |= SECURE_SUMS if arguments.secure_sums else {}
+    sites = with_local_keys(sites, path.parent)
+    common |= member_keys(sites, common, arguments.bootstrap or ())
+    own = {site: first_site_keys(site, part) for part, site in enumerate(sites, 1)}
+    files, default = RunFiles(path, common, own), PeerConfig()
+    commented = {key: attrgetter(key)(default) for key in offered if not key.startswith("storage.")}
+    files.write(commented, arguments.authority and Path(arguments.authority), arguments.days)
+    print(*files.instructions(PROGRAM, arguments.days), *_write_program(path, config), sep="\n")
     return 0
 
 
@@ -118,14 +177,14 @@ def _initial_config(arguments: Namespace) -> PeerConfig:
         values |= SITE_TIMEOUTS
         values["federate.client_num"] = arguments.sites
         values["federate.min_members"] = max(2, (arguments.peers or arguments.sites) // 2 + 1)
+    if arguments.bootstrap:
+        values["network.bootstrap"] = arguments.bootstrap
     if arguments.authority:
         from p2pfl_torrent.peer.peer_identity import identity_of  # imports libp2p, which is slow
 
         values["security.admission"] = "invitation"
         values["security.authorities"] = [identity_of(Path(arguments.authority))]
-    return PeerConfig().with_values(
-        **{key.replace(".", "__"): value for key, value in values.items()}
-    )
+    return PeerConfig.from_mapping(values)
 
 
 def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
@@ -161,12 +220,13 @@ def _write_for_sites(
 def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
     """Write a program beside the configuration, unless there is one; return the lines to print."""
     program = configuration.with_name(PROGRAM)
-    if program.exists():
-        return []
-    _write_new(str(program), Path(__file__).with_name(f"{PROGRAM}.txt").read_text("utf-8"))
+    first = f"{program} was there already, and is unchanged."
+    if not program.exists():
+        _write_new(str(program), Path(__file__).with_name(f"{PROGRAM}.txt").read_text("utf-8"))
+        first = f"Put your model and data into {program}."
     peers = ["--peers", str(config.federate.client_num), "--run-dir", "trial"]
     return [
-        f"For a model and data of your own, edit {program}. Try it on this machine:",
+        f"{first} Try it on this machine:",
         f"  p2pfl-torrent run {shlex.join([*peers, str(program), str(configuration)])}",
     ]
 
@@ -222,10 +282,13 @@ def _with_answer(config: PeerConfig, key: str, given: float | str) -> PeerConfig
 
 def _next_steps(target: str, config: PeerConfig) -> Iterator[str]:
     peers = config.federate.client_num
-    yield f"Wrote {target}. Now start each peer in a terminal of its own:"
-    yield f"  p2pfl-torrent join {shlex.quote(target)} --part 1/{peers}"
+    start = f"python {shlex.join([str(Path(target).with_name(PROGRAM)), target])}"
+    yield "Or start each peer in a terminal of its own:"
+    yield f"  {start} --part 1"
     if peers > 1:
-        yield f"  p2pfl-torrent join {shlex.quote(target)} --part 2/{peers} --bootstrap ADDRESS"
-        others = "" if peers == 2 else f", and so on to {peers}/{peers}"
+        yield f"  {start} --part 2 --bootstrap ADDRESS"
+        others = "" if peers == 2 else f", and so on to --part {peers}"
         yield f"ADDRESS is the one that the first peer prints{others}."
         yield "On several machines of one network, give every peer --lan and no --bootstrap."
+    join = f"p2pfl-torrent join {shlex.quote(target)} --part 1/{peers}"
+    yield f"`{join}` trains the built-in {config.task.recipe} instead."

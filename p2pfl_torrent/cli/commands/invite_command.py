@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.cli.command_output import STDOUT, write_json, write_text
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -43,7 +43,9 @@ def run(arguments: Namespace) -> int:
     config = PeerConfig.load(arguments.config)
     authority = Authority(config, Path(arguments.authority))
     if arguments.peer is None:
-        return _print_invitees(authority.invitees(), arguments.json)
+        return _print_invitees(authority.invitees(), arguments.json, SiteNames(config))
+    arguments.peer = config.swarm.sites.get(arguments.peer, arguments.peer)
+    names = SiteNames(config)
     if not arguments.revoke:
         text = authority.invite(arguments.peer, arguments.days)
         write_json(arguments.json, {"peer_id": arguments.peer, "invitation": text})
@@ -62,15 +64,16 @@ def run(arguments: Namespace) -> int:
     reached = publish_revocation(authority.revoke(arguments.peer), bootstrap)
     write_json(arguments.json, {"peer_id": arguments.peer, "told": reached})
     if arguments.json != STDOUT:
-        print(f"{arguments.peer} is revoked. The revocation was sent to {', '.join(reached)}")
+        told = ", ".join(map(names.at, reached))
+        print(f"{names.of(arguments.peer)} is revoked. The revocation was sent to {told}")
     return 0
 
 
-def _print_invitees(invitees: Sequence[Invitee], target: str | None) -> int:
+def _print_invitees(invitees: Sequence[Invitee], target: str | None, names: SiteNames) -> int:
     write_json(target, invitees)
     if target != STDOUT:
         for invitee in invitees:
             until = datetime.fromtimestamp(invitee.until, timezone.utc)
             dated = f" until {until:%Y-%m-%d %H:%M} UTC" if invitee.until else ""
-            print(f"{invitee.peer} {invitee.state}{dated}")
+            print(names.in_text(f"{invitee.peer} {invitee.state}{dated}", keep_ids=True))
     return 0

@@ -53,6 +53,7 @@ def run(arguments: Namespace) -> int:
     check_writable(arguments.json)
     config = load_config(arguments)
     part, parts = choose_part(arguments.part, config)
+    check_key(config)
     create_state_directory(config)
     [task] = load_tasks(config, parts, [part])
     limit_threads()
@@ -69,7 +70,7 @@ def run(arguments: Namespace) -> int:
     if config.network.lan:
         text = f'looks for "{config.swarm.name}" on this network'
         console.print(text, markup=False, soft_wrap=True)
-    label = f"part {part}/{parts}"
+    label = config.swarm.site or f"part {part}/{parts}"
     rounds = config.federate.total_round_num
     swarm = SwarmState(config.swarm.name, topology_name(config), rounds, [label])
     display = Display(swarm, console)
@@ -158,6 +159,13 @@ def train_rounds(
                 "run this command again."
             )
     return reports
+
+
+def check_key(config: PeerConfig) -> None:
+    """Raise ConfigError before any directory is made if the site's key is missing or wrong."""
+    from p2pfl_torrent.peer.site_key import existing_key  # imports libp2p, which is slow
+
+    existing_key(config)
 
 
 def create_state_directory(config: PeerConfig) -> None:

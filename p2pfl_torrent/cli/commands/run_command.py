@@ -80,9 +80,11 @@ def _write_overrides(dirs: RunDirectories, labels: Sequence[str], bootstrap: str
     from p2pfl_torrent.peer.peer_identity import identity_of  # libp2p takes a second to load
 
     members = [identity_of(dirs.run / label / STATE) for label in labels]
+    sites = dict(zip(labels, members, strict=True))
     files = [dirs.scratch / f"{label}.yaml" for label in labels]
     for part, (label, file) in enumerate(zip(labels, files, strict=True), 1):
         overrides = {
+            "swarm": {"sites": sites, "site": "", "newcomer": False},
             "federate": {"client_num": len(labels)},
             "network": {
                 "listen": ["/ip4/127.0.0.1/tcp/0"], "bootstrap": [bootstrap], "announce": [],
@@ -93,6 +95,7 @@ def _write_overrides(dirs: RunDirectories, labels: Sequence[str], bootstrap: str
             },
             "storage": {
                 "state_dir": str(dirs.run / label / STATE), "run_dir": str(dirs.run / label),
+                "previous_dir": "",
             },
             "metrics": {"prometheus_port": 0},
             "task": {"part": part, "parts": len(labels)},
@@ -129,7 +132,7 @@ def _show_progress(
                 display.show_failure(label, "it ended without joining.")
                 raise ProgramError(
                     f"{label} ended without joining the swarm: the program must train in a "
-                    "`with Peer(...)` block, or with one of the callbacks."
+                    "`with p2pfl_torrent.join(...)` block, or with one of the callbacks."
                 )
         if all(code == 0 for code in codes.values()):
             return

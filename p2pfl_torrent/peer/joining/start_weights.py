@@ -1,15 +1,24 @@
-"""Checks whose weights a swarm begins with: ``federate.start_weights``."""
+"""Decides whose weights a swarm begins with: ``federate.start_weights``, or a previous run."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 
-from p2pfl_torrent.core.errors import JoinError
+from p2pfl_torrent.config import PeerConfig, SiteNames
+from p2pfl_torrent.core.errors import ConfigError, JoinError
 from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
+from p2pfl_torrent.core.shared_metrics import BEST_ROUND, BEST_VALUE, MEANS
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.peer.joining.swarm_setup import StartWeights
+from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
 from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.site_key import existing_key
 from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store.checkpoints import checkpoint_files
+from p2pfl_torrent.store.previous_run import previous_models
+from p2pfl_torrent.wording import some_of
 
 SENT_IN_CLEAR = (
     "This peer starts the swarm, so the others get its weights and buffers without masks or noise, "
@@ -18,23 +27,84 @@ SENT_IN_CLEAR = (
 )
 
 
-def check_start_weights(local: LocalPeer, genesis: Genesis, own: StartWeights) -> None:
-    """Check a swarm's start weights when this peer first joins, and warn if it will reveal its own.
+def continue_previous_run(
+    config: PeerConfig, spec: ModelSpec, weights: dict[str, Array]
+) -> dict[str, Array]:
+    """Return the weights to begin with: the last ones in ``storage.previous_dir``, if it is set.
 
     Raises:
-        JoinError: all peers must bring the same weights, and this peer's are not the swarm's.
+        P2PFLError: there is no such model, or it is not this program's.
     """
-    with suppress(StoreError):
-        if load_genesis(local.state_dir) == genesis:
-            return
-    terms = genesis.terms
-    if terms.start_weights == "same" and own.hash.hex() != genesis.initial_hash:
-        raise JoinError(
+    previous = config.storage.previous_dir
+    if not previous or _has_start_weights(Path(config.storage.state_dir)):
+        return weights
+    existing_key(config)  # its error explains a wrong working directory
+    _, stored, arrays = next(previous_models(Path(previous)))
+    kept = {tensor.name: tensor for tensor in stored.tensors}
+    ours = [tensor for tensor in spec.tensors if tensor.name in weights]
+    changed = [tensor.name for tensor in ours if kept.get(tensor.name, tensor) != tensor]
+    new = [tensor.name for tensor in ours if tensor.name not in kept]
+    if changed or len(new) == len(ours):
+        raise ConfigError(
+            f"The model differs from that of the previous run in {some_of(changed or new)}, so it "
+            f"cannot start from {previous}: use the same model as in that run."
+        )
+    if new:
+        warn_user(
+            f"The previous run has not exchanged {some_of(new)}, so the program's values are used."
+        )
+    return {name: arrays.get(name, array) for name, array in weights.items()}
+
+
+def _has_start_weights(state_dir: Path) -> bool:
+    """Whether a round of this run is finished. The database may be in use, so it is not opened."""
+    return state_dir.is_dir() and any(checkpoint_files(state_dir))
+
+
+def start_weights_error(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -> JoinError | None:
+    """Return the error if all peers must bring the same weights, and this peer's are others."""
+    config = local.config
+    if genesis.terms.start_weights != "same" or config.swarm.newcomer or _is_stored(local, genesis):
+        return None
+    if setup.start.hash.hex() == genesis.initial_hash:
+        return None
+    creator = SiteNames(config).of(genesis.creator)
+    if not config.storage.previous_dir:
+        return JoinError(
             f"federate.start_weights is same, but the model's weights differ from those of "
-            f"{genesis.creator}, which started the swarm: load the same file at every site, or "
+            f"{creator}, which started the swarm: load the same file at every site, or "
             "build the model after the same torch.manual_seed."
         )
+    rounds, brought = (
+        [],
+        {tensor.name for tensor in setup.model.tensors} - {MEANS, BEST_VALUE, BEST_ROUND},
+    )
+    for round, _, arrays in previous_models(Path(config.storage.previous_dir)):
+        rounds.append(round)
+        state = {
+            name: arrays.get(name, array) if name in brought else array
+            for name, array in setup.start.weights.items()
+        }
+        if model_hash(setup.spec, state).hex() == genesis.initial_hash:
+            return None  # the creator has missed the last round, and its model is a true one
+    return JoinError(
+        f"{creator} has started this run from a model that this site, whose previous run ended "
+        f"with round {rounds[0]}, does not have. If this site has missed the last round, start the "
+        "previous run again here and at one other site, so that it gets that model."
+    )
+
+
+def _is_stored(local: LocalPeer, genesis: Genesis) -> bool:
+    with suppress(StoreError):
+        return load_genesis(local.state_dir) == genesis
+    return False
+
+
+def warn_of_start_weights(local: LocalPeer, genesis: Genesis) -> None:
+    """Warn if this peer will reveal its own weights to a swarm that protects updates."""
+    terms, config = genesis.terms, local.config
     is_protected = terms.privacy is not None or terms.secure_sums is not None
-    is_sender = genesis.creator == local.id and local.config.bittorrent.enable
-    if is_protected and is_sender and terms.start_weights == "first":
+    is_sender = genesis.creator == local.id and config.bittorrent.enable
+    is_own = terms.start_weights == "first" and not config.storage.previous_dir
+    if is_protected and is_sender and is_own and not _is_stored(local, genesis):
         local.feed.emit(WarningIssued("start weights", SENT_IN_CLEAR))

@@ -11,6 +11,7 @@ import trio
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.config import explain_differences
+from p2pfl_torrent.config.term_differences import advise
 from p2pfl_torrent.core.errors import (
     ConfigError,
     GenesisMismatchError,
@@ -66,6 +67,8 @@ HTTPS_PORT = 443
 RETRY_PAUSE = 0.5  # seconds before the second attempt; doubles each time
 LONGEST_PAUSE = 2.0  # seconds between two requests for the members of a swarm that has none yet
 MAX_MISSES = 4  # such requests in a row without that swarm in the answer, before a peer stops
+NOT_STARTED = "no peer has started"  # begins the refusals of peers and of bootstrap nodes
+NEWER_VERSION = "its swarm needs a newer version of p2pfl-torrent: upgrade this site."
 
 
 class BootstrapUnreachableError(JoinError):
@@ -238,6 +241,31 @@ async def find_swarm(
     return await _find_new(host, bootstrap, terms, proposed, attempts)
 
 
+async def find_started_swarm(
+    host: Host, bootstrap: Sequence[str], terms: Terms
+) -> SwarmInfo | None:
+    """Ask once for the swarm with these terms, without proposing one; None if no node knows it.
+
+    Raises:
+        GenesisMismatchError: the swarm with this name has other terms.
+        JoinError: every node that answers refuses to admit this peer.
+    """
+    listed = group_by_peer(parse_bootstrap(bootstrap))
+    nodes = [node for node in listed.items() if node[0] != host.peer_id]
+    answers = await _ask_with_any_schedule(host, nodes, Join(encode_terms(terms), b"", b""), {})
+    refusals: dict[str, str] = {}
+    found = _swarms_in(answers, terms, refusals)
+    if not found and refusals and not any(NOT_STARTED in each for each in refusals.values()):
+        raise JoinError(_refused_message(refusals))
+    return _lowest_ranked(found) if found else None
+
+
+def _refused_message(refusals: Mapping[str, str]) -> str:
+    """Give each reason once, with the first node that has sent it."""
+    first = {reason: address for address, reason in reversed(list(refusals.items()))}
+    return "; ".join(f"{address} refused: {reason}" for reason, address in reversed(first.items()))
+
+
 async def _find_known(
     host: Host, addresses: Sequence[str], terms: Terms, known: Genesis
 ) -> SwarmInfo:
@@ -323,8 +351,7 @@ async def _propose(
         answers = await _ask_with_any_schedule(host, [node], request, refusals)
         found += _swarms_in(answers, terms, refusals)
     if nodes and not found:
-        reasons = "; ".join(f"{address} refused: {reason}" for address, reason in refusals.items())
-        raise JoinError(reasons)
+        raise JoinError(_refused_message(refusals))
     return _lowest_ranked(found) if found else new_swarm(proposed)
 
 
@@ -349,7 +376,7 @@ async def find_other_schedule(
         if record.status != LEFT and record.addrs and record.peer != host.peer_id
     ]
     nodes.sort(key=lambda node: node[0] != swarm.via)
-    answers = await _ask_all(host, nodes[:MAX_ASKED], Join(encode_terms(terms), b"", b""), {})
+    answers = await ask_all(host, nodes[:MAX_ASKED], Join(encode_terms(terms), b"", b""), {})
     if any(isinstance(answer, Welcome) for answer in answers.values()):
         return None
     mismatches = (answer for answer in answers.values() if isinstance(answer, Mismatch))
@@ -391,17 +418,17 @@ async def _ask_with_any_schedule(
     host: Host, nodes: Sequence[_BootstrapNode], request: Join, failures: dict[str, str]
 ) -> dict[_BootstrapNode, MemberResponse]:
     """Ask all nodes. If one has a swarm with another schedule, ask it again for that swarm."""
-    answers = await _ask_all(host, nodes, request, failures)
+    answers = await ask_all(host, nodes, request, failures)
     terms = decode_terms(request.terms)
     for node, answer in answers.items():
         if isinstance(answer, Mismatch) and has_other_schedule(answer, terms):
-            again = await _ask_all(host, [node], Join(answer.terms, request.genesis, b""), {})
+            again = await ask_all(host, [node], Join(answer.terms, request.genesis, b""), {})
             if isinstance(again.get(node), Welcome):
                 answers[node] = again[node]
     return answers
 
 
-async def _ask_all(
+async def ask_all(
     host: Host, nodes: Sequence[_BootstrapNode], request: Join, failures: dict[str, str]
 ) -> dict[_BootstrapNode, MemberResponse]:
     """Ask all nodes. Once one knows the swarm, the others get ``GRACE_PERIOD`` more seconds."""
@@ -452,19 +479,21 @@ def _swarms_in(
             else:
                 raise RemoteProtocolError(f"{type(answer).__name__} as answer to a Join", peer)
         except RemoteProtocolError as error:
-            failures[address] = str(error)
+            is_newer = "unknown field" in str(error)
+            failures[address] = NEWER_VERSION if is_newer else str(error)
     if mismatch is not None and not found:
         raise mismatch
     return found
 
 
 def mismatch_error(ours: Terms, theirs: Terms, where: str) -> GenesisMismatchError:
-    """Create the error for a swarm with the same name and other terms."""
+    """Create the error for a swarm with the same name and other terms, at an address or a site."""
+    other = "the peer there" if where.startswith("/") else where
     return GenesisMismatchError(
         f"The swarm {ours.name!r} at {where} has other terms: {explain_differences(ours, theirs)}. "
-        "Use the same configuration and model as its members, or another swarm.name for a swarm of "
-        "your own.",
+        f"{advise(ours, theirs, other)}",
         theirs,
+        where,
     )
 
 

@@ -7,13 +7,15 @@ must find each other although none of them is in a swarm yet.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
+import trio
 from msgspec.structs import replace
 
-from p2pfl_torrent.config import PeerConfig, explain_differences
+from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis
+from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, encode_terms
 from p2pfl_torrent.core.membership.member_messages import (
     Join,
     MemberRequest,
@@ -24,13 +26,20 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.plan import frozen_bits
-from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
+from p2pfl_torrent.core.user_events import StorageChanged, WaitingForMembers, WarningIssued
+from p2pfl_torrent.exchange.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
+from p2pfl_torrent.peer.joining.start_weights import start_weights_error
 from p2pfl_torrent.peer.joining.swarm_discovery import (
+    JOIN_TIMEOUT,
+    LONGEST_PAUSE,
+    NOT_STARTED,
     BootstrapUnreachableError,
     SwarmInfo,
+    ask_peer,
     find_other_schedule,
+    find_started_swarm,
     find_swarm,
     load_known_members,
     members_handler,
@@ -38,7 +47,12 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
     new_swarm,
     sample_addresses,
 )
-from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup, adapt_setup, terms_with_earlier_cut
+from p2pfl_torrent.peer.joining.swarm_setup import (
+    SwarmSetup,
+    adapt_setup,
+    terms_as_adopted,
+    terms_with_earlier_cut,
+)
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
@@ -51,6 +65,7 @@ OLD_RULES_WARNING = (
     "peer."
 )
 NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
+NEWCOMER_WAITS = "This site is new, so a site that has the previous run's model must start, too."
 
 
 class SwarmSearch:
@@ -96,12 +111,15 @@ class SwarmSearch:
             find = partial(
                 find_swarm_and_respond, local.host, addresses, attempts=attempts, lan=local.lan
             )
+            if self._config.swarm.newcomer and previous is None:
+                find = partial(self._wait_for_swarm, local)
             try:
                 found = await find(self.setup.terms, proposed, is_restart=previous is not None)
             except GenesisMismatchError as error:
                 theirs = error.theirs
-                if self._has_rounds or not isinstance(theirs, Terms) or not self._adapt_to(theirs):
-                    raise
+                assert isinstance(theirs, Terms)
+                if self._has_rounds or not self._adapt_to(theirs):
+                    raise self._mismatch(theirs, error.where) from None
                 proposed = self._propose(local)
                 found = await find(self.setup.terms, proposed, is_restart=False)
         if damage is not None:
@@ -112,6 +130,32 @@ class SwarmSearch:
         if self.setup.uses_old_rules and self.setup.model.float_buffers:
             local.feed.emit(WarningIssued("old rules", OLD_RULES_WARNING))
         return found
+
+    async def _wait_for_swarm(
+        self, local: LocalPeer, terms: Terms, proposed: Genesis, *, is_restart: bool
+    ) -> SwarmInfo:
+        """Wait until another peer has begun the swarm. The last two arguments are not used."""
+        patience, bootstrap = terms.rounds.join_timeout, self._config.network.bootstrap
+        until, is_reported = trio.current_time() + patience, False
+        while (found := await find_started_swarm(local.host, bootstrap, terms)) is None:
+            if trio.current_time() >= until:
+                raise JoinError(
+                    f"No site has begun the swarm within {patience:g} s (federate.join_timeout). "
+                    f"{NEWCOMER_WAITS}"
+                )
+            if not is_reported:
+                others = [PeerId(p) for p in self._config.swarm.sites.values() if p != local.id]
+                wanted, is_reported = terms.rounds.client_num, True
+                local.feed.emit(
+                    WaitingForMembers(1, wanted, patience, NEWCOMER_WAITS, tuple(others))
+                )
+            await trio.sleep(LONGEST_PAUSE)
+        return found
+
+    def _mismatch(self, theirs: Terms, address: str) -> GenesisMismatchError:
+        """Return the error for other terms, with what ``auto`` would adopt left out."""
+        ours = terms_as_adopted(self._config, self.setup, theirs)
+        return mismatch_error(ours, theirs, SiteNames(self._config).at(address))
 
     async def prepare_to_join(self, local: LocalPeer, swarm: SwarmInfo) -> None:
         """Check the swarm's schedule, and delete the files of another swarm without a result.
@@ -132,6 +176,12 @@ class SwarmSearch:
             )
         if swarm.genesis.terms != self.setup.terms:
             await self._compare_schedules(local, swarm, is_newcomer=is_newcomer)
+        if (error := start_weights_error(local, swarm.genesis, self.setup)) is not None:
+            if swarm.via is not None:  # so that the member can report whom it waits for in vain
+                own = Join(encode_terms(self.setup.terms), self._propose(local).encode(), b"")
+                with suppress(EdgeClosedError, RemoteProtocolError):
+                    await ask_peer(local.host, swarm.via, (), own, JOIN_TIMEOUT)
+            raise error
         if is_newcomer and self._stored is not None:
             delete_swarm(local.state_dir)
             self._stored = None
@@ -145,7 +195,7 @@ class SwarmSearch:
             return
         if not self._has_rounds:
             listed = (a for a in self._config.network.bootstrap if a.endswith(f"/{swarm.via}"))
-            raise mismatch_error(ours, theirs, next(listed, str(swarm.via)))
+            raise self._mismatch(theirs, next(listed, str(swarm.via)))
         # Members of older versions answer with the first number of rounds, whatever they have.
         theirs = theirs.with_schedule(replace(theirs.rounds, total=ours.rounds.total))
         if theirs != ours:
@@ -173,7 +223,7 @@ class SwarmSearch:
             raise StoreError(
                 f"{local.state_dir} holds the state of another swarm or an earlier run, which had "
                 f"other terms: {differences}. To continue that run, use its values. For a new run, "
-                f"{NEW_DIRECTORY}."
+                f"{NEW_DIRECTORY}; `p2pfl-torrent next` writes such files."
             )
         if upgraded != self._stored:
             upgrade_directory(local.state_dir, self._stored, upgraded)
@@ -236,7 +286,7 @@ class JoinResponder:
             ours = self.announced or self._proposed
             self.announced = min(ours, theirs, key=lambda genesis: genesis.swarm_id)
         if self.announced is None:
-            return Refused("no peer has started that swarm yet")
+            return Refused(f"{NOT_STARTED} that swarm yet")
         return Welcome(self.announced.encode(), b"")
 
 

@@ -113,6 +113,16 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     return None
 
 
+def terms_as_adopted(config: PeerConfig, setup: SwarmSetup, theirs: Terms) -> Terms:
+    """Return this peer's terms with a swarm's choice for ``auto``, where that hides no cause."""
+    if (setup.terms.aggregator, setup.terms.clip_norm) != (theirs.aggregator, theirs.clip_norm):
+        return setup.terms
+    adopted = adopt_choice(config, theirs)
+    if adopted == config:
+        return setup.terms
+    return _terms(adopted, setup.model, setup.architecture, False, True, True)[0]
+
+
 def terms_with_earlier_cut(config: PeerConfig, setup: SwarmSetup) -> Terms:
     """Return the terms that a swarm has if it was started without ``EVEN_CUT``."""
     if not setup.layout.is_even:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import fields
 
 from p2pfl_torrent.core.user_events import (
@@ -11,6 +11,7 @@ from p2pfl_torrent.core.user_events import (
     BlockRefused,
     ImportanceSwitched,
     Joined,
+    JoinRefused,
     Left,
     MemberChanged,
     PeerDropped,
@@ -31,7 +32,8 @@ log.addHandler(logging.NullHandler())
 
 LEVELS: Mapping[type[PeerEvent], int] = {
     **dict.fromkeys(
-        (AverageRejected, BlockRefused, PeerDropped, UpdateRefused, WarningIssued), logging.WARNING
+        (AverageRejected, BlockRefused, JoinRefused, PeerDropped, UpdateRefused, WarningIssued),
+        logging.WARNING,
     ),
     **dict.fromkeys(
         (
@@ -50,20 +52,27 @@ LEVELS: Mapping[type[PeerEvent], int] = {
 }
 """The levels of events. All others happen many times a round: DEBUG."""
 
-_OPTIONAL = ("advice", "choice")  # fields that are left out of a line if they are empty
+_OPTIONAL = (
+    "advice",
+    "choice",
+    "names",
+    "missing",
+    "refused",
+)  # fields that are left out of a line if they are empty
 
 
-def log_event(event: PeerEvent) -> None:
+def log_event(event: PeerEvent, with_names: Callable[[str], str] = str) -> None:
     """Log an event, if its level is enabled."""
     level = LEVELS.get(type(event), logging.DEBUG)
     if isinstance(event, WaitingForMembers) and event.advice:
         level = logging.WARNING
     if log.isEnabledFor(level):
-        log.log(level, "%s", event_line(event))
+        line = event_line(event)  # that of Joined lists the names with their PeerIds
+        log.log(level, "%s", line if isinstance(event, Joined) else with_names(line))
 
 
 def event_line(event: PeerEvent) -> str:
     """Format an event as its name and ``name=value`` pairs."""
     values = ((each.name, getattr(event, each.name)) for each in fields(event))
-    pairs = (f"{name}={value}" for name, value in values if value != "" or name not in _OPTIONAL)
+    pairs = (f"{name}={value}" for name, value in values if value or name not in _OPTIONAL)
     return exchange_line(event) or f"{type(event).__name__} {' '.join(pairs)}"

@@ -44,7 +44,7 @@ from p2pfl_torrent.store.spilled_arrays import copy_arrays
 from p2pfl_torrent.wording import some_of
 
 Evaluate = Callable[[Module], Mapping[str, float]]
-"""Scores a model. Reports show ``loss`` and ``accuracy`` from before and after each merge."""
+"""Scores a model. Reports show each score from before and after each merge."""
 
 COPY_BACK = (
     "If it writes its own copies into the model, its next step undoes each average, and this site "
@@ -268,26 +268,29 @@ class LocalModel:
         if self._calibration is not None:
             recalibrate(self.model, self._calibration)
 
-    def score(self) -> tuple[float | None, float | None]:
-        """Return (loss, accuracy) of the user's ``evaluate``."""
-        if self._evaluate is None:
-            return None, None
-        return scores(self._evaluate(self.model))
+    def score(self) -> dict[str, float]:
+        """Return the results of the user's ``evaluate``."""
+        return {} if self._evaluate is None else scores(self._evaluate(self.model))
 
     def apply_result(
         self,
         result: ExchangeResult,
-        before: tuple[float | None, float | None],
+        before: Mapping[str, float],
         on_report: Callable[[RoundReport], object],
     ) -> RoundReport:
         """Write an exchange's result into the model, and return its report with the scores.
 
         Args:
-            before: (loss, accuracy) before the merge.
+            before: the scores before the merge.
             on_report: called with the report, even if the user's ``evaluate`` or batches raise an
                 error: the round is over all the same.
         """
-        report = replace(result.report, loss_before=before[0], accuracy_before=before[1])
+        report = replace(
+            result.report,
+            loss_before=before.get("loss"),
+            accuracy_before=before.get("accuracy"),
+            scores_before=before,
+        )
         try:
             if result.weights is None:
                 self._given, self._loaded = self._hash() or b"", None
@@ -323,8 +326,13 @@ class LocalModel:
         return self._with_scores(report)
 
     def _with_scores(self, report: RoundReport) -> RoundReport:
-        loss, accuracy = self.score()
-        return replace(report, loss_after=loss, accuracy_after=accuracy)
+        after = self.score()
+        return replace(
+            report,
+            loss_after=after.get("loss"),
+            accuracy_after=after.get("accuracy"),
+            scores_after=after,
+        )
 
 
 def _exchanged_module(config: PeerConfig, model: Module) -> Module:

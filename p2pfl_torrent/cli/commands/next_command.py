@@ -1,0 +1,215 @@
+"""``p2pfl-torrent next``: writes the files of a consortium's next run, from those of the last."""
+
+from __future__ import annotations
+
+import re
+from argparse import Namespace
+from collections.abc import Sequence
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from p2pfl_torrent.cli.consortium_files import (
+    SECURE_SUMS,
+    RunFiles,
+    first_site_keys,
+    member_keys,
+    run_suffix,
+)
+from p2pfl_torrent.cli.named_sites import Site, check_distinct, parse_site, with_local_keys
+from p2pfl_torrent.config import PeerConfig, read_text, read_yaml
+from p2pfl_torrent.config.config_schema import absolute_path, iterate_keys
+from p2pfl_torrent.config.key_validation import check_keys, flatten
+from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.membership.credentials import invitation_from_text, read_invitation
+from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.peer.admission_controller import MAX_INVITATION_FILE
+from p2pfl_torrent.peer.peer_identity import identity_of
+from p2pfl_torrent.wording import joined, some_of
+
+PATH_KEYS = [
+    key for key, item, _ in iterate_keys(PeerConfig) if item.metadata["normalize"] is absolute_path
+]
+Keys = dict[str, Any]
+
+
+def run(arguments: Namespace) -> int:
+    """Write the files, and print how the sites start."""
+    path = Path(arguments.config)
+    config, common = PeerConfig.load(path), _read_keys(path)
+    number = _number_of_run(path, config)
+    old = _read_sites(path, config, number)
+    sites = _next_sites(list(old), arguments.drop or (), arguments.add or (), path.parent)
+    before = {site.peer: keys for site, keys in old.items()}
+    if not any(site.peer in before for site in sites):
+        raise ConfigError("No site of this run would be left to bring its model: keep one.")
+    parts = {before[site.peer].get("task.part") for site in sites if site.peer in before}
+    free_parts = (part for part in count(1) if part not in parts)
+    own = {
+        site: _continued(site, before[site.peer], number, has_moved=site not in old)
+        if site.peer in before
+        else _added(site, next(free_parts), number)
+        for site in sites
+    }
+    nodes = [each for each in config.network.bootstrap if each.rpartition("/")[2] not in before]
+    common |= _changed_keys(arguments, config, number, len(old), len(sites))
+    common |= member_keys(sites, common, [*nodes, *(arguments.bootstrap or ())])
+    target = path.with_stem(_with_number(path.stem, number))
+    if target.exists():
+        raise ConfigError(
+            f"{target} already exists, so nothing was written. For the run after that one, give "
+            f"{target} instead; to write it again, first delete the files of its run."
+        )
+    files = RunFiles(target, common, own, number + 1)
+    files.write({}, arguments.authority and Path(arguments.authority), arguments.days)
+    print(*files.instructions("train.py", arguments.days), sep="\n")
+    print("Stop this run first. The sites go on from its last model, with their keys and accounts.")
+    if added := [site.name for site in sites if site.peer not in before]:
+        print(f"The others send that model to {joined(added)}.")
+    if arguments.drop and common.get("security.admission", "open") == "open":
+        print("Note: the swarm is open, so a dropped site can still join.")
+    return 0
+
+
+def _read_keys(path: Path) -> Keys:
+    """Return the keys in a file, with paths as they are written: they are another machine's."""
+    data = read_yaml(path) or {}
+    paths: Keys = {}
+    for key in (*PATH_KEYS, "security.invitation"):
+        section, name = key.split(".")
+        inner = data.get(section) if isinstance(data, dict) else None
+        holder, written = (
+            (inner, name) if isinstance(inner, dict) and name in inner else (data, key)
+        )
+        if isinstance(holder, dict) and written in holder:
+            paths[key] = holder.pop(written)
+    try:
+        return flatten(PeerConfig, check_keys(PeerConfig, data)) | paths
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from error
+
+
+def _number_of_run(path: Path, config: PeerConfig) -> int:
+    """Return 2 for the files of a second run, whose names end as the swarm's does, and so on."""
+    found = re.search(r"-([1-9]\d{0,5})$", path.stem)
+    if found is None or not config.swarm.name.endswith(found[0]):
+        return 1
+    stems = [Site(name).stem for name in config.swarm.sites]
+    return (
+        int(found[1])
+        if any(path.with_name(f"site-{s}{found[0]}.yaml").exists() for s in stems)
+        else 1
+    )
+
+
+def _with_number(name: str, number: int) -> str:
+    """Return the name that a file or directory of this run has in the next one."""
+    return name.rstrip("/\\").removesuffix(run_suffix(number)) + run_suffix(number + 1)
+
+
+def _read_sites(path: Path, config: PeerConfig, number: int) -> dict[Site, Keys]:
+    """Return the sites of this run, each with the keys in its own file."""
+    addresses = {
+        peer: address
+        for address, _, peer in (
+            each.rpartition("/p2p/") for each in reversed(config.network.bootstrap)
+        )
+    }
+    found = {}
+    for name, peer in (config.swarm.sites or _numbered_sites(path)).items():
+        site = Site(name, peer, addresses.get(peer, ""))
+        file = path.with_name(f"site-{site.stem}{run_suffix(number)}.yaml")
+        keys = _read_keys(file) if file.exists() else {}
+        if not keys.get("storage.state_dir"):
+            raise ConfigError(
+                f"{file} must name the storage.state_dir of {name}, which has its model: put that "
+                f"site's own file beside {path.name}."
+            )
+        found[site] = keys
+    return found
+
+
+def _numbered_sites(path: Path) -> dict[str, str]:
+    """Find the PeerIds of the sites of ``init --sites N``, in their invitations or keys."""
+    found = {}
+    for number in count(1):
+        invitation, state = (
+            path.with_name(f"invitation-{number}.txt"),
+            path.with_name(f"state-{number}"),
+        )
+        if not path.with_name(f"site-{number}.yaml").exists():
+            break
+        if invitation.exists():
+            credential = invitation_from_text(read_text(invitation, MAX_INVITATION_FILE))
+            found[f"site-{number}"] = read_invitation(credential).peer
+        elif (state / "identity.key").exists():
+            found[f"site-{number}"] = identity_of(state)
+    if not found or len(found) < number - 1:
+        raise ConfigError(
+            f"{path} does not name its sites: give the file that all sites share, and list each in "
+            "its swarm.sites, as in `north: 12D3KooW...` for site-north.yaml."
+        )
+    return found
+
+
+def _next_sites(
+    old: list[Site], drop: Sequence[str], add: Sequence[str], folder: Path
+) -> list[Site]:
+    """Return the sites of the next run. A site that is added again gets its new address."""
+    names = [site.name for site in old]
+    dropped = {match_word(each, names) for each in drop}
+    if unknown := dropped.difference(names):
+        raise ConfigError(
+            f"There is no site {quoted(min(unknown))}: the sites are {some_of(names)}."
+        )
+    added = list(map(parse_site, add))
+    again = {(site.name, site.peer) for site in added}
+    kept = [s for s in old if s.name not in dropped and (s.name, s.peer) not in again]
+    check_distinct([*kept, *added])
+    if len(kept) + len(added) < 2:
+        raise ConfigError("A run needs two sites or more: drop fewer, or add one.")
+    return with_local_keys([*kept, *added], folder)
+
+
+def _changed_keys(
+    arguments: Namespace, config: PeerConfig, number: int, before: int, now: int
+) -> Keys:
+    """Return the common keys that differ in a next run of ``now`` sites instead of ``before``."""
+    federate = config.federate
+    wanted = now if federate.client_num >= before else min(federate.client_num, now)
+    is_majority = federate.min_members == max(2, federate.client_num // 2 + 1)
+    keys: Keys = {
+        # Another name voids the invitations of dropped sites, and exposes a site's outdated file.
+        "swarm.name": _with_number(config.swarm.name, number),
+        "federate.client_num": wanted,
+        "federate.min_members": max(
+            2, wanted // 2 + 1 if is_majority else min(federate.min_members, wanted)
+        ),
+    }
+    if arguments.rounds:
+        keys["federate.total_round_num"] = arguments.rounds
+    if arguments.secure_sums:
+        keys |= SECURE_SUMS
+        if config.security.admission == "open":
+            keys["security.admission"] = "allowlist"
+    return keys
+
+
+def _continued(site: Site, before: Keys, number: int, *, has_moved: bool) -> Keys:
+    """Return the own keys of a site that has taken part in this run."""
+    keys = {key: value for key, value in before.items() if key != "swarm.newcomer"}
+    if has_moved:
+        keys.pop("network.announce", None)
+        keys |= site.network_keys()
+    for key in ("storage.state_dir", "storage.run_dir", "metrics.tensorboard_dir"):
+        if keys.get(key):
+            keys[key] = _with_number(keys[key], number)
+    return keys | {"swarm.site": site.name, "storage.previous_dir": before["storage.state_dir"]}
+
+
+def _added(site: Site, part: int, number: int) -> Keys:
+    keys = first_site_keys(site, part)
+    return keys | {
+        "swarm.newcomer": True,
+        "storage.run_dir": f"run-{site.stem}{run_suffix(number + 1)}",
+    }

@@ -1,0 +1,162 @@
+"""Writes the files of one run of named sites: the swarm's, each site's own, and invitations."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from p2pfl_torrent.cli.command_output import OutputError
+from p2pfl_torrent.cli.named_sites import Site
+from p2pfl_torrent.config import MAX_BOOTSTRAP, PeerConfig, privacy_warnings
+from p2pfl_torrent.config.key_texts import HEADER, yaml_with_comments
+from p2pfl_torrent.config.open_keys import Settings
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.wording import some_of
+
+SITE_HEADER = "# Only {site} needs this file. Its keys replace those in {common}.\n"
+SECURE_SUMS = {
+    "federate.secure_sums": True,
+    "federate.secure_absent": 0,
+    "federate.start_weights": "same",
+}
+"""The keys of ``--secure-sums``: those that protect best."""
+
+
+def member_keys(sites: Sequence[Site], common: Settings, nodes: Sequence[str]) -> dict[str, object]:
+    """Return the keys of the common file that list the sites.
+
+    Args:
+        common: its other keys.
+        nodes: addresses of bootstrap nodes that are no sites.
+
+    Raises:
+        ConfigError: the sites could not find each other.
+    """
+    addresses = [f"{site.address}/p2p/{site.peer}" for site in sites if site.address]
+    if not addresses and not nodes:
+        raise ConfigError(
+            "No site has an address, so they cannot find each other: write NAME=PEERID@HOST:PORT, "
+            "or give the address of a bootstrap node with --bootstrap."
+        )
+    keys: dict[str, object] = {
+        "swarm.sites": {site.name: site.peer for site in sites},
+        "network.bootstrap": [*nodes, *addresses][:MAX_BOOTSTRAP],
+    }
+    if common.get("federate.secure_sums") or common.get("security.admission") == "allowlist":
+        keys["security.allow"] = [site.peer for site in sites]
+    return keys
+
+
+def first_site_keys(site: Site, part: int) -> dict[str, object]:
+    """Return the keys of a site's own file for the first run in which it takes part."""
+    return {
+        "swarm.site": site.name,
+        **site.network_keys(),
+        "storage.state_dir": f"state-{site.stem}",
+        "storage.run_dir": f"run-{site.stem}",
+        "task.part": part,
+    }
+
+
+def run_suffix(number: int) -> str:
+    """Return the end of the names of a run's files: nothing for the first run, then ``-2``."""
+    return f"-{number}" if number > 1 else ""
+
+
+@dataclass(frozen=True, slots=True)
+class RunFiles:
+    """The files of one run.
+
+    Attributes:
+        path, common: the file for all sites, and its keys.
+        sites: each site with the keys of its own file.
+        number: of the run, from 1.
+    """
+
+    path: Path
+    common: Settings
+    sites: Mapping[Site, Settings]
+    number: int = 1
+
+    def _site_file(self, site: Site) -> Path:
+        return self.path.with_name(f"site-{site.stem}{run_suffix(self.number)}.yaml")
+
+    def _invitation(self, site: Site) -> Path:
+        return self.path.with_name(f"invitation-{site.stem}{run_suffix(self.number)}.txt")
+
+    @property
+    def _invites(self) -> bool:
+        return self.common.get("security.admission") == "invitation"
+
+    def write(self, commented: Settings, authority: Path | None, days: float) -> None:
+        """Write all files, or none if one exists or a configuration is not valid.
+
+        Args:
+            commented: keys for the common file, written as comments.
+            authority: directory of the key that invites; needed in a swarm with invitations.
+
+        Raises:
+            P2PFLError: the text says why nothing was written.
+        """
+        from p2pfl_torrent.peer.authority import Authority  # imports libp2p, which is slow
+
+        config = PeerConfig.from_mapping(self.common)
+        texts = {self.path: yaml_with_comments(HEADER, self.common, commented)}
+        for site, keys in self.sites.items():
+            own = dict(keys)
+            if self._invites:
+                own["security.invitation"] = self._invitation(site).name
+            header = SITE_HEADER.format(site=site.name, common=self.path.name)
+            texts[self._site_file(site)] = yaml_with_comments(header, own, {})
+        invited = list(self.sites) if self._invites else []
+        for path in (*texts, *map(self._invitation, invited)):
+            if path.exists():
+                raise OutputError(f"{path} already exists, so nothing was written: move it away.")
+        if invited:
+            if authority is None:
+                raise ConfigError(
+                    "The sites need new invitations: give the directory of the key that invites "
+                    "with --authority."
+                )
+            inviter = Authority(config, authority)
+            texts |= {self._invitation(s): f"{inviter.invite(s.peer, days)}\n" for s in invited}
+        _write_all(texts)
+
+    def instructions(self, program: str, days: float) -> Iterator[str]:
+        """Yield the lines that say what to send to each site, and how it starts."""
+        until = f", with invitations for {days:g} days" if self._invites else ""
+        yield f"Wrote {self.path} for all sites, and one file for each{until}."
+        for warning in privacy_warnings(
+            PeerConfig.from_mapping({**self.common, "storage.state_dir": "."})
+        ):
+            yield f"Note: {warning}"
+        hidden = [site.name for site in self.sites if not site.address]
+        if len(hidden) > 1 and len(self.common["network.bootstrap"]) == len(self.sites) - len(
+            hidden
+        ):
+            yield (
+                f"Note: {some_of(hidden)} have no address, and need a relay to reach each other: "
+                "set network.relay: true in the file of a site that has one."
+            )
+        where = f"the directory of {self.path.name}, which also has its state directory"
+        yield f"Send each site the files in its line. It starts in {where}:"
+        for site in self.sites:
+            files = shlex.join([program, self.path.name, self._site_file(site).name])
+            invitation = f", which also needs {self._invitation(site).name}" * self._invites
+            yield f"  python {files}    # {site.name}{invitation}"
+        yield "With the same two files, `p2pfl-torrent doctor` checks a site before it starts."
+
+
+def _write_all(texts: Mapping[Path, str]) -> None:
+    written: list[Path] = []
+    try:
+        for path, text in texts.items():
+            with path.open("x", encoding="utf-8") as file:
+                written.append(path)
+                file.write(text)
+    except OSError as error:
+        for each in written:
+            each.unlink()
+        raise OutputError(f"{path} cannot be written: {error.strerror}.") from error

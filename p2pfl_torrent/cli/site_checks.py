@@ -1,0 +1,59 @@
+"""The checks of ``doctor`` for a site: whether its swarm would let it take part."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from p2pfl_torrent.cli.machine_checks import CheckResult
+from p2pfl_torrent.config import PeerConfig, SiteNames, config_warnings
+from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.wording import printable, some_of
+
+
+def check_site(config: PeerConfig) -> Iterator[CheckResult]:
+    """Check the key, the invitation and the stored runs, and compare settings with members."""
+    try:
+        from p2pfl_torrent.peer import site_check
+    except (ImportError, OSError):
+        return  # libp2p cannot be imported; ``check_system`` reports that
+    for warning in config_warnings(config):
+        yield CheckResult("settings", "missing", warning)
+    names, step = SiteNames(config), "key"
+    try:
+        if peer := site_check.check_admission(config):
+            admitted = ", and admitted" * (config.security.admission != "open")
+            yield CheckResult(
+                step, "works", names.in_text(f"this site is {peer}{admitted}", keep_ids=True)
+            )
+        if site_check.is_running(config):
+            text = "this site's peer is running, so its own messages say whether they fit"
+            yield CheckResult("settings", "missing", text)
+            return
+        step = "previous_dir"
+        if config.storage.previous_dir:
+            text = f"the run starts from its model of round {site_check.previous_round(config)}"
+            yield CheckResult(step, "works", text)
+        step = "state_dir"
+        if differences := site_check.differences_from_stored_run(config):
+            text = (
+                f"it holds a run with other settings: {differences}. Use that run's files, or let "
+                "`p2pfl-torrent next` write those of a new one."
+            )
+            yield CheckResult(step, "broken", text)
+        step = "settings"
+        if config.network.bootstrap:
+            yield from _compared(site_check.compare_with_members(config))
+    except P2PFLError as error:
+        yield CheckResult(step, "broken", names.in_text(str(error), keep_ids=True))
+
+
+def _compared(problems: dict[str, str]) -> Iterator[CheckResult]:
+    if not problems:
+        yield CheckResult("settings", "missing", "no member is running to compare them with")
+        return
+    same = [where for where, problem in problems.items() if not problem]
+    if same:
+        text = f"the same as at {some_of(same)}; model and chunks are compared when the peer starts"
+        yield CheckResult("settings", "works", text)
+    for problem in [problem for problem in problems.values() if problem][:1]:
+        yield CheckResult("settings", "missing" if same else "broken", printable(problem))

@@ -1,0 +1,111 @@
+"""Checks the keys that list a swarm's sites, and gives PeerIds their names."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
+
+if TYPE_CHECKING:
+    from p2pfl_torrent.config.peer_config import PeerConfig
+
+MAX_SITE_NAME = 32  # characters; a name must fit into a column of the view
+
+_PEER_ID = re.compile(r"(?<![\w/])12D3KooW\w{44}")  # except in an address, which users copy
+_REFUSING = re.compile(r"(?<!\S)/\S+(?= refused: )")  # an address that works needs no copying
+
+
+class SiteNames:
+    """The names in ``swarm.sites``.
+
+    Attributes:
+        by_id: each named PeerId with its name.
+    """
+
+    def __init__(self, config: PeerConfig) -> None:
+        self.by_id = {peer: name for name, peer in config.swarm.sites.items()}
+
+    def of(self, peer: str) -> str:
+        """Return the name of a peer, or its PeerId if it has none."""
+        return self.by_id.get(peer, peer)
+
+    def at(self, address: str) -> str:
+        """Return the name of the peer at an address, or the address if it has none."""
+        return self.by_id.get(address.rpartition("/")[2], address)
+
+    def in_text(self, text: str, *, keep_ids: bool = False) -> str:
+        """Replace the PeerIds in a text by names, or with ``keep_ids`` add the names."""
+
+        def name(found: re.Match[str]) -> str:
+            known = self.of(found[0])
+            is_done = known == found[0] or text.endswith(f"{known} (", 0, found.start())
+            return found[0] if is_done else f"{known} ({found[0]})" if keep_ids else known
+
+        text = _REFUSING.sub(lambda found: self.at(found[0]), text)
+        return _PEER_ID.sub(name, text) if self.by_id else text
+
+
+def check_sites(config: PeerConfig) -> None:
+    """Raise ConfigError if the lists of sites contradict each other or the other keys."""
+    swarm, security, storage = config.swarm, config.security, config.storage
+    _check_names(config)
+    for key, peers in (("security.allow", security.allow), ("swarm.sites", swarm.sites.values())):
+        for peer, count in Counter(peers).items():
+            if count > 1:
+                names = " and ".join(name for name, each in swarm.sites.items() if each == peer)
+                raise ConfigError(
+                    f"{key} has {peer}{names and f' ({names})'} {count} times: list each site "
+                    "once, with the PeerId of its own key."
+                )
+    if storage.previous_dir and swarm.newcomer:
+        raise ConfigError(
+            "swarm.newcomer is true, but storage.previous_dir names a previous run: remove one."
+        )
+    if storage.previous_dir and storage.state_dir in ("", storage.previous_dir):
+        raise ConfigError(
+            "storage.previous_dir is set, so the next run needs a directory of its own: name a new "
+            "one in storage.state_dir."
+        )
+    if swarm.newcomer and not config.network.bootstrap:
+        raise ConfigError(
+            "swarm.newcomer is true, but network.bootstrap is empty: list another site."
+        )
+
+
+def _check_names(config: PeerConfig) -> None:
+    swarm = config.swarm
+    for name in swarm.sites:
+        if not (name.strip() and name.isprintable() and len(name) <= MAX_SITE_NAME):
+            raise ConfigError(
+                f"swarm.sites has the name {quoted(name)}: use 1 to {MAX_SITE_NAME} characters."
+            )
+    if swarm.site and not swarm.sites:
+        raise ConfigError(
+            f"swarm.site is {quoted(swarm.site)}, but swarm.sites is empty: give the swarm's "
+            "current file first, and then the site's own."
+        )
+    if swarm.site and swarm.site not in swarm.sites:
+        raise ConfigError(
+            f"swarm.site is {quoted(swarm.site)}, but the sites of {swarm.name!r} are "
+            f"{shorten(', '.join(swarm.sites))}: use the two files of a run that has this site."
+        )
+
+
+def missing_members(config: PeerConfig) -> str:
+    """Return a sentence if a new run would wait for more members than may take part."""
+    security, wanted = config.security, config.federate.client_num
+    listed, state_dir = len(security.allow), config.storage.state_dir
+    is_closed = config.federate.secure_sums or (listed > 0 and not security.authorities)
+    if not is_closed or listed >= wanted:
+        return ""
+    if state_dir and os.path.exists(os.path.join(state_dir, "genesis.json")):
+        return ""  # federate.client_num cannot change within a run
+    missing = [name for name, peer in config.swarm.sites.items() if peer not in security.allow]
+    return (
+        f"federate.client_num is {wanted}, but security.allow lists only {listed}: add "
+        f"{shorten(', '.join(missing)) or 'the missing PeerIds'} there, or lower "
+        "federate.client_num."
+    )

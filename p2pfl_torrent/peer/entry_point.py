@@ -1,0 +1,104 @@
+"""`join`: the short way to make a peer, with the settings that suit most programs."""
+
+from __future__ import annotations
+
+import difflib
+import inspect
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
+from p2pfl_torrent.config.key_validation import similar_key
+from p2pfl_torrent.config.peer_config import dotted
+from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.learning.rank_group import count_ranks
+from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer.blocking_peer import Peer
+from p2pfl_torrent.peer.distributed_peer import DistributedPeer
+from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
+
+KEYS = {
+    "address": "network.bootstrap",
+    "listen": "network.listen",
+    "peers": "federate.client_num",
+    "rounds": "federate.total_round_num",
+}
+"""The arguments of `join` that set a key."""
+
+
+def join(
+    model: Module,
+    address: str | Sequence[str] | None = None,
+    *,
+    peers: int | None = None,
+    rounds: int | None = None,
+    listen: str | Sequence[str] | None = None,
+    config: ConfigSource | Sequence[ConfigSource] = (),
+    **options: Any,
+) -> Peer | DistributedPeer:
+    """Return a peer for a ``with`` block, which prints its address and shows its progress.
+
+    It is a `Peer`, or a `DistributedPeer` in a process group of several ranks. Its
+    ``federate.mode`` is ``auto``, unless ``config`` sets another or is a `PeerConfig`.
+
+    Args:
+        model: any ``torch.nn.Module``.
+        address: what another peer of the swarm has printed, or a list of such addresses. Without
+            one, and without ``network.bootstrap``, this peer starts the swarm.
+        peers: how many peers round 1 waits for: ``federate.client_num``, by default 2.
+        rounds: ``federate.total_round_num``, by default 10.
+        listen: ``network.listen``; ``"/ip4/0.0.0.0/tcp/4001"`` lets other machines in.
+        config: a YAML file, a dictionary such as ``{"storage.state_dir": "state"}``, or a list of
+            these. Later keys replace earlier ones, and the arguments above replace them all.
+        options: further arguments of `Peer`, such as ``evaluate`` and ``show_progress``, and keys
+            with two underscores, such as ``federate__overlap=True``.
+
+    Raises:
+        ConfigError: a key or an argument is wrong.
+    """
+    if options.setdefault("show_progress", True):
+        print_errors_briefly()
+    options.setdefault("on_address", _print_address)
+    if not isinstance(model, Module):
+        raise ConfigError(f"The model is {quoted(model)}: give join a torch.nn.Module first.")
+    if _is_configuration(address):
+        raise ConfigError(
+            "The second argument of join is another peer's address: pass a file or keys as config=."
+        )
+    kind = DistributedPeer if count_ranks() > 1 else Peer
+    known = inspect.signature(kind).parameters
+    if unusable := options.keys() & inspect.signature(Peer).parameters.keys() - known.keys():
+        raise ConfigError(f"{min(unusable)}= does not work with several ranks: leave it out.")
+    keys = {name: options.pop(name) for name in list(options) if name not in known}
+    if unknown := [name for name in keys if "__" not in name and "." not in name]:
+        raise ConfigError(f"join takes no {unknown[0]}=; {_suggestion(unknown[0], known)}")
+    given = {"address": address or None, "listen": listen, "peers": peers, "rounds": rounds}
+    combined = combine_sources(
+        {"federate.mode": "auto"},
+        *(config if isinstance(config, (list, tuple)) else [config]),
+        dotted(keys),
+        {KEYS[name]: value for name, value in given.items() if value is not None},
+    )
+    return kind(combined, model, **options)
+
+
+def _suggestion(name: str, arguments: Iterable[str]) -> str:
+    close = difflib.get_close_matches(name, [*KEYS, *arguments], 1, 0.8)
+    if not close and (key := similar_key(PeerConfig, name)):
+        close = [each for each in KEYS if KEYS[each] == key] or [key.replace(".", "__")]
+    return (
+        f"did you mean {close[0]}=?" if close else "help(p2pfl_torrent.join) lists its arguments."
+    )
+
+
+def _is_configuration(address: object) -> bool:
+    if isinstance(address, (list, tuple)):
+        return any(map(_is_configuration, address))
+    if isinstance(address, str):
+        return address.endswith((".yaml", ".yml"))
+    return isinstance(address, (PeerConfig, Mapping, os.PathLike))
+
+
+def _print_address(address: str) -> None:
+    print(address, flush=True)  # also into a pipe or a job's log, while this peer waits

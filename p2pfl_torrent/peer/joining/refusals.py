@@ -1,0 +1,141 @@
+"""Reports to a member's user which peers could not join through it, and which are still missing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+
+import trio
+
+from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
+from p2pfl_torrent.config.term_differences import compare_versions, protects_more
+from p2pfl_torrent.core.errors import RemoteProtocolError, shorten
+from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms
+from p2pfl_torrent.core.membership.member_messages import Join
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import JoinRefused, PeerEvent, WaitingForMembers
+from p2pfl_torrent.wording import some_of
+
+ADAPTING_SECONDS = 3.0  # a peer that adopts the swarm's terms asks again within this time
+MAX_STRANGERS = 16  # peers without a name or a place on the list whose refusals are reported
+MAX_REPORTS = 8  # for one peer
+MAX_REASON = 600  # characters
+NO_MODEL = ""  # ``Terms.model`` of ``doctor``, which only asks for the terms
+
+
+class Refusals:
+    """Turns refused requests into the event `JoinRefused`, once for each peer and reason.
+
+    Args:
+        terms: with the schedule that is configured now.
+        present: returns the peers that are in the swarm now, this one included.
+    """
+
+    def __init__(
+        self,
+        config: PeerConfig,
+        genesis: Genesis,
+        terms: Terms,
+        present: Callable[[], Collection[str]],
+        emit: Callable[[PeerEvent], None],
+    ) -> None:
+        self._genesis, self._terms, self._present, self._emit = genesis, terms, present, emit
+        self._names = SiteNames(config)
+        listed = dict.fromkeys([*config.swarm.sites.values(), *config.security.allow])
+        self._expected = [PeerId(peer) for peer in listed]
+        self._reported: dict[PeerId, list[str]] = {}
+        self._pending: dict[PeerId, tuple[float, Join | str]] = {}
+        self._wake = trio.Event()
+
+    def join_received(self, join: Join, peer: PeerId) -> None:
+        """Note a request to join. Only a peer's last one counts, as it may adapt its terms."""
+        if join.record:  # a member's
+            self._pending.pop(peer, None)
+        else:
+            self._note(peer, join)
+
+    def not_admitted(self, peer: PeerId, reason: str) -> None:
+        """Note that a peer has presented no valid credential."""
+        self._note(peer, reason)
+
+    def _note(self, peer: PeerId, what: Join | str) -> None:
+        strangers = (self._pending.keys() | self._reported.keys()).difference(self._expected)
+        has_room = peer in self._expected or peer in strangers or len(strangers) < MAX_STRANGERS
+        if has_room and len(self._reported.get(peer, ())) < MAX_REPORTS:
+            self._pending[peer] = trio.current_time() + ADAPTING_SECONDS, what
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Report refusals until cancelled."""
+        while True:
+            await self._wake.wait()
+            self._wake = trio.Event()
+            while self._pending:
+                peer = min(self._pending, key=lambda each: self._pending[each][0])
+                if trio.current_time() < (due := self._pending[peer][0]):
+                    await trio.sleep_until(due)
+                else:
+                    self._report(peer, self._pending.pop(peer)[1])
+
+    def _report(self, peer: PeerId, what: Join | str) -> None:
+        reason = what if isinstance(what, str) else ""
+        if isinstance(what, Join):
+            with suppress(RemoteProtocolError):
+                reason = self._reason(what)
+        reason = self._names.in_text(reason)[:MAX_REASON]
+        if reason and peer not in self._present() and reason not in self._reported.get(peer, ()):
+            self._reported.setdefault(peer, []).append(reason)
+            self._emit(JoinRefused(peer, reason))
+
+    def _reason(self, join: Join) -> str:
+        """Say why a request has failed; empty if it has not."""
+        ours, theirs = self._terms, decode_terms(join.terms)
+        if theirs.model == NO_MODEL:
+            return ""
+        if theirs.name != ours.name:
+            return other_swarm_reason(ours.name, theirs.name)
+        if theirs in (ours, self._genesis.terms):
+            proposed = decode_genesis(join.genesis) if join.genesis else self._genesis
+            if ours.start_weights == "same" and proposed.initial_hash != self._genesis.initial_hash:
+                return "it has other start weights, and federate.start_weights is same."
+            return ""
+        if compare_versions(ours, theirs) > 0:
+            return "it runs an older version of p2pfl-torrent, and must upgrade."
+        differences = explain_differences(ours, theirs)
+        if protects_more(theirs, ours):
+            return (
+                f"{differences}. Its settings protect more: stop this site, and start it with the "
+                "swarm's current file."
+            )
+        if protects_more(ours, theirs):
+            return f"{differences}. It needs the swarm's current file."
+        return f"{differences}. Both sites need the same file and program."
+
+    def with_absent(self, event: PeerEvent) -> PeerEvent:
+        """Add to a `WaitingForMembers` who is missing; return other events as they are."""
+        if not isinstance(event, WaitingForMembers):
+            return event
+        return replace(
+            event, missing=self._absent(self._expected), refused=self._absent(self._reported)
+        )
+
+    def _absent(self, peers: Collection[PeerId]) -> tuple[PeerId, ...]:
+        present = self._present()
+        return tuple(peer for peer in peers if peer not in present)
+
+    def describe_absent(self) -> str:
+        """Return sentences about the peers that are missing or were refused; empty if none is."""
+        missing = [self._names.of(peer) for peer in self._absent(self._expected)]
+        sentences = [f"Missing: {some_of(missing)}."] if missing else []
+        for peer in self._absent(self._reported)[:1]:
+            sentences.append(f"{self._names.of(peer)} was refused: {self._reported[peer][-1]}")
+        return " ".join(sentences)
+
+
+def other_swarm_reason(ours: str, theirs: str) -> str:
+    """Return the reason for refusing a peer that has asked for a swarm of another name."""
+    return (
+        f"swarm.name is {ours!r} here and {shorten(theirs)!r} there. Both sites need the file of "
+        "the same run."
+    )

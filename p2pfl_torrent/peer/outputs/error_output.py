@@ -1,0 +1,32 @@
+"""Prints an uncaught error of this library as one line, for ``show_progress``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import TracebackType
+
+from p2pfl_torrent.core.errors import LocalProtocolError, P2PFLError
+from p2pfl_torrent.wording import printable
+
+
+@dataclass(frozen=True, slots=True)
+class _BriefErrors:
+    """A ``sys.excepthook`` that leaves bugs and the program's own errors to the previous hook."""
+
+    previous: Callable[[type[BaseException], BaseException, TracebackType | None], object]
+
+    def __call__(
+        self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        if isinstance(error, P2PFLError) and not isinstance(error, LocalProtocolError):
+            print(f"p2pfl-torrent: {printable(' '.join(str(error).split()))}", file=sys.stderr)
+        else:
+            self.previous(kind, error, trace)
+
+
+def print_errors_briefly() -> None:
+    """Leave out the traceback of a `P2PFLError` that ends the program, except with ``-X dev``."""
+    if not sys.flags.dev_mode and not isinstance(sys.excepthook, _BriefErrors):
+        sys.excepthook = _BriefErrors(sys.excepthook)

@@ -1,0 +1,138 @@
+"""Finds out without a model whether a site could join: its key, its admission and its settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from p2pfl_torrent.config import PeerConfig, SiteNames
+from p2pfl_torrent.config.auto_mode import adopt_choice
+from p2pfl_torrent.config.term_differences import compare_versions, explain_differences
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
+from p2pfl_torrent.core.membership.member_messages import Join, MemberResponse, Mismatch, Refused
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.overlay.addresses import group_by_peer
+from p2pfl_torrent.overlay.host import open_host
+from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.pubsub.gossip import open_gossip
+from p2pfl_torrent.peer.admission_controller import AdmissionController
+from p2pfl_torrent.peer.joining.refusals import NO_MODEL
+from p2pfl_torrent.peer.joining.swarm_discovery import (
+    NEWER_VERSION,
+    NOT_STARTED,
+    ask_all,
+    mismatch_error,
+    parse_bootstrap,
+)
+from p2pfl_torrent.peer.site_key import existing_key
+from p2pfl_torrent.store import StoreError, has_finished_round, load_genesis, locked
+from p2pfl_torrent.store.previous_run import previous_models
+
+_ANY_MODEL = ModelSpec((TensorSpec("weight", "F32", (2, 2)),))
+
+
+def check_admission(config: PeerConfig) -> str:
+    """Return the PeerId with which a site starts; empty if it gets a new one.
+
+    Raises:
+        P2PFLError: its key is missing or wrong, or the swarm would not admit it.
+    """
+    identity = existing_key(config)
+    _admission(config, identity or Identity.ephemeral())
+    return identity.peer_id if identity else ""
+
+
+def _admission(config: PeerConfig, identity: Identity) -> AdmissionController:
+    nodes = group_by_peer(parse_bootstrap(config.network.bootstrap))
+    return AdmissionController(
+        config, PeerId(identity.peer_id), nodes, Path(config.storage.state_dir)
+    )
+
+
+def is_running(config: PeerConfig) -> bool:
+    """Whether a peer uses the state directory now."""
+    folder = Path(config.storage.state_dir)
+    if not config.storage.state_dir or not (folder / "lock").exists():
+        return False
+    try:
+        with locked(folder):
+            return False
+    except StoreError as error:
+        return "in use" in str(error)
+
+
+def previous_round(config: PeerConfig) -> int:
+    """Return the last round in ``storage.previous_dir``; StoreError if it has no usable model."""
+    return next(previous_models(Path(config.storage.previous_dir)))[0]
+
+
+def differences_from_stored_run(config: PeerConfig) -> str:
+    """List how the settings differ from those of the rounds in the state directory, if any."""
+    folder = Path(config.storage.state_dir)
+    stored = load_genesis(folder) if config.storage.state_dir else None
+    if stored is None or not has_finished_round(folder):
+        return ""
+    ours = _with_model_of(config, stored.terms)
+    return explain_differences(ours, stored.terms.with_schedule(ours.rounds))
+
+
+def compare_with_members(config: PeerConfig) -> dict[str, str]:
+    """Ask the peers in ``network.bootstrap`` for their settings, with this site's key.
+
+    Returns:
+        For each that is in a swarm, its name or address, and why it would refuse this site; an
+        empty text if it would not.
+    """
+    names, found = SiteNames(config), {}
+    for address, answer in trio.run(_ask, config).items():
+        where = names.at(address)
+        if isinstance(answer, Refused) and NOT_STARTED not in answer.reason:
+            found[where] = f"{where} refuses this site: {answer.reason}"
+        elif isinstance(answer, Mismatch):
+            try:
+                theirs = decode_terms(answer.terms)
+            except RemoteProtocolError:
+                found[where] = f"{where} refuses this site: {NEWER_VERSION}"
+                continue
+            ours = _with_model_of(config, theirs)
+            found[where] = "" if ours == theirs else str(mismatch_error(ours, theirs, where))
+    return found
+
+
+async def _ask(config: PeerConfig) -> dict[str, MemberResponse]:
+    identity = existing_key(config) or Identity.ephemeral()
+    admission = _admission(config, identity)
+    listed = group_by_peer(parse_bootstrap(config.network.bootstrap))
+    nodes = [node for node in listed.items() if node[0] != identity.peer_id]
+    request = Join(encode_terms(replace(_terms(config), model=NO_MODEL)), b"", b"")
+    async with (
+        open_host(identity, [], access_policy=admission) as host,
+        open_gossip(host) as gossip,
+    ):
+        host.connector.websockets.limit_to_configured(config.network.bootstrap)
+        admission.attach(host, gossip)
+        answers = await ask_all(host, nodes, request, {})
+    return {addresses[0]: answer for (_, addresses), answer in answers.items()}
+
+
+def _terms(config: PeerConfig) -> Terms:
+    return config.terms(_ANY_MODEL, config.plan_layout(_ANY_MODEL))
+
+
+def _with_model_of(config: PeerConfig, theirs: Terms) -> Terms:
+    """Return the terms of a configuration, with a swarm's values where the model decides."""
+    ours = _terms(adopt_choice(config, theirs))
+    return replace(
+        ours,
+        model=theirs.model,
+        layout=theirs.layout,
+        compared=theirs.compared,
+        architecture=theirs.architecture if ours.mode == "reduce" else ours.architecture,
+        compression=theirs.compression
+        if compare_versions(ours, theirs) > 0 and ours.architecture == theirs.architecture
+        else ours.compression,
+    )

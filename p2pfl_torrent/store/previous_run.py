@@ -1,0 +1,47 @@
+"""Reads what the next run takes over from the state directory of the previous one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from p2pfl_torrent.core.model.tensors import Array, ModelSpec
+from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
+from p2pfl_torrent.store.database import check_format, recorded_hash
+from p2pfl_torrent.store.lock import locked
+from p2pfl_torrent.store.privacy_account import load_account, save_account
+from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
+
+
+def previous_models(previous: Path) -> Iterator[tuple[int, ModelSpec, dict[str, Array]]]:
+    """Yield the round, the tensors and the values of each model that is kept, the last one first.
+
+    Raises:
+        StoreError: there is none, or one is damaged.
+    """
+    files = checkpoint_files(previous) if previous.is_dir() else {}
+    if not files:
+        raise StoreError(
+            f"storage.previous_dir: {previous} holds no model. If this site has not trained in the "
+            "previous run, make it storage.state_dir instead, and set swarm.newcomer: true."
+        )
+    check_format(previous)
+    stored = load_spec(previous)
+    for round in sorted(files, reverse=True):
+        spec = stored or spec_of_file(files[round])
+        expected = recorded_hash(previous, round) if stored and round else None
+        yield round, spec, read_checkpoint(files[round], spec, expected)
+
+
+def inherit_account(previous: Path, state_dir: Path) -> None:
+    """Copy the privacy account into the state directory of a run that has not begun.
+
+    Raises:
+        StoreError: the previous run is still running, or the file cannot be copied.
+    """
+    if (state_dir / "genesis.json").exists() or not previous.is_dir():
+        return
+    with locked(previous):  # a running peer could still add to the account
+        if (account := load_account(previous)).cost > load_account(state_dir).cost:
+            save_account(state_dir, account)

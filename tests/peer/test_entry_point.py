@@ -1,0 +1,105 @@
+"""`join`, and the ways to give a peer its configuration."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+from torch import nn
+
+from p2pfl_torrent import (
+    AsyncPeer,
+    ConfigError,
+    DistributedPeer,
+    P2PFLWarning,
+    Peer,
+    PeerStoppedError,
+    join,
+)
+
+ALONE = {"bittorrent.enable": False, "federate.total_round_num": 1}
+
+
+@pytest.fixture(autouse=True)
+def program(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
+
+
+def test_join_uses_auto_and_shows_its_address_and_rounds(capsys):
+    with join(nn.Linear(2, 2), config=ALONE) as peer:
+        for _ in peer.rounds():
+            peer.exchange(1)
+    assert type(peer) is Peer
+    shown = capsys.readouterr()
+    assert shown.out.splitlines() == list(peer.addrs)
+    assert "federate.mode: auto chose reduce" in shown.err
+    assert "round 1" in shown.err
+
+
+def test_later_keys_and_arguments_replace_earlier_ones():
+    Path("a.yaml").write_text("federate: {mode: swarm, client_num: 5, quorum: 1}\nswarm.name: a")
+    sources = ["a.yaml", {"swarm.name": "b"}]
+    config = join(nn.Linear(2, 2), [], peers=3, config=sources, federate__overlap=True).config
+    federate = config.federate
+    assert (federate.mode, federate.client_num, federate.quorum) == ("swarm", 3, 1)
+    assert (config.swarm.name, federate.overlap) == ("b", True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "sentence"),
+    [
+        (("/ip4/127.0.0.1", nn.Linear(2, 2)), {}, "give join a torch.nn.Module first"),
+        ((nn.Linear(2, 2), ["swarm.yaml"]), {}, "pass a file or keys as config="),
+        ((nn.Linear(2, 2), "localhost:4001"), {}, "as that peer printed it"),
+        ((nn.Linear(2, 2),), {"num_rounds": 3}, "did you mean rounds="),
+        ((nn.Linear(2, 2),), {"port": 3}, "did you mean listen="),
+        ((nn.Linear(2, 2),), {"evalute": 3}, "did you mean evaluate="),
+        ((nn.Linear(2, 2),), {"state_dir": "a"}, "did you mean storage__state_dir="),
+        ((nn.Linear(2, 2),), {"config": 3}, "give a PeerConfig, the path of a YAML file"),
+    ],
+)
+def test_a_mistake_ends_the_program_with_one_line(arguments, options, sentence, capsys):
+    with pytest.raises(ConfigError) as error:
+        join(*arguments, **options)
+    sys.excepthook(error.type, error.value, error.tb)
+    [line] = capsys.readouterr().err.splitlines()
+    assert sentence in line
+
+
+def test_other_errors_keep_their_traceback(capsys):
+    join(nn.Linear(2, 2))
+    with pytest.raises(ZeroDivisionError) as error:
+        _ = 1 / 0
+    sys.excepthook(error.type, error.value, error.tb)
+    assert "Traceback" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("kind", [Peer, DistributedPeer, AsyncPeer])
+@pytest.mark.parametrize("config", ["a.yaml", Path("a.yaml"), {"federate.client_num": 3}])
+def test_a_peer_takes_a_path_or_a_dictionary_and_needs_a_with_block(kind, config):
+    Path("a.yaml").write_text("federate.client_num: 3")
+    peer = kind(config, nn.Linear(2, 2))
+    with pytest.raises(PeerStoppedError, match="use it in a with block"):
+        peer.statistics() if kind is AsyncPeer else next(peer.rounds())
+    if kind is not AsyncPeer:
+        assert peer.config.federate.client_num == 3
+        with pytest.raises(PeerStoppedError, match="use it in a with block"):
+            peer.exchange(1)
+
+
+def test_a_loop_without_exchange_is_warned():
+    with Peer(ALONE, nn.Linear(2, 2)) as peer:
+        rounds = peer.rounds()
+        next(rounds)
+        with pytest.warns(P2PFLWarning, match="Round 1 is repeated"):
+            next(rounds)
+    with pytest.raises(PeerStoppedError, match="make a new one"), peer:
+        pass
+
+
+def test_every_score_of_evaluate_is_reported():
+    with Peer(ALONE, nn.Linear(2, 2), evaluate=lambda _: {"auc": 0.75, "loss": 2}) as peer:
+        report = peer.exchange(1)
+    assert (report.scores_before, report.loss_before) == ({"auc": 0.75, "loss": 2}, 2)
