@@ -7,6 +7,7 @@ is also in ``tests/README.md``.
 from __future__ import annotations
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -301,7 +302,8 @@ class Invariants:
 
     def ends_with_the_others(self, process: SimulatedProcess) -> None:
         """All peers that finish the run without a warning have the same model."""
-        is_warned = any(isinstance(event, WarningIssued) for event in process.events)
+        warnings = (event for event in process.events if isinstance(event, WarningIssued))
+        is_warned = any(warning.topic == FINAL_MODEL for warning in warnings)
         if process.machine.route.has_common_model and not is_warned:
             self.final_models[process.name] = process.life.base_hash
         if len(set(self.final_models.values())) > 1:

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, MAX_ASKED
 from p2pfl_torrent.core.user_events import WarningIssued
 
 FIRST_PAUSE, MAX_PAUSE = 0.1, 2.0  # seconds between two checks; the pause doubles each time
+FINAL_MODEL = "final model"  # the topic of the warning that others may have left with another
 
 
 def most_common(final_hashes: Iterable[bytes]) -> bytes:
@@ -180,7 +181,7 @@ class FinalHandover:
             f"of {count} members, and {cause}. They were apart when the run ended. Start all peers "
             "again at the same time, and each takes the model that most of them have."
         )
-        self._runtime.emit(WarningIssued("final model", message))
+        self._runtime.emit(WarningIssued(FINAL_MODEL, message))
 
     def _has_progressed(self, others: Collection[PeerId]) -> bool:
         """Whether any member has come closer to the final model since the last call."""

@@ -37,8 +37,8 @@ def end_differently(member: Member) -> None:
             merger: Any = rounds.merger
             merge = merger.merge
 
-            async def merge_less(close: CloseRound, base_hash: bytes) -> Any:
-                return await merge(replace(close, contributions=close.contributions[:1]), base_hash)
+            async def merge_less(close: CloseRound, *start: Any) -> Any:
+                return await merge(replace(close, contributions=close.contributions[:1]), *start)
 
             merger.merge = merge_less
         return await exchange(num_samples)
