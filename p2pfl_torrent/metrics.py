@@ -129,3 +129,11 @@ def _report_metrics(report: RoundReport) -> Iterator[Metric]:
                 family.add_metric([model], value)
         if family.samples:
             yield family
+    scores = GaugeMetricFamily(f"{last}_score", "Scores by evaluate", labels=["name", "model"])
+    for model, when in (("own", "before"), ("merged", "after")):
+        for name, value in report.scores(when).items():
+            scores.add_metric([name, model], value)
+    shared = GaugeMetricFamily(f"{last}_shared_metric", "Means of all members", labels=["name"])
+    for name, value in report.shared_metrics.items():
+        shared.add_metric([name], value)
+    yield from (family for family in (scores, shared) if family.samples)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
 MAX_NAMED = 5  # most peers to name; of more, only their number is given
@@ -160,3 +160,19 @@ def describe_depths(depths: Sequence[float]) -> str:
     """Say with which shares of their bytes some progressive updates have counted."""
     shares = ("100%" if each >= 1 else byte_share(each) for each in (min(depths), max(depths)))
     return f"updates counted with {' to '.join(dict.fromkeys(shares))} of their bytes"
+
+
+def describe_scores(before: Mapping[str, float], after: Mapping[str, float]) -> list[str]:
+    """Return a phrase for each score after a merge: ``auc 0.812 -> 0.954``."""
+    return [f"{name} {change(before.get(name), value)}" for name, value in after.items()]
+
+
+def describe_shared(means: Mapping[str, float], best_round: int | None) -> list[str]:
+    """Return a phrase for each shared metric, and one for the best round if there is one."""
+    best = [] if best_round is None else [f"best round {best_round}"]
+    return [*(f"shared {name} {number(value)}" for name, value in means.items()), *best]
+
+
+def score_title(name: str) -> str:
+    """Return a score's name for the start of a sentence. A user's own name is not changed."""
+    return name.capitalize() if name in ("accuracy", "loss") else name

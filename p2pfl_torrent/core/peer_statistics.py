@@ -109,6 +109,8 @@ class PeerStatistics:
         waiting_for: members whose updates the round needs, and that have not published them.
         bytes_verified, bytes_announced: the two parts of ``completeness``. In the mode ``reduce``
             they count the round's averages, before compression.
+        bytes_collected, bytes_to_collect: in the mode ``reduce``, what this peer has received of
+            this round's updates to average or check them, and what it has and still wants.
     """
 
     peer: PeerId
@@ -138,6 +140,25 @@ class PeerStatistics:
     waiting_for: tuple[PeerId, ...] = ()
     bytes_verified: int = 0
     bytes_announced: int = 0
+    bytes_collected: int = 0
+    bytes_to_collect: int = 0
+
+    @property
+    def exchange_share(self) -> float:
+        """How far the round's downloads are, 0-1: ``completeness``, with collecting as one half.
+
+        A peer collects about as many bytes of updates as it fetches of averages.
+        """
+        if not self.bytes_to_collect or self.completeness == 1:
+            return self.completeness
+        others = max(1, len(self.members) - 1)
+        published = max(1, others - len(self.waiting_for)) / others
+        return (published * self.bytes_collected / self.bytes_to_collect + self.completeness) / 2
+
+    @property
+    def is_collecting(self) -> bool:
+        """Whether this peer still downloads updates that it averages, and has few averages."""
+        return self.bytes_collected < self.bytes_to_collect and self.completeness < 0.5
 
     @property
     def is_waiting(self) -> bool:

@@ -191,6 +191,12 @@ class RoundReport:
     scores_before: Mapping[str, float] = field(default_factory=dict)
     scores_after: Mapping[str, float] = field(default_factory=dict)
 
+    def scores(self, when: str) -> dict[str, float]:
+        """Return the results of ``evaluate`` "before" or "after" merging, also of older logs."""
+        usual = {name: getattr(self, f"{name}_{when}") for name in ("accuracy", "loss")}
+        known = {name: value for name, value in usual.items() if value is not None}
+        return {**known, **getattr(self, f"scores_{when}")}
+
     @property
     def counted(self) -> tuple[PeerId, ...]:
         """Members whose updates of this round were merged, at least in part; this peer included."""

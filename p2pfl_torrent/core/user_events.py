@@ -24,7 +24,8 @@ class Joined:
         round: the swarm's round at that time; 0 before the first.
         members: number of members known at that time, this peer included.
         mode: the swarm's ``federate.mode``; empty in logs of older versions.
-        settings: this peer's settings for training and exchange that differ from the defaults.
+        settings: this peer's settings for training and exchange that differ from the defaults,
+            without what ``auto`` has chosen.
         choice: a sentence that says what ``federate.mode: auto`` has chosen; empty without it.
         names: the sites' names from ``swarm.sites``, by PeerId.
     """

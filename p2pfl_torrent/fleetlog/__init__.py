@@ -12,17 +12,27 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.user_events import Joined
 from p2pfl_torrent.core.user_input import repair_text
-from p2pfl_torrent.runlog import EVENTS, LineTail, RunLogError, read_json, read_statistics
+from p2pfl_torrent.runlog import (
+    EVENTS,
+    LineTail,
+    RunLogError,
+    read_events,
+    read_json,
+    read_statistics,
+)
 from p2pfl_torrent.system.files import replace, try_lock
 
 FLEET = "fleet.json"
@@ -35,6 +45,8 @@ ENDED_EVENT = "ended"
 
 UNREADABLE_EVENT = "unreadable"
 """``what`` of the event that replaces an unreadable line."""
+
+EVENTS_BEFORE_JOINING = 50  # most that are read to find a site's name
 
 RUNS_VARIABLE = "P2PFL_TESTNET_RUNS"
 
@@ -134,7 +146,7 @@ def find_run(name: str) -> Path:
         NoRunError: there is no such run.
     """
     for path in (Path(name), runs_root() / name):
-        if (path / FLEET).exists() or _folders(path):
+        if (path / FLEET).exists() or log_folders(path):
             return path
     raise NoRunError(
         f"No run found at {name}: give the run directory of a peer, a demo or a fleet, or a "
@@ -163,14 +175,32 @@ def read_run(directory: Path) -> FleetFile:
 
 
 def find_peers(directory: Path) -> tuple[FleetPeer, ...]:
-    """List the peers that have logs in a directory or its folders, named after these."""
+    """List the peers that have logs in a directory or its folders.
+
+    Each is named after its site or, if that has no name or several logs, after its folder.
+    """
+    sites = {path: _site_name(path) for path in log_folders(directory)}
+    taken = Counter([*sites.values(), *(path.name for path in sites if path.name != sites[path])])
     return tuple(
-        FleetPeer(repair_text(path.absolute().name), "", str(path.relative_to(directory)))
-        for path in _folders(directory)
+        FleetPeer(
+            site if site and taken[site] == 1 else repair_text(path.absolute().name),
+            "",
+            str(path.relative_to(directory)),
+        )
+        for path, site in sites.items()
     )
 
 
-def _folders(directory: Path) -> list[Path]:
+def _site_name(run_dir: Path) -> str:
+    """Return the name with which the peer of a log has first joined; empty if there is none."""
+    with suppress(RunLogError):
+        for logged in islice(read_events(run_dir), EVENTS_BEFORE_JOINING):
+            if isinstance(event := logged.event, Joined):
+                return event.names.get(event.peer, "")
+    return ""
+
+
+def log_folders(directory: Path) -> list[Path]:
     """Find the peers' run directories: this one, or those in it (``peer-2`` before ``peer-10``)."""
     if (directory / EVENTS).exists():
         return [directory]

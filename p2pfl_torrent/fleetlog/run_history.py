@@ -117,8 +117,12 @@ PARTIAL_MODES = ("neighbour", "fragment")
 
 
 def score(report: RoundReport, name: str) -> float | None:
-    """Return a field of a report. Without ``evaluate``, the metric "loss" is ``loss_before``."""
-    value: float | None = getattr(report, name)
+    """Return a score such as ``auc_before`` or ``auc_after``, or a shared metric: ``auc_shared``.
+
+    Without ``evaluate``, the metric "loss" is ``loss_before``.
+    """
+    what, _, when = name.rpartition("_")
+    value = (report.shared_metrics if when == "shared" else report.scores(when)).get(what)
     if name == "loss_before" and value is None and report.loss_after is None:
         return report.metrics.get("loss")
     return value
@@ -162,6 +166,11 @@ class RunHistory(Generic[P]):
     def mode(self) -> str:
         """The swarm's ``federate.mode``; empty if no log names it."""
         return next((peer.mode for peer in self.peers.values() if peer.mode), "")
+
+    @property
+    def choice(self) -> str:
+        """What ``federate.mode: auto`` has chosen, in a sentence; empty without it."""
+        return next((peer.choice for peer in self.peers.values() if peer.choice), "")
 
     @property
     def has_groups(self) -> bool:
@@ -237,6 +246,25 @@ class RunHistory(Generic[P]):
             for number, by_peer in self.reports()
         }
         return {number: sum(values) / len(values) for number, values in found.items() if values}
+
+    def score_names(self) -> list[str]:
+        """Return the names of the scores in the peers' last reports, the accuracy first."""
+        reports = [peer.last_report for peer in self.peers.values() if peer.last_report]
+        names = (
+            name for each in reports for when in ("after", "before") for name in each.scores(when)
+        )
+        return sorted(dict.fromkeys(names), key=lambda name: name != "accuracy")
+
+    def shared_names(self) -> list[str]:
+        """Return the names of the shared metrics that any round had."""
+        reports = (report for peer in self.peers.values() for report in peer.reports.values())
+        return list(dict.fromkeys(name for report in reports for name in report.shared_metrics))
+
+    @property
+    def last_report(self) -> RoundReport | None:
+        """A report of the latest round that any peer has finished, if possible one with a merge."""
+        reports = [peer.last_report for peer in self.peers.values() if peer.last_report]
+        return max(reports, key=lambda each: (each.round, bool(each.owners)), default=None)
 
     def depths(self) -> dict[str, dict[int, float]]:
         """Return each owner's ``OwnerReport.depth`` by round; nothing if all were exact."""

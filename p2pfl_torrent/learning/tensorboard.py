@@ -51,11 +51,11 @@ class TensorBoardWriter:
 
 def curve_points(report: RoundReport) -> Iterator[tuple[str, float]]:
     """Yield the tag and value of each point that a round adds."""
-    for what in ("accuracy", "loss"):
-        for model, when in (("own", "before"), ("merged", "after")):
-            value = getattr(report, f"{what}_{when}")
-            if value is not None:
-                yield f"{what}/{model}", value
+    for model, when in (("own", "before"), ("merged", "after")):
+        for what, value in report.scores(when).items():
+            yield f"{what}/{model}", value
+    for name, value in report.shared_metrics.items():
+        yield f"shared/{name}", value
     if not report.solo:
         yield "round/completeness", report.completeness
         yield "round/exchange_seconds", report.exchange_seconds

@@ -14,8 +14,8 @@ MIN_WIDTH, MIN_HEIGHT = 24, 4  # columns and lines
 
 
 def curve_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) -> list[Line]:
-    """Draw the accuracy or, without one, the loss; nothing until two rounds are finished."""
-    what = "accuracy" if any(peer.accuracies for peer in swarm.peers.values()) else "loss"
+    """Draw the accuracy, or another score, or the loss; nothing until two rounds are finished."""
+    what = next(iter(swarm.score_names()), "loss")
     # The mean of a round that only some peers have finished would jump.
     running = (peer.last_report for peer in swarm.peers.values() if not peer.has_ended)
     last = min((report.next_round for report in running if report), default=math.inf)

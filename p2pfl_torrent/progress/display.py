@@ -145,9 +145,12 @@ def create_console(stream: TextIO | None = None, *, plain: bool = False) -> Cons
     Args:
         plain: treat it as if it were not a terminal, so without colours and live view.
     """
+    # A command in a notebook's cell gets a terminal, but the cell cannot move its cursor up.
+    plain |= "JPY_PARENT_PID" in os.environ or "_inline" in os.environ.get("MPLBACKEND", "")
     console = _Console(
         file=stream if stream is not None else sys.stdout,
         force_terminal=False if plain else None,
+        force_jupyter=False,
         highlight=False,
     )
     if not console.is_terminal:

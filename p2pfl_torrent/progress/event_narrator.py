@@ -14,6 +14,8 @@ from p2pfl_torrent.wording import (
     counted,
     describe_counted_updates,
     describe_rounds,
+    describe_scores,
+    describe_shared,
     describe_unsummed,
     mean,
     number,
@@ -165,7 +167,7 @@ class EventNarrator:
 
     def _describe_round(self, round: int, peers: list[PeerState]) -> str:
         """Describe the result of a round for the whole swarm."""
-        reports = [peer.reports[round] for peer in peers]
+        reports = sorted((peer.reports[round] for peer in peers), key=lambda each: not each.owners)
         together = [peer.reports[round] for peer in peers if not peer.was_alone(round)]
         complete = mean([report.completeness for report in together])
         after = mean([report.accuracy_after for report in reports])
@@ -179,6 +181,8 @@ class EventNarrator:
             merged = describe_counted_updates(len(attendance.counted), attendance.expected, missing)
         parts = [
             f"merging took accuracy from {number(before)} to {number(after)}" if after else "",
+            *describe_scores(*(_other_scores(reports, when) for when in ("before", "after"))),
+            *describe_shared(reports[0].shared_metrics, reports[0].best_round),
             merged,
             "" if complete in (1, None) else f"{complete:.0%} arrived",
             f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",
@@ -186,3 +190,14 @@ class EventNarrator:
             "one model" if models == 1 else f"{models} models",
         ]
         return f"round {round} is over: {', '.join(part for part in parts if part)}"
+
+
+def _other_scores(reports: list[events.RoundReport], when: str) -> dict[str, float]:
+    """Return the peers' mean of each score but the accuracy; the loss only without an accuracy."""
+    scores = [report.scores(when) for report in reports]
+    names = dict.fromkeys(name for each in scores for name in each)
+    left_out = ("accuracy", "loss") if "accuracy" in names else ()
+    means = {
+        name: mean(each.get(name) for each in scores) for name in names if name not in left_out
+    }
+    return {name: value for name, value in means.items() if value is not None}

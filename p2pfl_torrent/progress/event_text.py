@@ -6,10 +6,11 @@ from collections.abc import Callable
 
 from p2pfl_torrent import statistics as events
 from p2pfl_torrent.wording import (
-    change,
     counted,
     describe_counted_updates,
     describe_depths,
+    describe_scores,
+    describe_shared,
     describe_unsummed,
     duration,
     milliseconds,
@@ -160,8 +161,8 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
         parts.append(describe_depths(depths))
     if len(parts) > 1 and report.closed_by == "complete":
         del parts[0]  # "everything arrived" would be misleading
-    if report.accuracy_after is not None:
-        parts.append(f"accuracy {change(report.accuracy_before, report.accuracy_after)}")
+    parts += describe_scores(report.scores("before"), report.scores("after"))
+    parts += describe_shared(report.shared_metrics, report.best_round)
     if report.completeness < 1 and not report.alone:
         viability = " and viable" if report.viable else " and not viable"
         parts.append(f"{report.completeness:.0%} complete{'' if report.late else viability}")

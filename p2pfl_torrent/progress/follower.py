@@ -11,6 +11,7 @@ from p2pfl_torrent.fleetlog import (
     FleetEventTail,
     FleetFile,
     find_peers,
+    log_folders,
 )
 from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
@@ -38,8 +39,11 @@ class RunFollower:
 
     def add_new_peers(self) -> None:
         """Follow also the peers whose folders have appeared in the directory since the start."""
+        known = set(self._dirs.values())
+        if known.issuperset(log_folders(self._directory)):
+            return
         for seat in find_peers(self._directory):
-            if seat.label not in self._dirs:
+            if seat.label not in self._dirs and self._directory / seat.run_dir not in known:
                 self._dirs[seat.label] = self._directory / seat.run_dir
                 self._tails[seat.label] = EventTail(self._dirs[seat.label])
                 self._display.swarm.add_peer(seat)

@@ -1,4 +1,4 @@
-"""The first two lines of the view: the swarm's round, and an explanation of what it is doing."""
+"""The first lines of the view: the swarm's round, and an explanation of what it is doing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, justified_line
-from p2pfl_torrent.wording import counted, mean, number
+from p2pfl_torrent.wording import counted, describe_shared, mean, number
 
 PHASE_STYLES = {
     "training": "cyan", "exchanging": "magenta", "waiting": "dim", "aggregating": "magenta",
@@ -46,7 +46,7 @@ def phase_name(phase: str) -> str:
 
 
 def header(swarm: SwarmState, width: int) -> list[Line]:
-    """Return two lines: the round and the peers' phases, and an explanation."""
+    """Return the round and the peers' phases, an explanation, and facts of the last round."""
     peers = swarm.peers.values()
     phases = Counter(peer.shown_phase for peer in peers)
     running = Counter(peer.shown_phase for peer in peers if not peer.has_ended) or phases
@@ -69,7 +69,15 @@ def header(swarm: SwarmState, width: int) -> list[Line]:
     return [
         justified_line(left, _swarm_summary(swarm), width),
         justified_line([(explanation, "")], [_deadline(swarm)], width),
+        *([Line((facts, "dim"))] if (facts := _last_round(swarm)) else []),
     ]
+
+
+def _last_round(swarm: SwarmState) -> str:
+    """Describe the last average, if it has shared metrics or its updates came in layers."""
+    report = swarm.last_report
+    parts = [] if report is None else describe_shared(report.shared_metrics, report.best_round)
+    return f"Round {report.round}: {', '.join(parts)}." if report and parts else ""
 
 
 def _round(swarm: SwarmState) -> str:
@@ -96,7 +104,7 @@ def _swarm_summary(swarm: SwarmState) -> list[str]:
     accuracy = mean([peer.accuracies[-1] for peer in swarm.peers.values() if peer.accuracies])
     parts = [
         swarm.topology,
-        swarm.mode and f"mode {swarm.mode}",
+        swarm.mode and f"mode {'auto' if swarm.choice else swarm.mode}",
         counted(members, "member") if members else "",
         f"{len(dead)} dead" if dead else "",
         f"accuracy {number(accuracy)}" if accuracy is not None else "",

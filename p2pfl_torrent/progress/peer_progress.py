@@ -93,6 +93,8 @@ class PeerProgress:
         if snapshot.phase == "aggregating":
             return "computes the next model"
         done, total = snapshot.bytes_verified, snapshot.bytes_announced
+        if snapshot.bytes_to_collect:
+            done = round(snapshot.exchange_share * total)
         self._verified.append((seconds, done))
         while self._verified[0][0] < seconds - WINDOW:
             self._verified.popleft()
@@ -105,7 +107,9 @@ class PeerProgress:
         # Not the links' rate: in the mode reduce, they also carry what this peer averages.
         speed = (done - before) / (seconds - then) if seconds > then else 0.0
         bar = self._bar(done, total, sum(each.rate_down for each in snapshot.neighbours), speed)
-        what = "averages" if snapshot.mode == "reduce" else "updates"
+        what = "updates"
+        if snapshot.mode == "reduce":
+            what = "collects" if snapshot.is_collecting else "averages"
         return f"{what} {bar}{f', {training} training' if snapshot.waiting_for else ''}"
 
     def _bar(self, done: int, total: int, link_rate: float, speed: float) -> str:

@@ -130,11 +130,26 @@ def _choose_columns(swarm: SwarmState, width: int) -> tuple[list[_Column], int]:
     """Return the most important columns that fit, and the width that is left for the bar."""
     columns = set(_ALWAYS)
     left = width - sum(column.width + GAP for column in _ALWAYS)
-    for column in _BY_IMPORTANCE:
+    scores = [_score_column(name) for name in swarm.score_names() if name != "accuracy"]
+    # Without an accuracy, the first score takes its place.
+    first = [] if _are_scored(swarm) else scores[:1]
+    for column in dict.fromkeys([*first, *_BY_IMPORTANCE[:5], *scores, *_BY_IMPORTANCE[5:]]):
         if column.has_data(swarm) and left - column.width - GAP >= MIN_BAR:
             columns.add(column)
             left -= column.width + GAP
-    return [column for column in _IN_ORDER if column in columns], max(1, min(left, MAX_BAR))
+    ordered = (*_IN_ORDER[:-1], *scores, _FAULTS)
+    return [column for column in ordered if column in columns], max(1, min(left, MAX_BAR))
+
+
+def _score_column(name: str) -> _Column:
+    """Return the column of a score of ``evaluate``, with its value after the last merge."""
+
+    def cell(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
+        reports = (peer.last_report for peer in peers)
+        return number(mean(each.scores("after").get(name) for each in reports if each)), ""
+
+    title = "eval loss" if name == "loss" else name  # "loss" is that of the training
+    return _Column(title, min(12, max(6, cell_len(title))), cell)
 
 
 # --- cells ---------------------------------------------------------------------------------------
@@ -190,7 +205,7 @@ def _mean_progress(peers: Sequence[PeerState]) -> float | None:
         elif shown.round > shown.total_rounds:
             shares.append(1.0)
         elif peer.other_updates or shown.bytes_announced or peer.phase in AFTER_EXCHANGE:
-            shares.append(shown.completeness)
+            shares.append(shown.exchange_share)
     return mean(shares)
 
 

@@ -28,6 +28,7 @@ from p2pfl_torrent.wording import (
     duration,
     in_rounds,
     named,
+    score_title,
     size,
 )
 
@@ -101,6 +102,8 @@ def _completeness(run: RunSummary) -> str:
 
 def _mode(run: RunSummary) -> Iterator[str]:
     """Explain the mode, and count the averages that nobody has checked."""
+    if run.choice:
+        yield run.choice
     if run.mode in MODE_TEXTS:
         groups = " Each group averaged first, and delegates combined the groups' averages."
         yield f"Mode {run.mode}: {MODE_TEXTS[run.mode]}.{groups * run.has_groups}"
@@ -120,8 +123,9 @@ def _depths(run: RunSummary) -> Iterator[str]:
 
 
 def _learning(run: RunSummary) -> Iterator[str]:
-    for what, name in (("accuracy", "Accuracy"), ("loss", "Loss")):
-        after = run.means(f"{what}_after")
+    names = run.score_names()
+    for what in [name for name in names if name != "loss" or "accuracy" not in names]:
+        after, name = run.means(f"{what}_after"), score_title(what)
         if not after:
             continue
         first, last = min(after), max(after)
@@ -130,7 +134,13 @@ def _learning(run: RunSummary) -> Iterator[str]:
         before = run.means(f"{what}_before").get(last)
         alone = f"; the peers' own models had {before:.3f} before that merge"
         yield text + (alone if before is not None else "") + "."
-        return
+    for what in run.shared_names():
+        means = run.means(f"{what}_shared")
+        first, last = min(means), max(means)
+        text = f"The members' shared {what} was {means[first]:.3f} in round {first}"
+        yield text + f" and {means[last]:.3f} in round {last}" * (last > first) + "."
+    if (final := run.last_report) is not None and final.best_round is not None:
+        yield f"The best model is that of round {final.best_round}, by federate.best_metric."
 
 
 def _models(run: RunSummary) -> Iterator[str]:

@@ -23,6 +23,7 @@ from p2pfl_torrent.report.round_plots import (
     plot_completeness,
     plot_learning,
     plot_loss,
+    plot_other_scores,
     plot_round_times,
 )
 from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
@@ -37,10 +38,11 @@ MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
 def create_plots(run: RunSummary) -> list[Plot]:
     """Return all plots for which the run has data, in the order of the page."""
     made = (
-        plot_learning, plot_loss, plot_completeness, plot_round_times, plot_timeline,
-        plot_traffic, plot_speeds, plot_arrivals, plot_topology, plot_connect_times, plot_memory,
+        plot_completeness, plot_round_times, plot_timeline, plot_traffic, plot_speeds,
+        plot_arrivals, plot_topology, plot_connect_times, plot_memory,
     )  # fmt: skip
-    return [plot for make in made if (plot := make(run)) is not None]
+    scores = plot_learning(run), plot_loss(run), *plot_other_scores(run)
+    return [plot for plot in (*scores, *(make(run) for make in made)) if plot is not None]
 
 
 def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
@@ -66,6 +68,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *_attendance(run, attended),
         *_depths(run),
         *_rounds(run, attended),
+        *_scores(run),
         *_peers(run),
         *_settings(run),
         *_fleet_events(run),
@@ -152,6 +155,24 @@ def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, .
         str(len({report.model_hash for report in reports})),
         ", ".join(closed),
     )
+
+
+def _scores(run: RunSummary) -> Iterator[str]:
+    """List all scores and shared metrics, unless the table of rounds has the only one."""
+    names, shared = run.score_names(), run.shared_names()
+    if not shared and names in ([], ["accuracy"], ["loss"]):
+        return
+    columns = {
+        f"{name} {when}": run.means(f"{name}_{when}")
+        for name in names
+        for when in ("before", "after")
+    }
+    columns |= {f"shared {name}": run.means(f"{name}_shared") for name in shared}
+    rows = [
+        (str(number), *(format_number(values.get(number)) for values in columns.values()))
+        for number, _ in run.reports()[-MAX_ROWS:]
+    ]
+    yield _table("Scores: the peers' means before and after merging", ("round", *columns), rows)
 
 
 def _peers(run: RunSummary) -> Iterator[str]:

@@ -19,19 +19,42 @@ from p2pfl_torrent.report.plotting import (
     set_round_axis,
 )
 from p2pfl_torrent.report.run_summary import PeerRound, RunSummary
-from p2pfl_torrent.wording import duration
+from p2pfl_torrent.wording import duration, score_title
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 PhaseSeconds = tuple[float, ...]
 MAX_LINES = 40  # most peers with a line each; with more, only the mean is drawn
+MAX_SCORES = 12  # most other scores with a plot each; the table of scores has all
 MAX_BARS = 60  # most bars that can be distinguished on a phone
 
 
 def plot_learning(run: RunSummary) -> Plot | None:
     """Plot the accuracy or, if it was not measured, the loss."""
     return _plot_score(run, "learning", "accuracy") or _plot_score(run, "learning", "loss")
+
+
+def plot_other_scores(run: RunSummary) -> list[Plot]:
+    """Plot the other scores of ``evaluate``, and the shared metrics."""
+    names = [name for name in run.score_names() if name not in ("accuracy", "loss")]
+    plots = [_plot_score(run, f"score-{n}", name) for n, name in enumerate(names[:MAX_SCORES], 1)]
+    shared = enumerate(run.shared_names()[:MAX_SCORES], 1)
+    return [*filter(None, plots), *(_plot_shared(run, f"shared-{n}", name) for n, name in shared)]
+
+
+def _plot_shared(run: RunSummary, file: str, name: str) -> Plot:
+    means = run.means(f"{name}_shared")
+
+    def draw(figure: Figure) -> None:
+        axes = figure.add_subplot()
+        mark = "s" if len(means) <= 30 else ""
+        axes.plot(list(means), list(means.values()), color=MERGED, lw=2, marker=mark, ms=4.5)
+        axes.set_ylabel(name)
+        set_round_axis(axes, [number for number, _ in run.rounds()])
+
+    caption = "The mean of what all members passed to exchange, weighted like the model."
+    return Plot(file, f"Shared {name}", caption, draw)
 
 
 def plot_loss(run: RunSummary) -> Plot | None:
@@ -45,7 +68,7 @@ def _plot_score(run: RunSummary, file: str, what: str) -> Plot | None:
         return None
     return Plot(
         file,
-        f"{what.capitalize()} {' and '.join(known)} merging",
+        f"{score_title(what)} {' and '.join(known)} merging",
         _learning_caption(run, what),
         lambda figure: _draw_learning(figure, run, what),
     )

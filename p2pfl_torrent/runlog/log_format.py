@@ -112,10 +112,11 @@ def _round_finished(line: bytes) -> RoundFinished:
     """Decode a finished round; null in its metrics stands for NaN, which JSON does not have."""
     fields = msgspec.json.decode(line)
     report = fields.get("report")
-    if isinstance(report, dict) and isinstance(metrics := report.get("metrics"), dict):
-        report["metrics"] = {
-            name: math.nan if value is None else value for name, value in metrics.items()
-        }
+    for key in ("metrics", "shared_metrics", "scores_before", "scores_after"):
+        if isinstance(report, dict) and isinstance(values := report.get(key), dict):
+            report[key] = {
+                name: math.nan if value is None else value for name, value in values.items()
+            }
     return msgspec.convert(fields, prepared(RoundFinished))
 
 

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, TrainingProgress
-from p2pfl_torrent.progress.display import Display
+from p2pfl_torrent.progress.display import Display, create_console
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from tests.progress.swarms import IDS, a_swarm, report, snapshot
 
@@ -27,8 +27,8 @@ def test_without_a_terminal_events_are_printed_as_plain_lines() -> None:
     assert out.getvalue().splitlines() == [
         "/ip4/127.0.0.1/tcp/4001",
         f"joined swarm ffffffff with 6 members as {IDS[0]}",
-        "round 1 finished: everything arrived, accuracy 0.712 -> 0.935, 1.2 MB in 1.2 s, "
-        "model abababab",
+        "round 1 finished: everything arrived, accuracy 0.712 -> 0.935, loss 0.900 -> 0.400, "
+        "1.2 MB in 1.2 s, model abababab",
         "peer-1 failed: It [broke].",
     ]
 
@@ -75,3 +75,11 @@ def test_an_error_in_the_block_shows_the_cursor_again(terminal: Console) -> None
         assert written(terminal).endswith("\x1b[?25l")
         raise ZeroDivisionError
     assert written(terminal).endswith("\x1b[?25h")
+
+
+def test_a_command_in_a_notebook_gets_plain_lines(monkeypatch) -> None:
+    monkeypatch.setenv("FORCE_COLOR", "1")  # as ipykernel sets it
+    monkeypatch.setenv("JPY_PARENT_PID", "1")
+    assert not create_console(io.StringIO()).is_terminal
+    monkeypatch.delenv("JPY_PARENT_PID")
+    assert create_console(io.StringIO()).is_terminal

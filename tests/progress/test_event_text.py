@@ -24,8 +24,8 @@ def test_a_switch_of_the_importance_method_is_described() -> None:
     [
         ({"completeness": 0.5, "viable": True}, "50% complete and viable, "),
         ({"completeness": 0.5}, "50% complete and not viable, "),
-        ({"doubtful": True}, "0.935, too few updates for the aggregator's guarantee, "),
-        ({"completeness": 1.0, "viable": True}, "everything arrived, accuracy 0.712 -> 0.935, 1.2"),
+        ({"doubtful": True}, "0.400, too few updates for the aggregator's guarantee, "),
+        ({"completeness": 1.0, "viable": True}, "arrived, accuracy 0.712 -> 0.935, loss 0.900"),
         ({"completeness": 0.0, "late": True}, "0% complete, "),
     ],
 )

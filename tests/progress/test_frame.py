@@ -49,7 +49,9 @@ def test_a_terminal_of_80_by_24_shows_all_panels() -> None:
 
 def test_a_wide_terminal_shows_more_columns_and_the_graph_beside_them() -> None:
     lines = drawn(live_frame(a_swarm(), 200, 60), 200)
-    assert lines[3].split()[-7:] == "loss accuracy by round connections: idle, busy".split()
+    assert (
+        lines[3].split()[-9:] == "loss accuracy by round eval loss connections: idle, busy".split()
+    )
     assert "5.0 MB" in lines[4]
 
 

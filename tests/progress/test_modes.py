@@ -80,3 +80,35 @@ def test_the_view_shows_how_deep_each_progressive_update_has_counted():
     assert "depth" in lines[3]
     assert all(text in lines[4 + k] for k, text in enumerate(("0.2%", "9.1%", "exact")))
     assert "updates counted with 0.2% to 100% of their bytes" in describe_round(finished, str)
+
+
+def test_collecting_is_the_first_half_of_the_bar():
+    collecting = {"completeness": 0.0, "bytes_collected": 600, "bytes_to_collect": 1000}
+    assert "  30%" in view(swarm_in("reduce", "--#+----", **collecting))[4]
+    assert (
+        "  80%"
+        in view(
+            swarm_in(
+                "reduce", "--##----", **collecting | {"completeness": 0.6, "bytes_collected": 1000}
+            )
+        )[4]
+    )
+    assert replace(snapshot(0), **collecting, waiting_for=tuple(IDS[1:5])).exchange_share == 0.06
+
+
+def test_every_score_and_shared_metric_is_shown():
+    swarm, usual = (
+        swarm_in("reduce"),
+        ("accuracy_before", "accuracy_after", "loss_before", "loss_after"),
+    )
+    scores = {"scores_before": {"auc": 0.5}, "scores_after": {"auc": 0.75}, **dict.fromkeys(usual)}
+    finished = report(2, shared_metrics={"dice": 0.25}, best_round=1, **scores)
+    said = [
+        line for label in swarm.peers for line in swarm.handle_event(label, RoundFinished(finished))
+    ]
+    facts = "auc 0.500 -> 0.750, shared dice 0.250, best round 1"
+    assert facts in said[-1]
+    assert facts in describe_round(finished, str)
+    lines = drawn(live_frame(swarm, 100, 24), 100)
+    assert lines[2] == "Round 2: shared dice 0.250, best round 1."
+    assert (lines[4].split()[-1], lines[5].split()[-1]) == ("auc", "0.750")

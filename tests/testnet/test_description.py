@@ -81,7 +81,8 @@ def test_the_seeds_ten_devices() -> None:
         *["smartphone_high"] * 2, *["smartphone_low"] * 4, *["raspberry_pi"] * 2,
         "iot_device", "edge_server",
     ]  # fmt: skip
-    assert (fleet.topology, fleet.rounds, fleet.task["recipe"]) == ("mesh", 3, "digits")
+    assert (fleet.topology, fleet.rounds, fleet.task["recipe"]) == ("full", 3, "digits")
+    assert description.peer_config(fleet, "run").chunk.compression == "progressive"
     sensor = fleet.profiles["iot_device"]
     assert (sensor.cpus, sensor.memory, sensor.gpu) == (0.1, 2_000_000_000, 0.15)
     assert sensor.link == LinkShape(128e3, 512e3, 0.3, 0.05)

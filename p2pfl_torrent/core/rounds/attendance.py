@@ -37,6 +37,7 @@ class Attendance:
     def __init__(self, client_num: int) -> None:
         self._client_num = client_num
         self._members: set[PeerId] = set()
+        self._resting: set[PeerId] = set()  # live, but without a part in this round
         self._left: frozenset[PeerId] = frozenset()
         self._revoked: frozenset[PeerId] = frozenset()
 
@@ -51,9 +52,11 @@ class Attendance:
     ) -> None:
         """Record the current members during a round. The arguments are those of ``RosterUpdated``.
 
-        A live member that takes part only from a later round on is not expected in this one.
+        A live member that takes part only from a later round on is expected in this one only
+        while the swarm has fewer than ``client_num`` others.
         """
         self._members.update(peer for peer, joined_round in live.items() if joined_round <= round)
+        self._resting = {peer for peer, joined_round in live.items() if joined_round > round}
         self._members.update(dead, left)
         self._members -= revoked
         self._left, self._revoked = left - revoked, revoked
@@ -63,6 +66,8 @@ class Attendance:
         self._members.update(present)
         remaining = self._members - self._left | set(present)
         configured = self._client_num - len(self._revoked)
+        if len(remaining | self._left) < configured:
+            remaining |= self._resting - self._revoked
         left = self._left - remaining if len(remaining) < configured else ()
         return Absentees(
             absent=tuple(sorted(remaining - set(present))),

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from heapq import nlargest
-from operator import attrgetter
 
-from p2pfl_torrent.config import PeerConfig, list_keys
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.key_texts import written_keys
 from p2pfl_torrent.core.peer_statistics import (
     MAX_BANS,
     Ban,
@@ -25,12 +25,10 @@ REPORTED_SECTIONS = ("federate.", "topology.", "bittorrent.", "chunk.", "privacy
 
 
 def changed_settings(config: PeerConfig) -> dict[str, str]:
-    """Return the settings for training and exchange that differ from their defaults."""
-    default = PeerConfig()
-    paths = (key.path for key in list_keys() if key.path.startswith(REPORTED_SECTIONS))
-    values = {path: attrgetter(path)(config) for path in paths}
+    """Return the given settings for training and exchange that differ from their defaults."""
+    written = written_keys(config, ())
     return {
-        path: str(value) for path, value in values.items() if value != attrgetter(path)(default)
+        path: str(value) for path, value in written.items() if path.startswith(REPORTED_SECTIONS)
     }
 
 
@@ -53,6 +51,7 @@ def take_statistics(
     deadline = machine.state.clock.deadline if machine.state.clock is not None else None
     edges = [edge for _, edge in sorted(exchange.edges.items())]
     all_edges = [*edges, exchange.removed_edges]
+    collected, lacking = _collected(machine) if machine.state.agreed.mode == "reduce" else (0, 0)
     return PeerStatistics(
         peer=machine.local,
         swarm=swarm_id.hex(),
@@ -88,7 +87,24 @@ def take_statistics(
         ),
         bytes_verified=progress.bytes_verified,
         bytes_announced=progress.bytes_announced,
+        bytes_collected=collected,
+        bytes_to_collect=collected + lacking,
     )
+
+
+def _collected(machine: ExchangeMachine) -> tuple[int, int]:
+    """Return the bytes of the others' updates of this round that are here, and that are wanted."""
+    here = lacking = 0
+    for owner in machine.registry.publishers(machine.round):
+        known = machine.registry.find(owner, machine.round)
+        if known is None or owner == machine.local:
+            continue
+        entries = known.manifest.entries
+        held = sum(entries[file].size for file in known.held)
+        missing = sum(entries[file].size for file in known.wanted if file not in known.held)
+        begun = min(missing, max(0, machine.picker.bytes_verified(known.manifest.update) - held))
+        here, lacking = here + held + begun, lacking + missing - begun
+    return here, lacking
 
 
 def _penalty(ban: Ban) -> tuple[float, PeerId]:

@@ -142,3 +142,14 @@ async def test_a_new_site_replaces_one_and_all_go_on_from_the_last_model(is_behi
     assert north.id == first[0].id
     assert [member.reports[-1].privacy.updates for member in second] == [2, 4, 4, 4]
     assert load_account(Path("state-north")).updates == 2
+
+
+async def test_a_site_without_data_is_absent_and_not_one_that_never_joined():
+    init("north", "south", "east")
+    members = [site(name) for name in ("north", "south", "east")]
+    members[2].num_samples = 0
+    async with running(*members):
+        await all_done(members)
+    for member in members:
+        [report] = member.reports
+        assert (report.never_joined, report.lacking, report.expected) == (0, (members[2].id,), 3)

@@ -1,0 +1,59 @@
+"""The report has every score and shared metric, calls sites by name, and says what `auto` chose."""
+
+from __future__ import annotations
+
+import math
+
+from p2pfl_torrent import Joined, PeerConfig, RoundFinished
+from p2pfl_torrent.config.auto_mode import describe_choice
+from p2pfl_torrent.peer.outputs.snapshot import changed_settings
+from p2pfl_torrent.report.html_page import create_plots, html_page
+from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.runlog import RunLogWriter
+from tests.progress.swarms import IDS, owners, report
+
+AUTO = PeerConfig.from_mapping({"federate.mode": "auto", "federate.client_num": 3})
+
+
+def run_of_north(folder, *reports):
+    names = dict(zip(IDS, ("north", "south", "east"), strict=False))
+    joined = Joined(
+        "f" * 64, IDS[0], 0, 3, "reduce", changed_settings(AUTO), describe_choice(AUTO), names
+    )
+    with RunLogWriter(folder / "run-north") as log:
+        for t, event in enumerate((joined, *map(RoundFinished, reports))):
+            log.write(event, float(t))
+    return load_run(folder)
+
+
+def test_scores_shared_metrics_and_names(tmp_path):
+    merged = owners("complete", "complete", "absent")
+    run = run_of_north(
+        tmp_path,
+        report(
+            1,
+            owners=merged,
+            expected=3,
+            scores_after={"f_1": math.nan},
+            shared_metrics={"dice": 0.25},
+        ),
+        report(
+            2, scores_before={"f_1": 0.5}, scores_after={"f_1": 0.75}, shared_metrics={"dice": 0.5}
+        ),
+    )
+    page = html_page(run, [])
+    assert (list(run.peers), run.unreadable_lines) == (["north"], 0)
+    assert "(without east)" in page
+    assert "0.750 after round 2; the peers&#x27; own models had 0.500" in page
+    assert "shared dice was 0.250 in round 1 and 0.500 in round 2" in page
+    assert "<th scope=col>f_1 after</th><th scope=col>shared dice</th>" in page
+    assert {"f_1 before and after merging", "Shared dice"} < {
+        plot.title for plot in create_plots(run)
+    }
+
+
+def test_the_choice_of_auto_is_no_changed_setting(tmp_path):
+    assert changed_settings(AUTO) == {"federate.client_num": "3", "federate.mode": "auto"}
+    assert "auto chose reduce, with topology.type: full" in html_page(
+        run_of_north(tmp_path, report(1)), []
+    )
