@@ -94,11 +94,15 @@ def set_keep_alive(sock: Configurable, *, idle: int, interval: int, timeout: int
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
-def share_port(sock: Configurable) -> None:
-    """Let a socket use the same port as others that share it."""
-    if sys.platform == "win32":
+def bind_shared(sock: socket.socket, endpoint: tuple[str, int]) -> None:
+    """Bind a socket to a port that others, bound in this way, can share. 0 is an unused port."""
+    if sys.platform == "win32":  # which refuses others unless the option was set before binding
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind(endpoint)
     else:
+        # Not before the system has chosen a port: it could choose one that is shared already.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, bool(endpoint[1]))
+        sock.bind(endpoint)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
 

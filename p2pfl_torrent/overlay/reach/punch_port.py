@@ -9,7 +9,7 @@ from contextlib import suppress
 import trio
 
 from p2pfl_torrent.overlay.route import Endpoint
-from p2pfl_torrent.system.sockets import share_port
+from p2pfl_torrent.system.sockets import bind_shared
 
 REDIAL_PAUSE = 0.2  # seconds after a refusal: the other side may not have dialled yet
 
@@ -35,11 +35,7 @@ class PunchPort:
         try:
             if self._family == socket.AF_INET6:
                 bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            # Not before the system has chosen a port: it could choose one that is shared already.
-            if endpoint[1]:
-                share_port(bound)
-            bound.bind(endpoint)
-            share_port(bound)
+            bind_shared(bound, endpoint)
         except OSError:
             bound.close()
             raise
