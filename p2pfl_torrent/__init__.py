@@ -142,13 +142,20 @@ _ERRORS = (
 def __getattr__(name: str) -> Any:
     # Imported on first use: torch, libp2p, numpy and networkx take seconds to import, which
     # `p2pfl-torrent --help` and programs that only load a configuration do not need.
-    home: Any = None
     if name == "__version__":  # in a clone, this runs git
         from p2pfl_torrent.version import current_version
 
         return current_version()
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    try:
+        return _load(name)
+    except AttributeError as error:  # Python would report only that the name does not exist
+        raise ImportError(f"{name} cannot be imported: {error}") from error
+
+
+def _load(name: str) -> Any:
+    home: Any = None
     if name in (
         "AsyncPeer",
         "DistributedPeer",

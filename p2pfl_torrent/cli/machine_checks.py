@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -21,7 +22,7 @@ from p2pfl_torrent.cli.commands.topology_command import build_overlay
 from p2pfl_torrent.cli.exchange_estimate import estimate_exchange
 from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.config import PeerConfig, SiteNames, TaskSection
-from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.errors import ConfigError, JoinError
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.learning.torch_installation import find_torch
 from p2pfl_torrent.system.processes import OPEN_FILES, RUNS_TESTNETS, allow_open_files
@@ -68,6 +69,7 @@ def check_system() -> Iterator[CheckResult]:
     )
     yield from _check_torch()
     yield _check_libp2p()
+    yield _check_arithmetic()
     yield _check_loopback()
     yield _check_port()
     yield _check_disk()
@@ -97,11 +99,27 @@ def _check_torch() -> Iterator[CheckResult]:
 def _check_libp2p() -> CheckResult:
     try:
         from p2pfl_torrent.peer.bootstrap_node import run_bootstrap  # noqa: F401 - imports all of libp2p
-    except (ImportError, OSError) as error:
-        return CheckResult(
-            "libp2p", "broken", f"it does not load ({error}): pip install --force-reinstall libp2p."
-        )
+    except Exception as error:  # noqa: BLE001 - an import can raise anything
+        frames = traceback.extract_tb(error.__traceback__)
+        place = [frame for frame in frames if not frame.filename.startswith("<")][-1]
+        is_ours = Path(place.filename).is_relative_to(Path(__file__).parents[1])
+        if is_ours and not isinstance(error, ModuleNotFoundError):
+            advice = "report this as a bug of p2pfl_torrent"
+        else:
+            advice = "install p2pfl_torrent again, in a new environment"
+        cause = f"{type(error).__name__} in {place.filename}: {error}"
+        return CheckResult("libp2p", "broken", f"peers cannot be imported ({cause}): {advice}.")
     return CheckResult("libp2p", "works", version("libp2p"))
+
+
+def _check_arithmetic() -> CheckResult:
+    from p2pfl_torrent.core.arithmetic_check import check_arithmetic  # loads all codecs
+
+    try:
+        check_arithmetic()
+    except JoinError as error:
+        return CheckResult("arithmetic", "broken", str(error))
+    return CheckResult("arithmetic", "works", f"NumPy {version('numpy')} computes the right bits")
 
 
 def _check_loopback() -> CheckResult:

@@ -10,6 +10,7 @@ import trio
 from exceptiongroup import BaseExceptionGroup
 
 from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.core.arithmetic_check import check_arithmetic
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.local_peer import open_local_peer
@@ -49,6 +50,7 @@ async def _run(node: Node) -> AsyncIterator[None]:
     failure: BaseException | None = None
     reason = "finished"
     try:
+        check_arithmetic()  # here: each thread can round in its own way
         async with _not_cancelled_with_block(open_local_peer(node.config, node.feed)) as local:
             swarm: SwarmInfo | None = await node.find_swarm(local)
             while swarm is not None:

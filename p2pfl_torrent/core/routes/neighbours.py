@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Collection
 
 from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbours, overlay_seed
@@ -111,7 +112,7 @@ class NeighbourRoute(PartialRoute):
 
         if owner != self.local:
             return metropolis(owner)
-        return 1.0 - sum(metropolis(other) for other in sorted(mine))
+        return 1.0 - math.fsum(map(metropolis, mine))  # sum() rounds by the version of Python
 
 
 class FragmentRoute(PartialRoute):

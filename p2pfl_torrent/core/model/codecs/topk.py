@@ -47,8 +47,9 @@ class TopK(Codec):
         assert base is not None
         flat = values.reshape(-1)
         index_field, value_field = form.fields
-        num_left_out = flat.size - index_field.shape[0]
-        chosen = np.sort(np.argpartition(np.abs(flat), num_left_out)[num_left_out:])
+        chosen = _largest(np.abs(flat), index_field.shape[0])
+        if chosen is None:
+            return None
         sent = narrow(value_field.dtype, flat[chosen])
         if not np.isfinite(widen(value_field.dtype, sent)).all():
             return None
@@ -63,3 +64,17 @@ class TopK(Codec):
         wide: Wide = np.zeros(size, np.float64 if form.dtype == "F64" else np.float32)
         wide[index] = widen(form.dtype, values)
         return cast("Wide", wide.reshape(form.shape))
+
+
+def _largest(sizes: Wide, count: int) -> npt.NDArray[np.intp] | None:
+    """Return the positions of the largest values in order; None if a value is NaN.
+
+    Of equal values the first are taken. Those that ``argpartition`` takes depend on the processor.
+    """
+    largest = np.partition(sizes, sizes.size - count)[sizes.size - count :]
+    if np.isnan(largest).any():
+        return None
+    is_chosen = sizes > largest[0]
+    missing = count - np.count_nonzero(is_chosen)
+    is_chosen[np.flatnonzero(sizes == largest[0])[:missing]] = True
+    return np.flatnonzero(is_chosen)

@@ -1,0 +1,127 @@
+"""Checks that this machine computes the same bits as all others, before a peer joins.
+
+Members compute averages and decode updates each for itself. One whose NumPy or processor rounds
+otherwise would hold another model after every round. So a peer runs each kind of arithmetic on a
+small vector, and compares the hashes with ``arithmetic_hashes``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import get_args
+
+import numpy as np
+from blake3 import blake3
+
+from p2pfl_torrent.core.arithmetic_hashes import HASHES
+from p2pfl_torrent.core.errors import JoinError
+from p2pfl_torrent.core.model.averaging import average_slice
+from p2pfl_torrent.core.model.chunking import cut_model
+from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.model.codecs.codec import narrow
+from p2pfl_torrent.core.model.compression import (
+    Compression,
+    decode_slice,
+    encode_slice,
+    slice_format,
+)
+from p2pfl_torrent.core.model.robust_rules import squared_distance, trimmed_mean
+from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, step_slice
+from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
+from p2pfl_torrent.core.secure_sums.masks import apply_mask
+
+DTYPES = ("F32", "F64", "F16", "BF16")
+SHAPE = (7, 149)  # long enough for vector instructions, with a rest for the others
+SIZE = SHAPE[0] * SHAPE[1]
+
+
+def check_arithmetic() -> None:
+    """Raise JoinError if the calling thread computes other bits than it must."""
+    if _flushes_to_zero():
+        raise JoinError(
+            "This process rounds very small numbers to zero, so its model would differ from the "
+            "others': call torch.set_flush_denormal(False) before you create the peer."
+        )
+    computed = compute_hashes()
+    if wrong := [part for part, expected in HASHES.items() if computed.get(part) != expected]:
+        raise JoinError(
+            f"With NumPy {np.__version__}, this machine computes other bits than it must "
+            f"({', '.join(wrong)}), so its model would differ from the others': install another "
+            "version of NumPy, and report this with the output of `p2pfl-torrent doctor`."
+        )
+
+
+def compute_hashes() -> dict[str, str]:
+    """Return a hash of the results of each kind of arithmetic."""
+    parts: dict[str, Callable[[str], Iterable[Array]]] = {
+        **{name: partial(_coded, name) for name, codec in CODECS.items() if not codec.is_layered},
+        "averages": _averages,
+        "robust rules": _robust_rules,
+        "server optimizers": _server_optimizers,
+        "secure sums": _secure_sums,
+    }
+    hashes = {}
+    with np.errstate(all="ignore"):  # whatever the program has chosen with np.seterr
+        for name, compute in parts.items():
+            hasher = blake3()
+            for array in (array for dtype in DTYPES for array in compute(dtype)):
+                hasher.update(array.tobytes())
+            hashes[name] = hasher.hexdigest(8)
+    return hashes
+
+
+def _flushes_to_zero() -> bool:
+    smallest = np.ones(1, np.uint32).view(np.float32)
+    return not (smallest + smallest).view(np.uint32)[0]
+
+
+def _values(dtype: str, seed: int) -> Array:
+    """Return values from 2**-16 to 1 of both signs, with zeros, subnormals and equal magnitudes."""
+    random = np.frombuffer(blake3(bytes([seed])).digest(4 * SIZE), "<u4")
+    bits = (random & np.uint32(0x87FF_FFFF)) + np.uint32(111 << 23)
+    bits[::5] &= np.uint32(0xFF80_0000)
+    bits[1::31] &= np.uint32(0x807F_FFFF)
+    bits[2::37] = 0
+    return narrow(dtype, bits.view(np.float32)).reshape(SHAPE)
+
+
+def _coded(codec: str, dtype: str) -> Iterator[Array]:
+    form = slice_format(Compression(codec, delta=True, topk_share=0.1), dtype, SHAPE)
+    base = _values(dtype, 0)
+    fields = encode_slice(form, _values(dtype, 1), base) or []
+    yield from fields
+    yield decode_slice(form, fields, base)
+
+
+def _averages(dtype: str) -> Iterator[Array]:
+    parts = [(weight, _values(dtype, k).reshape(-1)) for k, weight in enumerate((3.0, 0.7, 11.0))]
+    mean = np.empty_like(parts[0][1])
+    average_slice(dtype, parts, mean)
+    yield mean
+
+
+def _robust_rules(dtype: str) -> Iterator[Array]:
+    yield np.array(squared_distance(dtype, _values(dtype, 0), _values(dtype, 1)))
+    if dtype == "F64":
+        yield trimmed_mean(np.asarray(_values(dtype, 2), np.float64), 0.2)
+
+
+def _server_optimizers(dtype: str) -> Iterator[Array]:
+    start, mean = _values(dtype, 0), _values(dtype, 1)
+    moments = [np.abs(_values("F64" if dtype == "F64" else "F32", k)) for k in (2, 3)]
+    for kind in get_args(Kind):
+        optimizer, out = ServerOptimizer(kind, 0.3, 0.9, 0.99, 1e-3), np.empty_like(start)
+        yield from step_slice(optimizer, dtype, start, mean, moments, out)
+        yield out
+
+
+def _secure_sums(dtype: str) -> Iterator[Array]:
+    spec = ModelSpec((TensorSpec("w", dtype, SHAPE),))
+    coding = FixedPoint(cut_model(spec, num_chunks=1, block_size=1 << 14), members=3, range=100.0)
+    start = {"w": _values(dtype, 0)}
+    words = coding.encode(0, {"w": _values(dtype, 1)}, start, weight=7)
+    yield from coding.decode(0, words, start, owners=1) or []
+    apply_mask(words, bytes(32), add=True)
+    yield words

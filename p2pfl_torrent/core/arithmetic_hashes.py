@@ -1,0 +1,13 @@
+"""The results of ``arithmetic_check``, written by scripts/record_hashes.py."""
+
+HASHES = {
+    "none": "628edc719e60e0d0",
+    "fp16": "624a76fda4dc085b",
+    "bf16": "c0cb4b1119c9509e",
+    "int8": "053875583f1316ac",
+    "topk": "c04358ac3acfeb73",
+    "averages": "e3ae53ec0b5f099a",
+    "robust rules": "a78355576ac8090e",
+    "server optimizers": "c381faacfd0b1cf8",
+    "secure sums": "7597255c2523b0d5",
+}

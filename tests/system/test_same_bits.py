@@ -1,0 +1,22 @@
+"""Every machine computes the recorded bits. ``make test-environments`` runs this in several."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from p2pfl_torrent.core import arithmetic_check
+from p2pfl_torrent.core.arithmetic_hashes import HASHES
+from tests.system.whole_runs import RECORD, RUNS, hash_of_run
+
+ADVICE = "if the arithmetic was changed on purpose, run python scripts/record_hashes.py"
+
+
+def test_the_start_up_check_has_the_recorded_hashes() -> None:
+    assert arithmetic_check.compute_hashes() == HASHES, ADVICE
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_whole_run_has_the_recorded_hash(name: str) -> None:
+    assert hash_of_run(name) == json.loads(RECORD.read_bytes()).get(name), ADVICE
