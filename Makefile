@@ -18,10 +18,10 @@ ALONE := quiet or netns or docker
 OR_NONE := || [ $$? -eq 5 ]
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all check format bench docs dist clean
+.PHONY: help setup demo test test-all test-environments check format bench docs dist clean
 
 help:  ## this list
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 10
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 19
 
 setup: $(STAMP)  ## make .venv and install everything at the pinned versions
 
@@ -29,7 +29,7 @@ $(STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 	@$(PYTHON) scripts/check_machine.py
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt $(TORCH_ARGS) torch
-	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[demo,dev,docker,plots,tensorboard]'
+	$(BIN)/python scripts/install.py -e '.[demo,dev,docker,plots,tensorboard]'
 	@touch $(STAMP)
 
 demo: setup  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)
@@ -41,6 +41,9 @@ test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)
 test-all: test  ## those, then the slow ones: fleets, kills, learning runs
 	$(PYTEST) $(SHARED) -m "slow and not ($(ALONE))" $(ARGS) $(OR_NONE)
 	$(PYTEST) -m "slow and ($(ALONE))" $(ARGS) $(OR_NONE)
+
+test-environments: setup  ## chosen tests with the oldest versions, conda, Wine and ARM (ARGS=oldest for one)
+	$(BIN)/python -m tests.environments $(ARGS)
 
 check: setup  ## lint, format and types
 	$(BIN)/ruff check .
@@ -62,7 +65,7 @@ docs: $(VENV)/.docs-done  ## build the documentation as a site: build/site/index
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --keep-going docs build/site
 
 $(VENV)/.docs-done: $(STAMP)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[docs]'
+	$(BIN)/python scripts/install.py --quiet -e '.[docs]'
 	@touch $@
 
 clean:  ## remove what was built and cached, .venv included

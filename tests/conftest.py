@@ -1,4 +1,4 @@
-"""Settings for all tests: hypothesis, threads, bytecode, garbage collection and Ctrl-C."""
+"""Settings for all tests: hypothesis, threads, bytecode, garbage collection, Ctrl-C, Windows."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from collections.abc import Generator
 
 import pytest
 from hypothesis import settings
+
+if sys.platform == "win32":
+    pytest_plugins = ["tests.environments.windows_skips"]
 
 # No deadline, as a busy machine can be slow. In CI, hypothesis tries the same examples every time,
 # so that a failure is always caused by the change.

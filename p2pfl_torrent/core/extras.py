@@ -8,13 +8,13 @@ from __future__ import annotations
 
 EXTRAS = {
     "demo": ("scikit-learn>=1.4",),
-    "docker": ("docker>=7",),
-    "huggingface": ("transformers>=4.57", "accelerate>=1"),
+    "docker": ("docker>=7.1",),
+    "huggingface": ("transformers>=4.57.1", "accelerate>=1.3"),
     "lightning": ("lightning>=2.4",),
     "plots": ("matplotlib>=3.8",),
     "ray": ("ray>=2.52",),
-    "tensorboard": ("tensorboard>=2.16",),
-    "vision": ("torchvision>=0.18",),
+    "tensorboard": ("tensorboard>=2.16.2",),
+    "vision": ("torchvision>=0.18.1",),
     "zstd": ("zstandard>=0.22",),
 }
 """The extras in pyproject.toml that messages to users mention."""

@@ -21,7 +21,7 @@ def test_extras_match_pyproject() -> None:
 
 
 def test_the_command_lists_the_packages_of_an_extra() -> None:
-    expected = "pip install 'transformers>=4.57' 'accelerate>=1'"
+    expected = "pip install 'transformers>=4.57.1' 'accelerate>=1.3'"
     assert install_command("huggingface") == expected
 
 

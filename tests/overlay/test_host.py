@@ -315,8 +315,8 @@ trio.run(main)
 """
 
 
-@pytest.mark.parametrize("signal_sent", [signal.SIGKILL, signal.SIGSTOP])
-async def test_killed_and_frozen_peers(signal_sent: int) -> None:
+@pytest.mark.parametrize("fault", ["killed", "frozen"])
+async def test_killed_and_frozen_peers(fault: str) -> None:
     command = [sys.executable, "-c", KILLED]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)
     try:
@@ -329,12 +329,13 @@ async def test_killed_and_frozen_peers(signal_sent: int) -> None:
             await ours.connect(peer_id, addrs, PATIENCE)
             stream = await ours.open_stream(peer_id, ECHO, PATIENCE)
             assert await ask_echo(ours, peer_id, b"alive") == b"alive"
-            process.send_signal(signal_sent)
-            if signal_sent == signal.SIGKILL:
+            if fault == "killed":
+                process.kill()
                 with pytest.raises(StreamBroken, match=r"the connection to .* is closed"):
                     await stream.read_exactly(1, PATIENCE)
                 await until(lambda: disconnected == [peer_id])
             else:
+                process.send_signal(signal.SIGSTOP)
                 with pytest.raises(StreamBroken, match=r"read too little within 0\.3 s"):
                     await stream.write(bytes(32 << 20), 0.3)
                 with trio.fail_after(4):  # disconnecting does not wait for it either

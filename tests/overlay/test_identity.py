@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from pathlib import Path
 
@@ -57,8 +58,8 @@ def test_key_readable_by_others_is_refused(tmp_path: Path, mode: int) -> None:
 )
 def test_damaged_key_is_refused_and_not_overwritten(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "identity.key"
+    Identity.load_or_create(path)
     path.write_bytes(content)
-    path.chmod(0o600)
     with pytest.raises(IdentityError, match="is damaged: restore it"):
         Identity.load_or_create(path)
     assert path.read_bytes() == content
@@ -72,7 +73,7 @@ def test_directory_instead_of_key_file_is_reported(tmp_path: Path) -> None:
 def test_file_instead_of_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "state").write_text("")
     for path in (tmp_path / "state" / "identity.key", tmp_path / "state" / "a" / "identity.key"):
-        with pytest.raises(IdentityError, match=rf"\({path.parent} is not a directory\)"):
+        with pytest.raises(IdentityError, match=re.escape(f"({path.parent} is not a directory)")):
             Identity.load_or_create(path)
 
 
@@ -141,7 +142,7 @@ def test_repr_does_not_contain_the_secret() -> None:
     assert repr(identity) == f"<Identity {identity.peer_id}>"
 
 
-@pytest.mark.skipif(os.getuid() == 0, reason="root may write anywhere")
+@pytest.mark.skipif(os.name == "nt" or os.getuid() == 0, reason="modes do not restrict this user")
 def test_unwritable_directory_is_reported(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     with pytest.raises(IdentityError, match="Permission denied"):

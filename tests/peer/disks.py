@@ -1,4 +1,4 @@
-"""Simulates a full disk."""
+"""Simulates a full disk, and damages files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.system.files import write_at
+from p2pfl_torrent.system.files import remove, write_at
 
 
 class Disk:
@@ -31,3 +31,9 @@ class Disk:
                 if os.path.samestat(path.stat(), file):
                     return True
         return False
+
+
+def overwrite(path: Path, content: bytes) -> None:
+    """Put a new file in the place of one that a peer in this process may still have mapped."""
+    remove(path)
+    path.write_bytes(content)

@@ -14,6 +14,7 @@ from p2pfl_torrent.core.user_events import ChunkReceived, RoundStarted
 from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
 from p2pfl_torrent.protocols.state_protocol import State
 from p2pfl_torrent.store import StoreError
+from tests.peer.disks import overwrite
 from tests.peer.swarms import NUM_CHUNKS, Member, all_done, at_once, config, until
 
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {
@@ -62,7 +63,7 @@ class StoppedPeer:
         """Damage the second peer's checkpoint, and return its previous content."""
         path = self._directory / "2" / "checkpoints" / "round-1.safetensors"
         original = path.read_bytes()
-        path.write_bytes(DAMAGES[how](original))
+        overwrite(path, DAMAGES[how](original))
         return original
 
 
@@ -161,8 +162,7 @@ async def test_damage_found_during_the_run_stops_the_peer_with_an_error(
         if round == 2:
             path = tmp_path / "2" / "checkpoints" / "round-1.safetensors"
             original = path.read_bytes()
-            path.unlink()  # the old file is memory-mapped
-            path.write_bytes(original[:-1])
+            overwrite(path, original[:-1])
             with pytest.raises(StoreError) as error:
                 await member.peer.exchange(num_samples=member.num_samples)
             messages.append(str(error.value))

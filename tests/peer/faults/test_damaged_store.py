@@ -23,6 +23,7 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.peer import components
 from p2pfl_torrent.store import Checkpoints, Store, StoreError, locked, save_genesis
+from tests.peer.disks import overwrite
 from tests.peer.faults.test_damaged_checkpoint import StoppedPeer
 from tests.peer.swarms import (
     LAYERS,
@@ -51,7 +52,7 @@ def altered_update(state: Path) -> None:
     path = state / "updates" / update.hex()
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
-    path.write_bytes(data)
+    overwrite(path, data)
 
 
 def no_updates(state: Path) -> None:

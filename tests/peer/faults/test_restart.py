@@ -27,6 +27,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 from p2pfl_torrent.store import Store, StoreError
+from tests.peer.disks import overwrite
 
 
 def config(bootstrap: list[str], state_dir: str = "") -> PeerConfig:
@@ -127,7 +128,7 @@ async def test_a_damaged_checkpoint_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "checkpoints" / "round-1.safetensors"
     data = bytearray(path.read_bytes())
     data[-1] ^= 1
-    path.write_bytes(data)
+    overwrite(path, data)
     with pytest.raises(StoreError, match="holds other weights than were saved"):
         async with open_node(restarted(tmp_path)):
             raise AssertionError("must not resume")
@@ -136,7 +137,7 @@ async def test_a_damaged_checkpoint_is_an_error(tmp_path: Path) -> None:
 async def test_a_damaged_genesis_is_an_error(tmp_path: Path) -> None:
     await one_round(tmp_path)
     path = tmp_path / "genesis.json"
-    path.write_bytes(path.read_bytes()[:100])
+    overwrite(path, path.read_bytes()[:100])
     with pytest.raises(StoreError, match=r"genesis\.json is damaged"):
         async with open_node(restarted(tmp_path)):
             raise AssertionError("must not start another swarm in this state directory")

@@ -21,6 +21,7 @@ from p2pfl_torrent.core.pipeline.unsent import Unsent
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.store.kept_arrays import StoredArrays
 from tests.core.small_registries import WORLD
+from tests.peer.disks import overwrite
 from tests.peer.processes import Member as Process
 from tests.peer.processes import bootstrap_node, swarm, until
 from tests.peer.swarms import Member, all_done, claim_start
@@ -112,7 +113,7 @@ def test_damaged_residuals_are_dropped_with_older_ones(suffix, how, tmp_path: Pa
     keep(residuals, 2, 0.5)
     path = tmp_path / "unsent" / "checkpoints" / f"round-2.safetensors{suffix}"
     data = path.read_bytes()
-    path.write_bytes(data[:-1] + (b"" if how == "cut" else bytes([data[-1] ^ 0x40])))
+    overwrite(path, data[:-1] + (b"" if how == "cut" else bytes([data[-1] ^ 0x40])))
     assert residuals.load_before(3) is None
     assert residuals.load_before(3) is None
     assert [each.name for each in dropped] == ["round-2.safetensors"]
@@ -156,8 +157,7 @@ async def test_start_weights_are_served_and_damaged_bases_ignored() -> None:
         source = member.swarm_member._checkpoint_source
         assert source.kept_state(own.manifest.header.base_hash) == (1, len(sound))
         for content in (sound, sound[:-1] + bytes([sound[-1] ^ 1]), sound[:-1]):
-            path.unlink()  # the old file may be memory-mapped
-            path.write_bytes(content)
+            overwrite(path, content)
             found = await rounds.context.storage.bases([own.manifest], fetch=False)
             assert (found[own.manifest.update] is not None) == (content == sound)
             seen.append(member.number)

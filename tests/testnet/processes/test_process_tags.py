@@ -63,7 +63,7 @@ def test_a_process_with_a_reused_id_is_not_signalled(
         def refuse(pid: int, flags: int = 0) -> int:
             raise OSError(38, "Function not implemented")
 
-        monkeypatch.setattr(os, "pidfd_open", refuse)
+        monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
     with marked("peer-1") as process:
         [found] = process_tags.find_processes(RUN)
         earlier = dataclasses.replace(found, start_ticks=found.start_ticks - 1)

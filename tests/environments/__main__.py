@@ -1,0 +1,71 @@
+"""``python -m tests.environments [NAME...] [-- ARGUMENTS]`` runs tests in other environments.
+
+An environment that cannot be built is reported with the reason, and is no failure.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+
+from tests.environments.building import BUILT_VARIABLE, BuildError, environment
+from tests.environments.selection import SELECTED
+
+PYTEST = ("-m", "pytest", "-q", "-rfEs", "-p", "no:cacheprovider", "--timeout", "1200")
+AT_A_TIME = 2
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What became of one environment; ``state`` is "passed", "FAILED" or "not built"."""
+
+    name: str
+    state: str
+    text: str
+
+
+def run_tests(name: str, arguments: Sequence[str] = ()) -> Outcome:
+    began = time.monotonic()
+    try:
+        built = environment(name)
+    except BuildError as error:
+        return Outcome(name, "not built", str(error))
+    seconds = time.monotonic() - began
+    with built.start(*PYTEST, *(arguments or SELECTED[name])) as process:
+        output, _ = process.communicate()
+    print(f"--- {name} ---\n{output}", flush=True)
+    counts = [line for line in output.splitlines() if " in " in line][-1:] or ["no result"]
+    text = f"{counts[0]}, after {seconds:.0f} s of setting up"
+    return Outcome(name, "FAILED" if process.returncode else "passed", text)
+
+
+def main() -> int:
+    others = [name for name in SELECTED if name != "newest"]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(others))
+    words = sys.argv[1:]
+    end = words.index("--") if "--" in words else len(words)
+    names, arguments = parser.parse_args(words[:end]).names or others, words[end + 1 :]
+    if unknown := set(names) - set(others):
+        parser.error(f"there is no environment {min(unknown)}: use {', '.join(others)}")
+    began = time.monotonic()
+    os.environ["CI"] = "1"  # hypothesis tries the same examples everywhere
+    with ThreadPoolExecutor(AT_A_TIME) as pool:
+        outcomes = list(pool.map(partial(run_tests, arguments=arguments), names))
+    os.environ[BUILT_VARIABLE] = " ".join(o.name for o in outcomes if o.state != "not built")
+    if not arguments:
+        outcomes.append(run_tests("newest"))  # with the tests that span the others
+    for outcome in outcomes:
+        print(f"{outcome.name:8} {outcome.state}: {outcome.text}")
+    print(f"The environments took {time.monotonic() - began:.0f} s.")
+    return int(any(outcome.state == "FAILED" for outcome in outcomes))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,44 @@
+"""``make test-environments`` names only tests that exist, and reports what it cannot build."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+
+import pytest
+
+from tests.environments import __main__ as runner
+from tests.environments import building
+from tests.environments.lower_bounds import ROOT
+from tests.environments.selection import OTHER_VECTORS, SAME_BITS, SELECTED
+
+
+def test_the_selected_tests_exist() -> None:
+    for word in {word for words in SELECTED.values() for word in words if "/" in word}:
+        file, _, test = word.partition("::")
+        assert f"def {test or 'test_'}" in (ROOT / file).read_text(encoding="utf-8"), word
+
+
+def test_every_test_vector_is_checked_in_every_environment() -> None:
+    files = (*SAME_BITS, *OTHER_VECTORS, "tests/system/whole_runs.py")
+    text = "".join((ROOT / file).read_text(encoding="utf-8") for file in files)
+    for path in (ROOT / "tests" / "vectors").iterdir():
+        assert re.search(rf"[\"/]{path.stem}(\.json)?\"", text), f"add its tests: {path.name}"
+
+
+@pytest.mark.slow
+def test_an_environment_that_cannot_be_built_is_reported_and_is_no_failure(
+    monkeypatch, tmp_path, capsys
+) -> None:
+    (tmp_path / "test_one.py").write_text("import os\ndef test_one(): assert os.environ['PASSES']")
+    monkeypatch.setattr(building, "FOLDER", tmp_path)
+    monkeypatch.setattr(shutil, "which", lambda program: None)
+    monkeypatch.setitem(SELECTED, "newest", (str(tmp_path / "test_one.py"),))
+    monkeypatch.setattr(sys, "argv", ["environments", "conda"])
+    for name in ("CI", building.BUILT_VARIABLE):
+        monkeypatch.setenv(name, "")  # so that they are restored
+    for passes, code in (("yes", 0), ("", 1)):
+        monkeypatch.setenv("PASSES", passes)
+        assert runner.main() == code
+        assert re.search(r"conda +not built: .+", capsys.readouterr().out)
