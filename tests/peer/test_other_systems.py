@@ -18,7 +18,8 @@ from tests.system.stdlib_names import missing_names
 ROOT = Path(__file__).parents[2]
 
 WITHOUT_NAMES = """
-import os, signal, socket, sys
+import os, socket, sys
+import psutil  # its part for Linux needs these names, that for macOS does not
 
 for name in sys.argv[1:]:
     module, _, attribute = name.partition(".")
