@@ -121,6 +121,12 @@ def test_a_stream_keeps_its_order_when_a_partition_ends() -> None:
     assert [each for each in received if each in (first, second)] == [first, second]
 
 
+def test_a_peer_that_finds_too_few_members_at_the_end_takes_their_final_model() -> None:
+    cuts = ("12.09 cut 0.15 11.28", "12.72 cut 0.735 15.35", "15.69 cut 0.852 23.59")
+    case = Case("partition", 6, 4, 5, tuple(map(parse_fault, cuts)), draws_settings=True)
+    assert not run(case).violation
+
+
 def test_no_request_stays_open_on_a_link_that_was_very_slow() -> None:
     assert not run(Case("slow", peers=7, rounds=4, seed=21)).violation
 

@@ -210,12 +210,18 @@ class Lifecycle:
                 self.is_waiting = False
                 if step is not Step.TAKE_OVER:
                     await self._wait_for_min_members(gatherer.until)
+                elif self._is_alone and gatherer.furthest > self.total:  # the others have finished
+                    await self._take_final_model()
             finally:
                 self.phase, self.is_waiting = phase, False
         if self._final is None and not self._is_published and await self._has_missed_the_end():
-            self._final = await self.take(self.total + 1, self.terms.exchange_timeout)
+            await self._take_final_model()
         if not has_data:
             self._announce_no_update()
+
+    async def _take_final_model(self) -> None:
+        if self._final is None and self.machine.route.has_common_model:
+            self._final = await self.take(self.total + 1, self.terms.exchange_timeout)
 
     async def _wait_for_min_members(self, until: float) -> None:
         """Wait while other members are in the run, but too few for an exchange.
