@@ -87,7 +87,7 @@ def measure(swarm: str, coding: str, training: float, rounds: int, factor: int) 
     links = {PeerId(f"peer-{index}"): scaled(each, scale) for index, each in enumerate(rates)}
     sizes = {
         "federate.client_num": len(links),
-        "federate.total_round_num": rounds,
+        "federate.total_round_num": rounds + 1,  # the last round is exact, and is not counted
         "chunk.block_size": PeerConfig().chunk.block_size // factor,
     }
     config = configure({**sizes, **CODINGS[coding]})
@@ -107,11 +107,11 @@ def measure(swarm: str, coding: str, training: float, rounds: int, factor: int) 
     )
     run.run()
     first, last = (max(o.at for o in run.outcomes if o.round == n) for n in (1, rounds))
-    closes = [c for n, c in run.world.nodes[PeerId("peer-0")].closed.items() if n > 1]
+    closes = [c for n, c in run.world.nodes[PeerId("peer-0")].closed.items() if 1 < n <= rounds]
     return CodingResult(
         seconds=(last - first) / (rounds - 1) - training,
         depth=fmean(each.depth for c in closes for each in owner_reports(c, layout, set(), ())),
-        models_equal=len({(o.round, o.model_hash) for o in run.outcomes}) == rounds,
+        models_equal=len({(o.round, o.model_hash) for o in run.outcomes}) == rounds + 1,
     )
 
 

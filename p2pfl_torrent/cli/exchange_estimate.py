@@ -13,7 +13,8 @@ from pathlib import Path
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, SHARES, USUAL_DEPTH
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH
+from p2pfl_torrent.core.model.layers import SHARES
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.rounds.exchange_time import exchange_seconds, least_timeout
 from p2pfl_torrent.core.routes import MODES

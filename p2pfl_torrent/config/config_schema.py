@@ -222,7 +222,8 @@ class FederateSection:
     mode: Literal["distributed", "swarm", "neighbour", "fragment", "reduce", "auto"] = shared_key(
         "swarm",
         "who receives what: `auto` chooses, also `topology.type` and `chunk.compression` if they "
-        "are not set; `swarm` or `distributed`: everybody every update; `reduce`: everybody the "
+        "are not set, and sends lossy layers on slow links; `swarm` or"
+        " `distributed`: everybody every update; `reduce`: everybody the "
         "average, of which each peer computes a part; `neighbour`: the neighbours' updates; "
         "`fragment`: random chunks of them",
         "one common model, with every topology; docs/how-to/slow-links.md has the others, which "

@@ -55,7 +55,7 @@ from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms, TopologyTerms
+from p2pfl_torrent.core.genesis import EVEN_CUT, LAYERS_2, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.membership.groups import count_groups
 from p2pfl_torrent.core.membership.overlay_topology import min_neighbours
@@ -70,7 +70,7 @@ from p2pfl_torrent.core.model.chunking import (
     cut_with_limit,
 )
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
-from p2pfl_torrent.core.model.codecs.progressive import SHARES, USUAL_DEPTH
+from p2pfl_torrent.core.model.codecs.progressive import NOMINAL_SHARES, USUAL_DEPTH
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
@@ -346,7 +346,7 @@ class PeerConfig:
     def _cut_into_shares(self, spec: ModelSpec) -> Layout:
         """Cut a model so that all members can lead equal shares of it."""
         members = self.federate.client_num
-        sent = SHARES[USUAL_DEPTH] if self._compression().is_layered else 1.0
+        sent = NOMINAL_SHARES[USUAL_DEPTH] if self._compression().is_layered else 1.0
         wanted = chunks_to_share_out(members, round(sent * spec.nbytes))
         if self.chunk.num_chunks != ChunkSection().num_chunks:
             wanted = max(self.chunk.num_chunks, chunks_to_share_out(members, 0))
@@ -420,7 +420,7 @@ class PeerConfig:
                 fill_decay=self.bittorrent.fill_decay,
                 critical_share=self.bittorrent.critical_share,
             ),
-            compression=layout.compression.name,
+            compression=layout.compression.name + LAYERS_2 * layout.compression.is_layered,
             fragment_share=1.0
             if MODES[federate.mode].fetches_whole_updates
             else federate.fragment_share,

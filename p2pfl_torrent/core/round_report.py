@@ -149,6 +149,9 @@ class RoundReport:
             A metric that no member has passed is missing.
         best_round: the round that ended with the best ``federate.best_metric`` so far, 0 for the
             start weights; None if none was scored. A round's model is scored in the next round.
+        is_exact: whether the new weights were computed from exact values. It is False with a lossy
+            ``chunk.compression``, and with ``progressive`` if an update or an average was sent in
+            layers. None if nothing was merged here.
     """
 
     round: int
@@ -190,6 +193,7 @@ class RoundReport:
     best_round: int | None = None
     scores_before: Mapping[str, float] = field(default_factory=dict)
     scores_after: Mapping[str, float] = field(default_factory=dict)
+    is_exact: bool | None = None
 
     def scores(self, when: str) -> dict[str, float]:
         """Return the results of ``evaluate`` "before" or "after" merging, also of older logs."""

@@ -51,6 +51,7 @@ from p2pfl_torrent.peer.round.peer_storage import PeerStorage
 from p2pfl_torrent.peer.round.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.round.secure_sums import SecureSums
 from p2pfl_torrent.store import Checkpoints, StoreError, delete_swarm
+from p2pfl_torrent.store.old_remainder import add_remainder
 from p2pfl_torrent.system.files import open_file
 
 
@@ -242,13 +243,28 @@ class SwarmMember:
         self.was_finished = self.life.round > self.life.total
         if self.life.is_networked:
             await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
-        self._resumed = await self.rounds.resume()
+        self._resumed = self._with_old_remainder(await self.rounds.resume())
         self._has_joined = True
         return None
 
     def _present(self) -> set[str]:
         machine = self.connection.membership.machine
         return {machine.local, *machine.joining(), *(member.peer for member in machine.roster())}
+
+    def _with_old_remainder(self, weights: dict[str, Array]) -> dict[str, Array]:
+        """Add what an earlier version has left unsent, unless this round's update has it."""
+        context, round = self.rounds.context, self.life.round
+        if self.was_finished or context.registry.find(context.local, round) is not None:
+            return weights
+        try:
+            return add_remainder(self._local.state_dir, context.plan.layout.spec, round, weights)
+        except StoreError as error:
+            message = (
+                f"{error}, so it is not used. It has only what earlier updates left unsent, which "
+                "training learns again."
+            )
+            context.emit(WarningIssued("remainder", message))
+            return weights
 
     def _phase(self) -> str:
         """The first round begins for the network while this peer still waits for the members."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Set
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple, Protocol
@@ -17,10 +17,11 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, split_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.progressive import EXACT as EXACT_DEPTH
+from p2pfl_torrent.core.model.layers import MAX_STRETCH
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.plan import Plan
@@ -28,10 +29,11 @@ from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
 from p2pfl_torrent.core.pipeline.round_merger import MergedRound
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
 
 EXACT = 1e-9  # the largest error of a value that only float64's rounding may cause
-STRETCH_ERROR = 1e-5  # relative; layers are computed in float32
+FLOAT32_ERROR = 1e-5  # relative; layers are computed in float32
 NOISE_RANGE = (0.7, 1.3)  # of the noise's measured deviation, over the promised one
 
 Vector = npt.NDArray[np.float64]
@@ -54,7 +56,9 @@ class Sent(NamedTuple):
     """An update by chunk: the values that others get, and those of its base, and its factors.
 
     Attributes:
-        prefixes: if its layers are files, the values that others get of a chunk at each depth.
+        base_hash: of its base.
+        prefixes: if it has layers, the values that others get of a chunk at each depth.
+        boosts: likewise, the factors on its owner's weight.
     """
 
     values: list[Vector]
@@ -62,7 +66,9 @@ class Sent(NamedTuple):
     factors: list[float]
     weight: int
     round: int
+    base_hash: bytes
     prefixes: list[dict[int, Vector]]
+    boosts: list[dict[int, Vector]]
 
     def at(self, chunk: int, depth: int) -> Vector:
         """Return the values of a chunk at a depth."""
@@ -96,6 +102,7 @@ class Arithmetic:
         self._layout = plan.layout
         self._chunks = range(len(plan.layout.chunks))
         self._step = step
+        self._last_level = Level.TOTAL if plan.terms.topology.groups > 1 else Level.GROUP
         self._sent: dict[UpdateId, Sent] = {}
         self._own: dict[tuple[PeerId, int], UpdateId] = {}
         self._averages: dict[UpdateId, Manifest] = {}
@@ -103,8 +110,8 @@ class Arithmetic:
         self._models: dict[PeerId, _Model] = {}
         self._states: dict[bytes, Arrays] = {}
         self._counted: dict[tuple[int, bytes], dict[int, Counted]] = {}  # by result's hash
-        self._last: dict[PeerId, UpdateId] = {}
-        self._receipts: set[UpdateId] = set()  # updates whose owners have closed their round
+        self._undecided: dict[PeerId, frozenset[int]] = {}  # of each peer's last round
+        self._carried: dict[tuple[PeerId, int], set[int]] = {}  # chunks, by owner and round
 
     def _values(self, arrays: Arrays, chunk: int, suffix: str = "") -> Vector:
         tensors, parts = self._layout.spec.tensors, self._layout.chunks[chunk].slices
@@ -147,13 +154,13 @@ class Arithmetic:
             norm = _norm(_flat(meant) - _flat(base))
             factor, weight = min(1.0, privacy.clip_norm / norm), 1
             meant = [b + factor * (x - b) for x, b in zip(meant, base, strict=True)]
-        values, prefixes = meant, []
-        if self._layout.num_layers:
-            coded = self._all(weights.kept["remainder"].by_round[2 * manifest.round])
-            values = [b + change for b, change in zip(base, coded, strict=True)]
-            prefixes = [self._prefixes(disk, manifest, k, values[k]) for k in self._chunks]
-            self._adds_what_has_not_counted(manifest, weights)
-            self._check_sent(_flat(values) - _flat(meant), _flat(meant), weights, manifest.round)
+        values, prefixes, boosts = meant, [], []
+        if self._layout.compression.is_layered:
+            if privacy is not None or self._layout.num_layers:
+                meant = self._exact_values(disk, manifest, meant, weights)
+            found = [self._prefixes(disk, manifest, k, meant) for k in self._chunks]
+            prefixes, boosts = [each for each, _ in found], [each for _, each in found]
+            values = [each[max(each)] for each in prefixes]
         elif not self._layout.is_masked:
             files = (disk.read(manifest.update, chunk) for chunk in self._chunks)
             values = [_decoded(self._layout, k, file, start) for k, file in enumerate(files)]
@@ -161,57 +168,53 @@ class Arithmetic:
         factors = [1.0] * len(values)
         if self._plan.terms.aggregation.importance_weighting:
             factors = [2 * (rank + 1) / (len(values) + 1) for rank in manifest.ranks]
-        self._sent[manifest.update] = Sent(values, base, factors, weight, manifest.round, prefixes)
-        self._own[disk.name, manifest.round] = self._last[disk.name] = manifest.update
+        self._sent[manifest.update] = Sent(
+            values,
+            base,
+            factors,
+            weight,
+            manifest.round,
+            manifest.header.base_hash,
+            prefixes,
+            boosts,
+        )
+        self._own[disk.name, manifest.round] = manifest.update
+
+    def _exact_values(
+        self, disk: Disk, manifest: Manifest, meant: list[Vector], weights: StoredWeights
+    ) -> list[Vector]:
+        """Return the values of an update's exact files, and check them; none if it has none."""
+        start, layout = self._states[manifest.header.base_hash], self._layout
+        files = [disk.read(manifest.update, manifest.files(k)[0]) for k in self._chunks]
+        if any(len(file) != layout.plain_size(k) for k, file in enumerate(files)):
+            return []
+        values = [_decoded(layout, k, file, start) for k, file in enumerate(files)]
+        self._check_sent(_flat(values) - _flat(meant), _flat(meant), weights, manifest.round)
+        return values
 
     def _prefixes(
-        self, disk: Disk, manifest: Manifest, chunk: int, meant: Vector
-    ) -> dict[int, Vector]:
-        """Return a chunk's values at each depth. Each depth must come closer to what is meant."""
+        self, disk: Disk, manifest: Manifest, chunk: int, meant: list[Vector]
+    ) -> tuple[dict[int, Vector], dict[int, Vector]]:
+        """Return a chunk's values and factors at each depth. No layer may move a value away."""
         start = self._states[manifest.header.base_hash]
-        found = {0: self._values(start, chunk)}
+        found, boosts = {0: self._values(start, chunk)}, {}
         for depth in manifest.offered_depths(chunk):
             file = b"".join(disk.read(manifest.update, k) for k in manifest.files(chunk, depth))
             found[depth] = _decoded(self._layout, chunk, file, start)
-        errors = [_norm(values - meant) for values in found.values()]
-        is_exact = EXACT_DEPTH not in found or errors[-1] <= EXACT
-        if not is_exact or any(later > earlier + EXACT for earlier, later in pairwise(errors)):
-            raise WrongValues(f"a layer of chunk {chunk} leads away from the update")
-        return found
-
-    def _remainder(self, weights: StoredWeights, round: int) -> list[Vector] | None:
-        """Return what a peer has added to its progressive update of a round; None if nothing."""
-        kept = weights.kept["remainder"]
-        last = kept.last_before(2 * round)
-        return self._all(kept.by_round[last]) if last is not None and last % 2 else None
-
-    def _adds_what_has_not_counted(self, manifest: Manifest, weights: StoredWeights) -> None:
-        """A remainder lacks all that has counted of the last update, and has all the rest.
-
-        An owner that has not closed the round may take more for counted than has.
-        """
-        added, update = self._remainder(weights, manifest.round), self._last.get(manifest.owner)
-        if update is None or (last := self._sent[update]).round == manifest.round:
-            return  # the first update, or the second of a peer that signs two
-        if weights.kept["remainder"].last_before(2 * manifest.round) is None:
-            return  # it has lost its disk
-        counted = self._counted.get((last.round, manifest.header.base_hash))
-        for chunk in self._chunks:
-            here = {} if counted is None else counted[chunk]
-            least = here.get(update, 0) if here else self._confirmed_depth(update, chunk)
-            most = least if here and update in self._receipts else EXACT_DEPTH
-            meant, found = last.values[chunk], np.zeros(1) if added is None else added[chunk]
-            uncounted = (meant + last.base[chunk]) / 2  # half of the change stays
-            prefixes = {**last.prefixes[chunk], 0: uncounted, EXACT_DEPTH: meant}
-            rests = (meant - values for d, values in prefixes.items() if least <= d <= most)
-            if all(_differ(found, rest, EXACT) for rest in rests):
-                raise WrongValues(f"a peer lost its change of chunk {chunk}, or sends it twice")
+            slices, layers = split_chunk_file(self._layout, chunk, file, start)
+            factors = {position: prefix.factor for position, prefix in (layers or {}).items()}
+            boosts[depth] = _flat(np.full(s.size, factors.get(k, 1)) for k, s in enumerate(slices))
+        errors = [np.abs(values - meant[chunk]) for values in found.values()] if meant else []
+        for earlier, later in pairwise(errors):
+            if (later > earlier + EXACT + FLOAT32_ERROR * errors[0]).any():
+                raise WrongValues(f"a layer of chunk {chunk} leads away from the update")
+        if errors and _norm(errors[0]) > EXACT and _norm(errors[-1]) >= _norm(errors[0]):
+            raise WrongValues(f"the layers of chunk {chunk} have nothing of the update")
+        return found, boosts
 
     def _confirmed_depth(self, update: UpdateId, chunk: int) -> int:
         """Return the least depth of an update in a chunk's confirmed averages; 0 without any."""
-        round, level = self._sent[update].round, Level.GROUP
-        if self._plan.terms.topology.groups > 1:
-            level = Level.TOTAL
+        round, level = self._sent[update].round, self._last_level
         signed: defaultdict[bytes, list[Manifest]] = defaultdict(list)
         for each in self._averages.values():
             if (each.round, each.level) == (round, level) and chunk in each.sources:
@@ -225,11 +228,7 @@ class Arithmetic:
             kept = weights.kept["unsent"]
             before, after = kept.load_before(round), kept.by_round[round]
             error = error + _flat(self._all(after)) - (_flat(self._all(before)) if before else 0)
-        if compression.is_layered:
-            error = error - _flat(self._remainder(weights, round) or [0.0])
-            if not self._layout.num_layers:
-                error = error + _flat(self._all(weights.kept["remainder"].by_round[2 * round + 1]))
-        keeps_all = compression.keeps_unsent or compression.is_layered
+        keeps_all = compression.keeps_unsent or compression.is_layered  # in its exact files
         allowed = EXACT + (0.0 if keeps_all else _error(self._layout) * _norm(meant))
         deviation = 0.0 if privacy is None else privacy.deviation * math.sqrt(error.size)
         low, high = NOISE_RANGE
@@ -278,8 +277,16 @@ class Arithmetic:
         expected, privacy = self._combined(rows, weights, before), self._plan.terms.privacy
         error = _norm(found - expected)
         if files.compression.is_layered:
-            is_coded = bool(manifest.depths[chunk])
-            return _is_stretched(found - before, expected - before) if is_coded else error <= EXACT
+            if manifest.level is not Level.TOTAL:
+                counted = self._updates_in(average, chunk).items()
+                boosts = [self._sent[update].boosts[chunk][depth] for update, depth in counted]
+                expected = _boosted_mean(rows, weights, boosts, before)
+            if manifest.file_depths[chunk] != EXACT_DEPTH:
+                ends = np.cumsum([rows.size for rows in files.slices(start, chunk)])[:-1]
+                slices = np.split(found - before, ends), np.split(expected - before, ends)
+                return all(map(_is_stretched, *slices))
+            tolerance = FLOAT32_ERROR * _norm(expected - before) * bool(manifest.depths[chunk])
+            return _norm(found - expected) <= EXACT + tolerance
         if self._layout.is_masked and privacy is not None:  # nobody sees a single update's noise
             deviation = privacy.deviation * math.sqrt(found.size / len(rows))
             return deviation / 2 <= error <= 2 * deviation
@@ -329,19 +336,35 @@ class Arithmetic:
         """The new weights are the average of what has arrived, after the optimizer's step."""
         start, counted = self._states[merged.start_hash], {}
         for chunk in self._chunks:
-            mean, counted[chunk] = self._mean_of(disk, close, merged.baseless, chunk, start)
+            mean, counted[chunk] = self._mean_of(disk, close, merged, chunk)
             if mean is None and close.averages is None:
                 continue
             for suffix, expected in self._stepped(chunk, start, mean).items():
                 if _differ(self._values(state, chunk, suffix), expected, EXACT):
                     what = "moments" if suffix else "weights"
                     raise WrongValues(f"the new {what} of chunk {chunk} are wrong")
+        self._undecided[disk.name] = close.undecided
         self._counted.setdefault((close.round, merged.model_hash), counted)
+        self._counts_nothing_twice(close.round, merged.start_hash, counted)
+
+    def _counts_nothing_twice(
+        self, round: int, start_hash: bytes, counted: dict[int, Counted]
+    ) -> None:
+        """No update carries over a change that the weights on which members have agreed contain."""
+        before = self._counted.get((round - 1, start_hash))
+        if before is None or not self._layout.compression.needs_base:
+            return
+        for (owner, earlier), chunks in self._carried.items():
+            for chunk in chunks if earlier == round - 1 else ():
+                is_again = self._own.get((owner, round)) in counted[chunk]
+                if is_again and self._own[owner, earlier] in before[chunk]:
+                    raise WrongValues(f"a change of chunk {chunk} by {owner} has counted twice")
 
     def _mean_of(
-        self, disk: Disk, close: ev.CloseRound, baseless: Set[UpdateId], chunk: int, start: Arrays
+        self, disk: Disk, close: ev.CloseRound, merged: MergedRound, chunk: int
     ) -> tuple[Vector | None, Counted]:
         """Return a chunk's average, or None if there is none or it is unknown, and its updates."""
+        start = self._states[merged.start_hash]
         if close.averages is not None:
             _, average, _ = close.averages.get(chunk, (None, None, None))
             if average is None:
@@ -352,21 +375,25 @@ class Arithmetic:
                 return _decoded(self._layout.averages, chunk, file, start), updates
             except RemoteProtocolError:  # this peer could not get the weights that it changes
                 return None, updates
-        rows, weights = [], []
+        rows, weights, boosts = [], [], []
         for each in close.contributions:
             if chunk not in each.chunks:
                 if chunk in each.wanted:
                     return None, {}  # the rules for replacing it have tests of their own
                 continue
-            if each.manifest.update in baseless:
+            if each.manifest.update in merged.baseless:
                 continue
             sent = self._sent[each.manifest.update]
             rows.append(sent.values[chunk])
             weights.append(each.weight * sent.factors[chunk])
+            has_boost = sent.boosts and sent.base_hash == merged.start_hash
+            boosts.append(sent.boosts[chunk][EXACT_DEPTH] if has_boost else np.ones(1))
         owners = {each.manifest.owner for each in close.contributions}
         is_plain = self._plan.aggregator.is_weighted or len(owners) == len(close.contributions)
         if len(rows) < self._plan.aggregator.least or not is_plain:
             return None, {}
+        if self._layout.compression.is_layered:
+            return _boosted_mean(rows, weights, boosts, self._values(start, chunk)), {}
         if self._plan.aggregator.name == "krum":
             rows = [rows[self._central_update(close)]]
             weights = [1.0]
@@ -390,9 +417,13 @@ class Arithmetic:
     # --- carry over --------------------------------------------------------------------------
 
     def keeps_what_has_not_counted(
-        self, peer: PeerId, result: ExchangeResult, *, has_lied: bool
+        self, peer: PeerId, result: ExchangeResult, known: UpdateRegistry, *, has_lied: bool
     ) -> None:
-        """A peer adds a change to its model only if the averages lack it, and then it does."""
+        """A peer adds a change to its model only if the averages lack it, and then it does.
+
+        Args:
+            known: the manifests that the peer has.
+        """
         assert result.weights is not None
         report, state_hash = result.report, bytes.fromhex(result.report.model_hash)
         weights, common = self._all(result.weights), self._all(self._states[state_hash])
@@ -403,8 +434,7 @@ class Arithmetic:
         counted = self._counted.get((report.round, state_hash))
         is_common = report.next_round > self._plan.terms.rounds.total
         needs_base = self._layout.compression.needs_base
-        if update is not None and report.owners:
-            self._receipts.add(update)
+        carried = self._carried[peer, report.round] = set()
         for chunk in self._chunks:
             added = weights[chunk] - common[chunk]
             has_counted = counted is not None and update in counted[chunk]
@@ -412,28 +442,54 @@ class Arithmetic:
             is_unsure = needs_base and not is_common and not (counted and counted[chunk])
             if is_unsure and update is not None:
                 has_counted = self._confirmed_depth(update, chunk) > 0
-            if update is None or has_counted or not self._may_carry(chunk, is_last=is_common):
+            if update is not None and counted and counted[chunk] and report.owners:
+                has_counted |= not is_common and self._is_in_known_result(update, chunk, known)
+                has_counted |= chunk in self._undecided[peer]
+            if added.any():
+                carried.add(chunk)
+            if update is None or has_counted or not self._may_carry(chunk):
                 if added.any():
                     raise WrongValues(f"a peer kept a change of chunk {chunk} that it must not")
             elif added.any() or not ((report.late and not report.owners) or is_common or is_unsure):
                 sent = self._sent[update]
-                values = sent.at(chunk, max(sent.prefixes[chunk]) if sent.prefixes else EXACT_DEPTH)
-                if _differ(added, values - sent.base[chunk], EXACT):
+                if _differ(added, sent.values[chunk] - sent.base[chunk], EXACT):
                     raise WrongValues(f"a peer lost its change of chunk {chunk}")
 
-    def _may_carry(self, chunk: int, *, is_last: bool) -> bool:
+    def _is_in_known_result(self, update: UpdateId, chunk: int, known: UpdateRegistry) -> bool:
+        """Whether known manifests show that an average which members could take has an update."""
+
+        def has_update(manifest: Manifest) -> bool:
+            sources = manifest.sources.get(chunk, ())
+            copies = (self._averages[s] for s in sources if s in self._averages and s in known)
+            return update in sources or any(map(has_update, copies))
+
+        results = (each for each in self._averages.values() if each.level is self._last_level)
+        return any(has_update(each) for each in results if each.update in known)
+
+    def _may_carry(self, chunk: int) -> bool:
         terms, first = self._plan.terms, self._layout.chunks[chunk].slices[0]
         is_hidden = terms.privacy is not None or terms.secure_sums is not None
         is_control = first.tensor >= len(self._plan.model.tensors)
-        has_remainder = self._layout.compression.is_layered and not is_last
-        return terms.mode == "reduce" and not (is_hidden or is_control or has_remainder)
+        return terms.mode == "reduce" and not (is_hidden or is_control)
+
+
+def _boosted_mean(
+    rows: list[Vector], weights: list[float], boosts: list[Vector], start: Vector
+) -> Vector:
+    """Return the mean of updates whose layers give their owners more weight."""
+    boosted = [weight / sum(weights) * each for weight, each in zip(weights, boosts, strict=True)]
+    pairs = list(zip(boosted, (row - start for row in rows), strict=True))
+    named = sum((weight * (change != 0) for weight, change in pairs), np.zeros(1))
+    return start + sum(weight * change for weight, change in pairs) / np.maximum(1, named)
 
 
 def _is_stretched(coded: Vector, change: Vector) -> bool:
-    """Whether coded changes have the length of the true ones in their direction, and no more."""
-    square = float(change @ change)
-    is_as_long = abs(float(coded @ change) - square) <= EXACT + STRETCH_ERROR * square
-    return is_as_long and _norm(coded - change) <= EXACT + math.sqrt(square)
+    """Whether a slice's coded change is as long as the true one, or stretched as far as allowed."""
+    square, overlap = float(change @ change), float(coded @ change)
+    allowed = min(square, float(coded @ coded) / MAX_STRETCH)
+    tolerance = EXACT + FLOAT32_ERROR * square
+    is_as_long = min(abs(overlap - square), abs(overlap - allowed)) <= tolerance
+    return is_as_long and _norm(coded - change) ** 2 <= square + tolerance
 
 
 def _error(layout: Layout) -> float:

@@ -119,7 +119,9 @@ class InvariantChecker:
     def settled(self, process: SimulatedProcess, result: ExchangeResult) -> None:
         """A round has given a peer the weights to train on from."""
         with self._values_of(process) as values:
-            values.keeps_what_has_not_counted(process.name, result, has_lied=process.has_lied)
+            values.keeps_what_has_not_counted(
+                process.name, result, process.machine.registry, has_lied=process.has_lied
+            )
 
     @contextmanager
     def _values_of(self, process: SimulatedProcess) -> Iterator[Arithmetic]:

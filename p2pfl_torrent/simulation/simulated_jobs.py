@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import average_depth
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -52,7 +51,6 @@ def shifted(
             means = decode_chunk_file(files, chunk, average.file, start)
             pairs = zip(means, files.slices(start, chunk), strict=True)
             slices = [np.add(mean, SHIFT * np.subtract(mean, before)) for mean, before in pairs]
-            depth = average_depth(average.depths.values())
-            file = encode_average(files, chunk, slices, start, depth)
+            file = encode_average(files, chunk, slices, start, average.file_depth)
             result[chunk] = average._replace(file=file)
     return result

@@ -67,6 +67,8 @@ def delete_swarm(state_dir: Path) -> None:
         "checkpoints/*",
         "unsent/checkpoints/*",
         "controls/checkpoints/*",
+        "changes/checkpoints/*",
+        "remainder/checkpoints/*",
         "members.json",
         "model.json",
         "genesis.json",

@@ -19,11 +19,10 @@ from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.sync_scheduler import SyncScheduler
-from p2pfl_torrent.core.model import aggregation, averaging, layered_files
+from p2pfl_torrent.core.model import aggregation, averaging, layered_files, layered_mean
 from p2pfl_torrent.core.model.codecs.int8 import Int8
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer
 from p2pfl_torrent.core.pipeline import carry_over, jobs, overlapped_rounds
-from p2pfl_torrent.core.pipeline.layered_updates import LayeredUpdates
 from p2pfl_torrent.core.pipeline.unsent import Unsent
 from p2pfl_torrent.core.privacy import private_change
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -197,19 +196,16 @@ BUGS = (
         lambda right: lambda self, start, mean, moments, largest:
             0 * right(self, start, mean, moments, largest) + start + moments[0],
         {"federate.aggregator": "nesterov"}),
-    Bug("carry over: a change that has counted is kept", "calm", 0, (carry_over, "counted_chunks"),
-        lambda right: lambda context, round, close: {}, REDUCE),
+    Bug("carry over: a change that has counted is kept", "calm", 0,
+        (carry_over, "_may_have_counted"), lambda right: lambda *_, **__: set(), REDUCE),
     Bug("carry over: a change that has not counted is dropped", "slow", 0,
         (carry_over, "_add_missed"),
         lambda right: lambda context, update, chunks, start, aggregate: aggregate, REDUCE),
     Bug("carry over: what topk left out is forgotten", "calm", 0,
         (Unsent, "load_before"),
         lambda right: lambda self, round: None, {"chunk.compression": "topk"}),
-    Bug("carry over: layers that have counted stay in the remainder", "calm", 0,
-        (LayeredUpdates, "settle"),
-        lambda right: lambda self, update, depths, start: right(self, update, {}, start), LAYERS),
-    Bug("carry over: the remainder is dropped", "calm", 0, (LayeredUpdates, "settle"),
-        lambda right: lambda self, update, depths, start: None, LAYERS),
+    Bug("combine: shallow updates get no more weight", "calm", 0, (layered_mean._SliceSums, "add"),
+        lambda right: lambda self, change, weight: right(self, change, min(weight, 1)), LAYERS),
     Bug("encode the average: its layers are not stretched", "calm", 0,
         (layered_files, "encode_stretched"), lambda right: layered_files.encode_layers, LAYERS),
     Bug("ending: a peer does not warn of another final model", "farewell", 14,

@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 
 from p2pfl_torrent.core.genesis import Genesis
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.pipeline.owner_reports import owner_reports
 from p2pfl_torrent.core.user_events import ChunkReceived
 from p2pfl_torrent.simulation import LearningRun, Link, SharedLinks, SimulatedNetwork
+from p2pfl_torrent.simulation.fault_injector import parse_fault
 from p2pfl_torrent.simulation.run_settings import configure
 from p2pfl_torrent.simulation.seed_runner import run
 from p2pfl_torrent.simulation.simulated_run import Case
@@ -20,6 +21,7 @@ START = {"w": np.zeros((400, 500), np.float32)}
 FAST, SLOW, CRAWLING = 1e8, 4e4, 1e3  # bytes per second; the model has 800,000
 PROGRESSIVE = {"chunk.compression": "progressive"}
 REDUCE = {"federate.mode": "reduce"}
+GROUPS = REDUCE | {"topology.type": "groups", "topology.group_size": 3}
 
 
 class Learner:
@@ -27,7 +29,7 @@ class Learner:
 
     def __init__(self, number, rounds):
         self.change = np.random.default_rng(number).laplace(size=(400, 500)).astype(np.float32)
-        self.rounds = rounds
+        self.number, self.rounds = number, rounds
 
     def train(self, round, start):
         return {"w": start["w"] + self.change * (round <= self.rounds)}, 10
@@ -39,7 +41,7 @@ class Learner:
         return 1.0
 
 
-def unstarted(links, settings, rounds, learning_rounds):
+def unstarted(links, settings, rounds, learning_rounds=99, learner=Learner):
     usual = {
         "federate.client_num": len(links),
         "federate.total_round_num": rounds,
@@ -54,14 +56,18 @@ def unstarted(links, settings, rounds, learning_rounds):
         lambda closed, missed: SimulatedNetwork(
             genesis=genesis, layout=layout, links=shared, seed=0, on_closed=closed, on_missed=missed
         ),
-        {str(k): Learner(k, learning_rounds) for k in range(len(links))},
+        {str(k): learner(k, learning_rounds) for k in range(len(links))},
         START,
     )
 
 
-def federation(uplinks, settings, rounds=2, learning_rounds=99):
+def federation(uplinks, settings, rounds=3, learner=Learner):
     links = [Link(up, max(4 * up, SLOW)) for up in uplinks]
-    result = unstarted(links, settings, rounds, learning_rounds)
+    return finished(links, settings, rounds, learner)
+
+
+def finished(links, settings, rounds, learner=Learner):
+    result = unstarted(links, settings, rounds, learner=learner)
     result.run()
     assert len({(outcome.round, outcome.model_hash) for outcome in result.outcomes}) == rounds
     return result
@@ -79,8 +85,21 @@ def shares(run, round):
     return [owner.depth for owner in owner_reports(close, run.world.layout, set(), ())]
 
 
-def seconds(run):
-    return max(outcome.at for outcome in run.outcomes)
+def average_depths(run, round):
+    """Return the depths of the averages' own files."""
+    node = run.world.nodes["0"]
+    averages = node.closed[round].averages.items()
+    return [node.manifests[update].file_depths[chunk] for chunk, (_, update, _) in averages]
+
+
+def seconds(run, round):
+    return max(outcome.at for outcome in run.outcomes if outcome.round == round)
+
+
+def error(run, rounds):
+    """Return the distance from FedAvg's model, as a share of its norm."""
+    mean = rounds * np.mean([learner.change for learner in run.learners.values()], axis=0)
+    return np.linalg.norm(run.models["0"]["w"] - mean) / np.linalg.norm(mean)
 
 
 def test_fast_links_get_the_same_bits_as_without_compression():
@@ -98,47 +117,81 @@ def test_slow_links_send_a_tenth_and_end_much_sooner():
     layered = federation([SLOW] * 4, REDUCE | PROGRESSIVE)
 
     assert depths(layered, 2) == [USUAL_DEPTH] * 4
-    assert shares(layered, 2) == pytest.approx([0.095] * 4, abs=0.01)
-    assert seconds(layered) < seconds(plain) / 4
+    assert shares(layered, 2) == pytest.approx([0.105] * 4, abs=0.01)
+    assert seconds(layered, 2) < seconds(plain, 2) / 4
 
 
 def test_a_far_slower_member_counts_with_the_layers_that_it_has_delivered():
-    run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=3)
+    run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=4)
 
     *others, slowest = depths(run, 3)
 
     assert others == [USUAL_DEPTH] * 4
     assert 1 <= slowest <= 3
+    assert set(average_depths(run, 3)) == {USUAL_DEPTH}
+
+
+def test_averages_are_shallower_for_a_member_with_a_far_slower_downlink():
+    run = finished([Link(SLOW, 4 * SLOW)] * 4 + [Link(SLOW, SLOW / 8)], REDUCE | PROGRESSIVE, 3)
+
+    assert median(average_depths(run, 2)) == MIN_AVERAGE_DEPTH
+
+
+@pytest.mark.parametrize("route", [REDUCE, GROUPS, {}], ids=["reduce", "groups", "swarm"])
+@pytest.mark.parametrize("share", [0.0, 0.1])
+def test_the_last_round_is_exact(route, share):
+    run = federation([SLOW] * 6, route | PROGRESSIVE | {"chunk.progressive_share": share}, rounds=1)
+
+    assert error(run, 1) < 1e-6
+
+
+def test_the_last_round_does_not_wait_for_the_exact_values_of_a_far_slower_member():
+    run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=2)
+
+    *others, slowest = depths(run, 2)
+
+    assert others == [EXACT] * 4
+    assert slowest <= USUAL_DEPTH
+    assert set(average_depths(run, 2)) == {EXACT}
+
+
+def test_the_last_round_has_layers_if_exact_values_would_miss_the_deadline():
+    run = federation([SLOW] * 4, REDUCE | PROGRESSIVE | {"bittorrent.timeout": 20.0}, rounds=2)
+
+    assert depths(run, 2) == [USUAL_DEPTH] * 4
+    assert run.world.nodes["0"].closed[2].closed_by == "complete"
+
+
+class GoesBack(Learner):
+    """The first learner has a spike in round 3. In round 4, all load the weights of round 2."""
+
+    def train(self, round, start):
+        if round == 3:
+            self.good = np.array(start["w"])
+        size = 100.0 if (self.number, round) == (0, 3) else 0.1 * (round < 3)
+        return {"w": self.good if round == 4 else start["w"] + np.float32(size) * self.change}, 10
+
+
+@pytest.mark.parametrize("route", [REDUCE, GROUPS, {}], ids=["reduce", "groups", "swarm"])
+def test_all_members_can_go_back_to_an_earlier_model(route):
+    run = federation([SLOW] * 6, route | PROGRESSIVE, rounds=5, learner=GoesBack)
+
+    np.testing.assert_allclose(run.models["0"]["w"], run.learners["0"].good, atol=1e-6)
 
 
 @pytest.mark.parametrize(("share", "depth"), [(0.01, 3), (0.19, 10), (1.0, EXACT)])
 def test_a_round_waits_for_the_share_that_is_asked_for(share, depth):
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": share}
 
-    run = federation([FAST, FAST, FAST, SLOW], settings, rounds=1)
+    run = federation([FAST, FAST, FAST, SLOW], settings, rounds=2)
 
     assert depths(run, 1) == [depth] * 4
-
-
-@pytest.mark.parametrize("route", [REDUCE, {}], ids=["reduce", "swarm"])
-def test_what_has_not_counted_arrives_in_later_rounds(route):
-    settings = route | PROGRESSIVE | {"chunk.progressive_share": 0.1}
-
-    run = federation([FAST] * 3, settings, rounds=3, learning_rounds=1)
-
-    mean = np.mean([learner.change for learner in run.learners.values()], axis=0)
-    first = federation([FAST] * 3, settings, rounds=1).models["0"]["w"]
-    overlap = [
-        float(np.vdot(each, mean) / np.vdot(mean, mean)) for each in (first, run.models["0"]["w"])
-    ]
-    assert overlap[0] < 0.97
-    assert overlap[1] == pytest.approx(1.0, abs=0.005)
 
 
 def test_layers_arrive_in_order_and_within_each_the_most_important_chunks_first():
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": 0.01, "chunk.num_chunks": 12}
 
-    run = federation([SLOW] * 2, settings, rounds=1)
+    run = federation([SLOW] * 2, settings, rounds=2)
 
     events = run.world.nodes["0"].events
     first = [e.chunk for e in events if isinstance(e, ChunkReceived)][:6]
@@ -150,12 +203,12 @@ def test_layers_arrive_in_order_and_within_each_the_most_important_chunks_first(
 def test_in_the_mode_swarm_fast_links_soon_get_exact_updates(topology):
     run = federation([FAST] * 4, PROGRESSIVE | {"topology.type": topology})
 
-    assert shares(run, 1) == pytest.approx([0.095] * 4, abs=0.01)
+    assert shares(run, 1) == pytest.approx([0.105] * 4, abs=0.01)
     assert shares(run, 2) == [1.0] * 4
 
 
 def test_in_the_mode_swarm_only_the_slow_owner_signs_a_shallow_update():
-    run = federation([10 * SLOW] * 3 + [2 * CRAWLING], PROGRESSIVE, rounds=4)
+    run = federation([10 * SLOW] * 3 + [2 * CRAWLING], PROGRESSIVE, rounds=5)
 
     *others, slowest = shares(run, 4)
 
@@ -178,7 +231,7 @@ def test_averages_of_another_group_do_not_show_that_an_update_has_not_counted():
 
 
 def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once():
-    run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=2)
+    run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE)
 
     events = (event for node in run.world.nodes.values() for event in node.events)
     received = [e for e in events if isinstance(e, ChunkReceived) and e.round == 2]
@@ -208,5 +261,25 @@ def test_a_restarted_delegate_knows_that_its_copy_has_counted():
 
 def test_an_update_has_counted_although_the_manifest_of_its_groups_copy_is_unknown():
     case = Case("partition", 5, 4, 254, mode="reduce", group_size=3, changes=PROGRESSIVE)
+
+    assert run(case).violation == ""
+
+
+@pytest.mark.slow
+def test_a_member_finds_out_that_the_copy_of_its_group_lacks_its_update():
+    case = Case("poison", 13, 4, 51031, mode="reduce", group_size=4, changes=PROGRESSIVE)
+
+    assert run(case).violation == ""
+
+
+def test_a_change_that_an_unconfirmed_average_has_is_not_carried_over():
+    faults = (
+        "6.71 slow 0.124 40.0",
+        "10.09 cut 0.416 15.3",
+        "11.34 cut 0.994 23.83",
+        "14.93 slow 0.923 40.0",
+    )
+
+    case = Case("slow", 5, 5, 60009, tuple(map(parse_fault, faults)), "auto")
 
     assert run(case).violation == ""

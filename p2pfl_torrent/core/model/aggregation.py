@@ -32,6 +32,7 @@ from p2pfl_torrent.core.model.chunk_values import (
 )
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.clipping import clip_changes
+from p2pfl_torrent.core.model.layered_mean import average_layers
 from p2pfl_torrent.core.model.robust_rules import UpdateDistances
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter, Step, needs_wide_means
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array, Arrays
@@ -228,7 +229,9 @@ class Combiner:
     def _merge_into(self, chunk: ChunkLayout, merged: list[Array]) -> list[Array] | None:
         sources = self._selected.get(chunk.index, ())
         delivered = None
-        if self._is_mean:
+        if len(sources) > 1 and self._reader.has_layers(chunk, sources):
+            delivered = self._merge_layers(chunk, sources, merged)
+        elif self._is_mean:
             # A sum shows whether all its values are finite, so these are not checked one by one.
             delivered = self._averager.average(
                 chunk,
@@ -259,6 +262,16 @@ class Combiner:
     def _has_buffers(self, chunk: ChunkLayout) -> bool:
         spec = self._layout.spec
         return any(spec.tensors[part.tensor].name in spec.buffers for part in chunk.slices)
+
+    def _merge_layers(
+        self, chunk: ChunkLayout, sources: Sequence[ChunkSource], merged: Sequence[Array]
+    ) -> bool:
+        """Merge updates of which some have layers. Returns whether any were delivered."""
+        reader, start = self._reader, self._reader.start_values(chunk)
+        versions = reader.drop_non_finite(chunk, reader.values(chunk, sources, keeps_prefixes=True))
+        delivered = average_layers(self._layout, self._averager, chunk, versions, start, merged)
+        reader.restore_non_finite(chunk, merged)
+        return delivered
 
     def _merge_finite(
         self, chunk: ChunkLayout, sources: Sequence[ChunkSource], merged: Sequence[Array]

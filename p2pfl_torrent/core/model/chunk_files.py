@@ -20,9 +20,10 @@ from p2pfl_torrent.core.model.chunking import (
 from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.compression import decode_slice, encode_slice, unsent_change
 from p2pfl_torrent.core.model.layered_files import (
-    add_layers,
+    Prefixes,
+    add_change,
+    decode_changes,
     encode_changes,
-    find_changes,
     is_exact_file,
 )
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, Role, array_bytes
@@ -88,15 +89,21 @@ def encode_average(
         return b"".join(_encode(layout, index, slices, bases))
     if depth == EXACT:
         return encode_plain_slices(layout, index, slices)
-    layers = encode_changes(find_changes(layout, index, slices, bases), depth, is_stretched=True)
-    return b"".join([encode_head(layout, index, slices, bases), *layers])
+    layers = encode_changes(layout, index, slices, bases, depth, is_stretched=True)
+    return b"".join([*_encode(layout, index, slices, bases), *layers])
 
 
-def encode_head(
-    layout: Layout, index: int, slices: Sequence[Array], bases: Sequence[Array | None]
-) -> bytes:
-    """Return what a file of layers begins with."""
-    return b"".join(_encode(layout, index, slices, bases))
+def encode_layer_files(
+    layout: Layout, index: int, slices: Sequence[Array], base: Arrays, depth: int
+) -> list[bytes]:
+    """Return the first layers of an update's chunk. Joined, they are its file of that depth.
+
+    Raises:
+        CompressionError: a change is too large.
+    """
+    bases = base_slices(layout, index, base)
+    first, *others = encode_changes(layout, index, slices, bases, depth)
+    return [b"".join([*_encode(layout, index, slices, bases), first]), *others]
 
 
 def _encode(
@@ -165,20 +172,33 @@ def decode_chunk_file(
     Raises:
         RemoteProtocolError: the file does not have the format of the layout.
     """
+    slices, prefixes = split_chunk_file(layout, index, data, base)
+    for position, prefix in (prefixes or {}).items():
+        form = layout.chunk_format(index).slices[position]
+        slices[position] = add_change(form, slices[position], prefix.values)
+    return slices
+
+
+def split_chunk_file(
+    layout: Layout, index: int, data: bytes | memoryview, base: Arrays | None
+) -> tuple[list[Array], Prefixes | None]:
+    """Return a chunk's values without what its layers add, and that; None if it has no layers.
+
+    Args and raises: as ``decode_chunk_file``.
+    """
     is_layered = layout.compression.is_layered
     if is_layered and is_exact_file(layout, index, data):
-        return decode_plain_chunk(layout, index, data)
+        return decode_plain_chunk(layout, index, data), None
     try:
         view = _content(layout, index, data)
         bases = base_slices(layout, index, base)
         if layout.compression.names_base and view[-BASE_HASH_BYTES:] != _base_hash(bases):
             raise RemoteProtocolError("changes of other weights than this peer's")
-        slices = _decode(layout, index, view, bases)
-        if is_layered:
-            add_layers(layout, index, memoryview(data)[len(view) :], slices)
+        layers = memoryview(data)[len(view) :]
+        prefixes = decode_changes(layout, index, layers) if is_layered else None
+        return _decode(layout, index, view, bases), prefixes
     except RemoteProtocolError as error:
         raise RemoteProtocolError(f"chunk {index} has {error.reason}") from error
-    return slices
 
 
 def _content(layout: Layout, index: int, data: bytes | memoryview) -> memoryview:

@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
-from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, split_chunk_file
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
+from p2pfl_torrent.core.model.layered_files import Prefixes, is_exact_file
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model.tiles import TILE, as_floats, map_tiles, widened
 from p2pfl_torrent.core.peers import PeerId
@@ -40,12 +41,15 @@ class ChunkValues:
 
     Attributes:
         delivered: False if these are the values at the start of the round.
+        prefixes: the changes that its layers make to the start of the round. ``arrays`` do not
+            contain them. None if ``arrays`` are the values themselves.
     """
 
     owner: PeerId
     weight: float
     arrays: list[Array]
     delivered: bool
+    prefixes: Prefixes | None = None
 
 
 class SourceReader:
@@ -88,8 +92,22 @@ class SourceReader:
         """Return the values of a chunk's slices at the start of the round."""
         return self._layout.slices(self.start, chunk.index)
 
-    def values(self, chunk: ChunkLayout, sources: Iterable[ChunkSource]) -> Iterator[ChunkValues]:
-        """Yield the values of a chunk, read one after another. Invalid files are refused."""
+    def has_layers(self, chunk: ChunkLayout, sources: Iterable[ChunkSource]) -> bool:
+        """Whether the file of any source has layers."""
+        layout, index = self._layout, chunk.index
+        return layout.compression.is_layered and any(
+            update is not None and not is_exact_file(layout, index, self._read(update, index))
+            for _, update, _ in sources
+        )
+
+    def values(
+        self, chunk: ChunkLayout, sources: Iterable[ChunkSource], *, keeps_prefixes: bool = False
+    ) -> Iterator[ChunkValues]:
+        """Yield the values of a chunk, read one after another. Invalid files are refused.
+
+        Args:
+            keeps_prefixes: whether layers that change ``start`` are yielded as such, not added.
+        """
         for owner, update, weight in sources:
             if update is None:
                 yield ChunkValues(owner, weight, self.start_values(chunk), False)
@@ -97,14 +115,20 @@ class SourceReader:
             try:
                 base = self._bases(update)
                 file = self._read(update, chunk.index)
-                arrays = decode_chunk_file(self._layout, chunk.index, file, base)
+                if keeps_prefixes and base is self.start and update not in self._recycled:
+                    arrays, prefixes = split_chunk_file(self._layout, chunk.index, file, base)
+                else:
+                    arrays, prefixes = (
+                        decode_chunk_file(self._layout, chunk.index, file, base),
+                        None,
+                    )
                 _check_booleans(self._layout, chunk, arrays)
             except RemoteProtocolError as error:
                 self._refuse(owner, chunk, error.reason)
                 continue
             if update in self._recycled:
                 arrays = self._recycle(chunk, arrays, base)
-            yield ChunkValues(owner, weight, arrays, True)
+            yield ChunkValues(owner, weight, arrays, True, prefixes)
 
     def finite_values(
         self, chunk: ChunkLayout, sources: Iterable[ChunkSource]

@@ -20,8 +20,8 @@ import numpy as np
 from p2pfl_torrent.core.errors import ConfigError, LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.codecs.codec import Field, SliceFormat, widen
-from p2pfl_torrent.core.model.codecs.progressive import layer_sizes
 from p2pfl_torrent.core.model.compression import PLAIN, Compression, slice_format
+from p2pfl_torrent.core.model.layers import layer_sizes
 from p2pfl_torrent.core.model.tensors import (
     NUMPY_DTYPES,
     Array,
@@ -179,6 +179,10 @@ class Layout:
             self._plain_headers[index] = self._make_plain_header(index)
         return self._plain_headers[index]
 
+    def plain_size(self, index: int) -> int:
+        """Return the size of a chunk's uncompressed file, in bytes."""
+        return len(self.plain_header(index)[0]) + self.chunks[index].payload_bytes
+
     @cached_property
     def _plain_headers(self) -> dict[int, tuple[bytes, tuple[TensorSlice, ...]]]:
         return {}
@@ -243,8 +247,8 @@ class Layout:
         if self.compression.zstd_level:
             return 1, zstd_frames.largest_frame(self.chunk_format(index).size)
         if self.compression.is_layered:
-            chunk = self.chunks[index]
-            layers = len(chunk.slices) + sum(layer_sizes(self.count_values(index)))
+            chunk, count = self.chunks[index], len(self.chunks[index].slices)
+            layers = count + sum(layer_sizes(self.count_values(index), count))
             return 1, max(chunk.max_file_bytes, self.chunk_format(index).size + layers)
         if not self.compression.is_plain:
             return self.chunk_format(index).size, self.chunk_format(index).size

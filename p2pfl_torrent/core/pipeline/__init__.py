@@ -7,7 +7,7 @@
     round_exchange     one round, from the user's call to its report; start reading here
     overlapped_rounds  trains the next round during the exchange
     update_publisher   protect and encode: noise, masks, the codec; then signs the update
-    layered_updates    encode and carry over, for progressive updates
+    layered_updates    encode, for progressive updates
     round_merger       combine and step: averages what the route has delivered
     jobs, masked_jobs  combine and encode the average, for the chunks that this peer leads
     carry_over         carries changes that missed the average into the next round

@@ -3,27 +3,22 @@
 What a codec leaves out is added to the owner's next update (`Unsent`). In the mode ``reduce``, a
 chunk that missed its average is added to the owner's model (`carry_over`), because nobody merges it
 late. The two never hold the same change: the second is only what the update's files contain.
-A progressive update has a single remainder for both; see ``layered_updates``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 from functools import partial
 
 import numpy as np
 
-from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, restore_frozen
 from p2pfl_torrent.core.model.chunking import slice_of, write_tensors
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.control_variates import controls_spec
 from p2pfl_torrent.core.model.delayed_average import add_progress
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.context import Context, join_layers
-from p2pfl_torrent.core.pipeline.layered_updates import LayeredUpdates
-from p2pfl_torrent.core.reduce.receipts import confirmed_chunks, counted_depths
+from p2pfl_torrent.core.reduce.receipts import chunks_in_totals, confirmed_chunks, counted_depths
 from p2pfl_torrent.core.rounds.exchange_events import CloseRound
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 
@@ -71,44 +66,46 @@ async def carry_over(
         is_last: whether no update follows, in which the change could count.
 
     Returns:
-        None if there is no such change, or if it went into the remainder.
+        None if there is no such change.
     """
     plan, own = context.plan, context.registry.find(context.local, round)
-    if not plan.shares_averages or own is None or not own.held.complete:
+    if not plan.carries_over or own is None or not own.held.complete:
         return None
-    counted = counted_chunks(context, round, close)
-    if close is not None and plan.layout.compression.needs_base and not is_last:
-        # Other members may have an average that has not arrived here. A lead adds the next
-        # change to theirs.
-        elsewhere = counted_chunks(context, round, None)
-        counted |= {k: depth for k, depth in elsewhere.items() if k not in (close.averages or ())}
-    if own.manifest.num_layers and not is_last:
-        settle = partial(LayeredUpdates(context).settle, own.manifest, counted, start)
-        with suppress(P2PFLError):  # on a full or damaged disk, only the remainder is lost
-            await context.storage.compute(settle, shield=True)
+    update, chunks = own.manifest.update, set(range(len(plan.layout.chunks)))
+    missed = chunks - _may_have_counted(context, round, update, close, is_last=is_last)
+    if not missed:
         return None
-    missed = set(range(len(plan.layout.chunks))).difference(counted)
-    if not missed or not plan.carries_over:
-        return None
-    add = partial(_add_missed, context, own.manifest.update, missed, start, aggregate)
+    add = partial(_add_missed, context, update, missed, start, aggregate)
     return await context.storage.compute(add, shield=True)
 
 
-def counted_chunks(context: Context, round: int, close: CloseRound | None) -> dict[int, int]:
-    """Return the chunks of this peer's update that are in a round's averages, with their depths.
+def counted_chunks(context: Context, close: CloseRound) -> set[int]:
+    """Return the chunks of this peer's update that are in the averages that it has taken."""
+    own = (each for each in close.contributions if each.manifest.owner == context.local)
+    return {chunk for each in own for chunk in each.chunks}
 
-    Without ``close``, chunks without a known, confirmed average count as exact: it is better to
-    lose a change than to count it twice.
+
+def _may_have_counted(
+    context: Context, round: int, update: UpdateId, close: CloseRound | None, *, is_last: bool
+) -> set[int]:
+    """Return the chunks of an update that the model of any member may have.
+
+    Other members may have taken other averages than this peer, and their model may win in the next
+    round. It is better to lose a change than to count it twice.
     """
-    if close is not None:
-        own = (each for each in close.contributions if each.manifest.owner == context.local)
-        return next(({k: each.depths.get(k, EXACT) for k in each.chunks} for each in own), {})
-    known = context.registry.find(context.local, round)
-    counted = counted_depths(context.registry, round)
-    depths = {} if known is None else counted.get(known.manifest.update, {})
-    confirmed = confirmed_chunks(context.registry, round)
-    unknown = set(range(len(context.plan.layout.chunks))) - confirmed
-    return {**depths, **dict.fromkeys(unknown, EXACT)}
+    plan, registry = context.plan, context.registry
+    named = set(counted_depths(registry, round).get(update, ()))
+    unknown = set(range(len(plan.layout.chunks))) - confirmed_chunks(registry, round)
+    if close is None:
+        return named | unknown
+    taken, counted = set(close.averages or ()), counted_chunks(context, close) | close.undecided
+    if is_last:
+        return counted
+    has_groups = plan.terms.topology.groups > 1
+    counted |= taken & (chunks_in_totals(registry, round, update) if has_groups else named)
+    if plan.layout.compression.needs_base:  # a lead adds the next change to the average it has
+        counted |= (named | unknown) - taken
+    return counted
 
 
 def _add_missed(

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunk_values import ChunkReader, RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, average_depth
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.check_sums import RandomSums
 from p2pfl_torrent.core.rounds import exchange_events as ev
@@ -89,12 +89,14 @@ def average_chunks(
     rule = make_aggregator(terms.aggregator, terms.aggregation)
     plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
     combiner = Combiner(plan, read, start, lambda _: start)
-    for chunk, listed, _, depths in computed:
+    for chunk, listed, _, depths, file_depth in computed:
         slices = combiner.merge(chunk)
         left_out = {each.owner for each in combiner.refused() if each.chunk == chunk}
         counted = tuple(u for owner, u, _ in listed if u is not None and owner not in left_out)
         depths = {update: depths[update] for update in counted if update in depths}
-        result.averages[chunk] = averaged_chunk(layout, chunk, slices, start, counted, 0.0, depths)
+        result.averages[chunk] = averaged_chunk(
+            layout, chunk, slices, start, counted, 0.0, depths, file_depth if depths else EXACT
+        )
     result.refused = combiner.refused()
     return result
 
@@ -107,13 +109,13 @@ def averaged_chunk(
     counted: tuple[UpdateId, ...],
     weight: float = 0.0,
     depths: Depths = ALL_EXACT,
+    file_depth: int = EXACT,
 ) -> AveragedChunk:
     """Encode the average of some updates; that of none if it has no values that can be encoded."""
     if slices is not None:
         with suppress(CompressionError):
-            depth = average_depth(depths.values())
-            file = encode_average(layout.averages, chunk, slices, start, depth)
-            return AveragedChunk(file, counted, weight, depths)
+            file = encode_average(layout.averages, chunk, slices, start, file_depth)
+            return AveragedChunk(file, counted, weight, depths, file_depth)
     return AveragedChunk(encode_average(layout.averages, chunk, None, start), ())
 
 
@@ -125,6 +127,7 @@ def copy_averages(job: ev.AverageChunks, read: ChunkReader) -> dict[int, Average
             tuple(updates_of(task)),
             sum(weight for _, _, weight in task.sources),
             task.depths,
+            task.file_depth,
         )
         for task in job.tasks
         if task.check is not None

@@ -11,6 +11,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import OwnerReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.user_events import UpdateRefused
 
 
@@ -52,6 +53,23 @@ def owner_reports(
             OwnerReport(member, close.round, 0, 0.0, 0, 0, total, status, 0.0) for member in members
         ]
     return tuple(sorted(reports, key=lambda report: (report.owner, report.trained_round)))
+
+
+def is_exact(close: ev.CloseRound, layout: Layout, registry: UpdateRegistry) -> bool:
+    """Return ``RoundReport.is_exact``."""
+    if not layout.compression.is_layered:
+        return layout.compression.is_exact
+    if close.averages is None:
+        return all(
+            each.manifest.entries[chunk].size == layout.plain_size(chunk)
+            for each in close.contributions
+            for chunk in each.chunks
+        )
+    return not any(each.depths for each in close.contributions) and not any(
+        registry[average].manifest.depths[chunk]
+        for chunk, (_, average, _) in close.averages.items()
+        if average is not None
+    )
 
 
 def refused_updates(refused: Iterable[RefusedChunk], round: int) -> list[UpdateRefused]:

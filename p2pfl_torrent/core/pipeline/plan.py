@@ -25,7 +25,8 @@ class Plan:
     Attributes:
         layout: of updates, with the roles on which the swarm has agreed.
         model: the tensors of an update without control variates.
-        state: the tensors that a round starts from: those of an update, moments and remainders.
+        state: the tensors that a round starts from: those of an update, moments and rounding
+            errors.
         has_common_model: whether all members have the same model after a round.
         shares_averages: whether members average chunks for each other. An update then counts in
             its own round or not at all.

@@ -14,14 +14,14 @@ from p2pfl_torrent.core.model.chunking import write_tensors
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.carry_over import carry_over, counted_chunks
 from p2pfl_torrent.core.pipeline.context import Context
-from p2pfl_torrent.core.pipeline.owner_reports import owner_reports
+from p2pfl_torrent.core.pipeline.owner_reports import is_exact, owner_reports
 from p2pfl_torrent.core.pipeline.round_merger import MergedRound, RoundMerger
 from p2pfl_torrent.core.pipeline.update_publisher import UpdatePublisher
 from p2pfl_torrent.core.round_report import SOLO, TAKEN, RoundReport, report_without_merging
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import Derivation
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.core.user_events import ImportanceSwitched
+from p2pfl_torrent.core.user_events import ImportanceSwitched, WarningIssued
 
 RecordRound = Callable[[RoundReport, ev.CloseRound | None, MergedRound | None], Awaitable[None]]
 """Records a round as finished, when its checkpoint is stored. A solo round has only a report."""
@@ -80,6 +80,7 @@ class RoundExchange:
         self._record_round = record_round
         self._model_check = ModelCheck(life)
         self._is_called = False
+        self._lacked_averages = False  # in the round before
         self._pending: _PendingExchange | None = None
 
     @property
@@ -230,6 +231,7 @@ class RoundExchange:
             merged = await self.merger.merge(close, self.base_hash, common)
             report = self._report(close, merged, pending, metrics)
             await self._record_round(report, close, merged)
+            self._warn_of_lost_base(close, merged)
             closed.append((close, report))
             return Derivation(merged.sources_hash, merged.start_hash, merged.model_hash)
 
@@ -306,7 +308,25 @@ class RoundExchange:
             unconfirmed=close.unconfirmed,
             group=machine.route.group_number,
             late=self._has_missed_averages(close),
+            is_exact=is_exact(close, self._plan.layout, machine.registry),
         )
+
+    def _warn_of_lost_base(self, close: ev.CloseRound, merged: MergedRound) -> None:
+        """Warn if leads have added this peer's layers to other weights than it trained from.
+
+        Weights that only lacked some averages have nothing that could be lost.
+        """
+        lacked, self._lacked_averages = self._lacked_averages, merged.result.unmerged_chunks > 0
+        for own in () if lacked else close.contributions:
+            is_other = own.manifest.header.base_hash != merged.start_hash
+            if own.manifest.owner == self.context.local and own.depths and is_other:
+                message = (
+                    f"This peer began round {close.round} from other weights than most members, "
+                    "for example after a partition, and the links were too slow to send its exact "
+                    "weights in time. Only what it learned in this round has counted, not what "
+                    "its weights had before. A longer bittorrent.timeout avoids that."
+                )
+                self.context.emit(WarningIssued("another base", message))
 
     def _fetched_for(self, close: ev.CloseRound) -> list[UpdateId]:
         """The updates, and manifests of averages, whose chunks were fetched for a round."""
@@ -321,7 +341,7 @@ class RoundExchange:
         if own is None:
             return False
         if close.averages:
-            return not counted_chunks(self.context, close.round, close)
+            return not (counted_chunks(self.context, close) or close.undecided)
         return own.arrived_late and own.merged_in is None
 
     async def _train_alone(

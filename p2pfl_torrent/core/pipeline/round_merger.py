@@ -89,6 +89,11 @@ class RoundMerger:
         plan = replace(plan, sources=sources)
         sources_hash = self._hash_sources(plan)
         merge = partial(plan.merge, self._storage.read, start)
+        bases = {  # layers that change the start itself are weighted by their factors
+            update: base
+            for update, base in bases.items()
+            if self._registry[update].manifest.header.base_hash != start_hash
+        }
         result, new_hash = await self._storage.write_checkpoint(
             close.round, lambda write: merge(write, lambda update: bases.get(update, start))
         )

@@ -14,12 +14,18 @@ from p2pfl_torrent.core.model.compression import slice_format
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
 from p2pfl_torrent.core.pipeline.carry_over import OwnControls
 from p2pfl_torrent.core.pipeline.context import Context, FileParts, LastDelivered, Storage
-from p2pfl_torrent.core.pipeline.layered_updates import LayeredUpdates
+from p2pfl_torrent.core.pipeline.layered_updates import encode_update, is_jump
 from p2pfl_torrent.core.pipeline.unsent import Unsent
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
 from p2pfl_torrent.core.rounds.depths import Offer
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
-from p2pfl_torrent.core.transfer.manifest import Manifest, hash_blocks, make_manifest
+from p2pfl_torrent.core.transfer.manifest import (
+    NO_NEEDS,
+    Manifest,
+    OwnerNeeds,
+    hash_blocks,
+    make_manifest,
+)
 from p2pfl_torrent.core.user_events import WarningIssued
 
 _T = TypeVar("_T")
@@ -116,7 +122,7 @@ class UpdatePublisher:
         base_hash: bytes,
         arrays: Arrays,
         num_samples: int,
-        choose_offer: Callable[[], Offer],
+        choose_offer: Callable[[bool], Offer],
     ) -> Manifest | None:
         """Sign and store the update of a round; None if it cannot be masked in this round.
 
@@ -124,7 +130,8 @@ class UpdatePublisher:
         they reveal data.
 
         Args:
-            choose_offer: returns how deep to code, if the codec has layers.
+            choose_offer: returns how deep to code if the codec has layers, given whether the change
+                is a jump.
 
         Raises:
             UpdateError: a stage cannot take the update.
@@ -135,10 +142,13 @@ class UpdatePublisher:
         if privacy is not None:
             shared, num_samples = await self._add_noise(privacy, round, arrays, start), 1
         encode: _Encode | None
+        needs = NO_NEEDS
         if sums is not None:
             encode = await self._mask(sums, shared, None if privacy else start, num_samples)
         elif self._layout.compression.is_layered:
-            encode = await self._encode_layers(round, shared, start, choose_offer())
+            measure = partial(is_jump, self._context, round, shared, start)
+            offer = choose_offer(await self._storage.write(measure))
+            encode, needs = await self._encode_layers(shared, start, offer), offer.needs
         else:
             unsent = None if self._unsent is None else self._unsent.load_before(round)
             encode = partial(self._encode, shared, start, unsent)
@@ -149,7 +159,7 @@ class UpdatePublisher:
             num_samples = 1
         else:
             ranks = await self._rank(round, arrays, start)
-        manifest = await self._sign(round, base_hash, encode, num_samples, ranks)
+        manifest = await self._sign(round, base_hash, encode, num_samples, ranks, needs)
         await self.controls.save(round, arrays)
         await self._storage.store_update(manifest, lambda index: encode(index, None))
         return manifest
@@ -199,10 +209,8 @@ class UpdatePublisher:
     ) -> FileParts:
         return list(encode_chunk_file(self._layout, index, arrays, start, unsent, keep))
 
-    async def _encode_layers(
-        self, round: int, arrays: Arrays, start: Arrays, offer: Offer
-    ) -> _Encode:
-        encode = partial(LayeredUpdates(self._context).encode, round, arrays, start, offer)
+    async def _encode_layers(self, arrays: Arrays, start: Arrays, offer: Offer) -> _Encode:
+        encode = partial(encode_update, self._layout, arrays, start, offer)
         make_file = await self._write_encoded(encode)
         return lambda index, _: make_file(index)
 
@@ -229,7 +237,13 @@ class UpdatePublisher:
         return partial(layout.slices, start)
 
     async def _sign(
-        self, round: int, base_hash: bytes, encode: _Encode, num_samples: int, ranks: Sequence[int]
+        self,
+        round: int,
+        base_hash: bytes,
+        encode: _Encode,
+        num_samples: int,
+        ranks: Sequence[int],
+        needs: OwnerNeeds,
     ) -> Manifest:
         """Sign the manifest.
 
@@ -250,6 +264,7 @@ class UpdatePublisher:
             ranks=ranks,
             blocks=hashes,
             sign=self._context.sign,
+            needs=needs,
         )
 
     def _hash_chunks_and_keep_unsent(

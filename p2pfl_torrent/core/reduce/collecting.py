@@ -1,22 +1,31 @@
-"""Decides how deep a lead fetches progressive updates, and when it has enough of them.
+"""Decides how deep a lead fetches progressive updates, and how deep it codes their average.
 
 A lead first fetches the layers of all updates. It stops waiting for those of a member that is far
-slower than the others, once it has the first. If all layers came quickly, it goes on with the exact
-files for as long as the round can spare.
+slower than the others, once it has the first. Then it goes on with the exact files in two cases:
+
+- All layers came quickly. It fetches exact files for as long as the round can spare.
+- Layers would lose what no later round brings back: in the last round, after a jump, and if members
+  have trained from different weights. It fetches the exact files of the members that offer all
+  layers, for a quarter of the time until the deadline at most.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
-from p2pfl_torrent.core.model.compression import Compression
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, MIN_AVERAGE_DEPTH
+from p2pfl_torrent.core.model.layers import SHARES
 from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.rounds.depths import FAR_SLOWER, spare_seconds, usual_seconds
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
-QUICK_SHARE = 0.2  # of the spare time, for an update's layers; its exact file is 11 times as large
+QUICK_SHARE = 0.2  # of the spare time, for an update's layers; its exact file is 10 times as large
+EXACT_SHARE = 0.25  # of the time until the deadline; checking and spreading take as long again each
+SLOW_DOWNLOAD = (
+    3.0  # times the seconds of collecting, in which every member should get the averages
+)
 
 
 class LayerCollector:
@@ -25,13 +34,18 @@ class LayerCollector:
     If the settings ask for a depth, the lead waits for it from everybody.
     """
 
-    def __init__(self, state: RoundState, chunk: int, compression: Compression) -> None:
+    def __init__(self, state: RoundState, chunk: int, layout: Layout) -> None:
         self._state = state
         self._chunk = chunk
-        self._asked_depth = compression.asked_depth
+        self._layout = layout
+        self._asked_depth = layout.compression.asked_depth
         self._began: dict[UpdateId, float] = {}
         self._first: dict[UpdateId, float] = {}  # when its first layer was here
         self._ended: dict[UpdateId, float] = {}  # when all its layers were here
+        self._spare = spare_seconds(0.0)
+        self._exact: list[UpdateId] = []  # the updates whose exact files it fetches
+        self._exact_until: float | None = None  # None until it has chosen those
+        self._is_exact_needed = False
 
     def review(
         self, updates: Collection[UpdateId], now: float, *, has_all: bool
@@ -43,8 +57,7 @@ class LayerCollector:
             has_all: whether they are those of all awaited members.
         """
         state, chunk = self._state, self._chunk
-        offers = {u: state.registry[u].manifest.offered_depths(chunk) for u in updates}
-        layers = {u: max(d for d in offered if d != EXACT) for u, offered in offers.items()}
+        layers = {update: self._offered_layers(update) for update in updates}
         for update in updates:
             self._began.setdefault(update, now)
             if update not in self._first and state.holds(update, chunk, 1):
@@ -53,34 +66,120 @@ class LayerCollector:
                 self._ended[update] = now
         if not has_all or not updates:
             return layers, has_all
-        spare = spare_seconds(max(self._began[u] for u in updates) - state.opened_at)
-        if any(update not in self._ended for update in updates):
-            return layers, self._has_waited_for_slow(layers, spare, now)
-        if any(offered[-1] != EXACT for offered in offers.values()):
-            return layers, True
-        is_here = all(state.holds(update, chunk) for update in updates)
-        if is_here or state.has_passed(self._exact_until(updates, spare), now):
-            return layers, True
-        return dict.fromkeys(updates, EXACT), False
+        self._spare = spare_seconds(max(self._began[u] for u in updates) - state.opened_at)
+        has_layers = self._has_enough_layers(updates, now)
+        if self._exact_until is None:
+            self._plan_exact(updates, now, has_layers=has_layers)
+        missing = [u for u in self._exact if u in layers and not state.holds(u, chunk)]
+        if not missing or state.has_passed(self._exact_until or now, now):
+            return layers, has_layers
+        # The layers come first all the same: they count if the exact file is late.
+        return layers | {update: EXACT for update in missing if update in self._ended}, False
 
-    def _seconds(self, update: UpdateId) -> float:
-        return self._ended.get(update, math.inf) - self._began[update]
+    def choose_depths(self, updates: Iterable[UpdateId]) -> tuple[dict[UpdateId, int], int]:
+        """Return the depth to average of each update that is here, and the depth of the average.
 
-    def _has_waited_for_slow(self, layers: dict[UpdateId, int], spare: float, now: float) -> bool:
-        """Whether the updates that lack layers have their first one, and have had their time."""
-        state = self._state
-        slow = [update for update in layers if update not in self._ended]
-        if self._asked_depth is not None or not all(state.holds(u, self._chunk, 1) for u in slow):
+        Exact files count only if the average is exact. Otherwise a checker would have to fetch them
+        for nothing.
+        """
+        held = {update: self._state.held_depths(update, self._chunk) for update in updates}
+        deepest = {update: depths[-1] for update, depths in held.items() if depths}
+        exact = self._of_others(update for update, depth in deepest.items() if depth == EXACT)
+        is_enough = self._is_exact_needed and 2 * len(exact) >= len(self._of_others(deepest))
+        if is_enough or all(depth == EXACT for depth in deepest.values()):
+            return deepest, EXACT
+        layers = {u: max(set(held[u]) - {EXACT}, default=EXACT) for u in deepest}
+        return layers, self._depth_for_downlinks(layers)
+
+    def _manifest(self, update: UpdateId) -> Manifest:
+        return self._state.registry[update].manifest
+
+    def _of_others(self, updates: Iterable[UpdateId]) -> list[UpdateId]:
+        return [update for update in updates if self._manifest(update).owner != self._state.local]
+
+    # --- layers ------------------------------------------------------------------------------
+
+    def _offered_layers(self, update: UpdateId) -> int:
+        return max(d for d in self._manifest(update).offered_depths(self._chunk) if d != EXACT)
+
+    def _has_all_layers(self, update: UpdateId) -> bool:
+        return update in self._ended and self._offered_layers(update) == self._layout.num_layers
+
+    def _usual_seconds(self, updates: Iterable[UpdateId]) -> float:
+        """Return the time in which half of the other members have delivered all layers."""
+        return usual_seconds(
+            [
+                self._ended[u] - self._began[u] if self._has_all_layers(u) else math.inf
+                for u in self._of_others(updates)
+            ]
+        )
+
+    def _has_enough_layers(self, updates: Collection[UpdateId], now: float) -> bool:
+        """Whether each update has all its layers here, or has its first and has had its time."""
+        slow = [update for update in updates if update not in self._ended]
+        if not slow:
+            return True
+        if self._asked_depth is not None or any(update not in self._first for update in slow):
             return False
-        others = [u for u in layers if state.registry.owner_of(u) != state.local]
-        full = state.registry[slow[0]].manifest.num_layers
-        usual = usual_seconds([self._seconds(u) if layers[u] == full else math.inf for u in others])
-        seconds = max(spare, FAR_SLOWER * usual)
-        return state.has_passed(max(self._began[update] for update in slow) + seconds, now)
+        seconds = max(self._spare, FAR_SLOWER * self._usual_seconds(updates))
+        return self._state.has_passed(max(self._began[update] for update in slow) + seconds, now)
 
-    def _exact_until(self, updates: Collection[UpdateId], spare: float) -> float:
-        """Until when to fetch exact files. They are tried only if the layers came quickly."""
+    # --- exact files -------------------------------------------------------------------------
+
+    def _plan_exact(self, updates: Collection[UpdateId], now: float, *, has_layers: bool) -> None:
+        """Choose the updates whose exact files to fetch, and until when.
+
+        Where they are needed, the manifests alone decide. The time that layers take here says
+        nothing then, since they share the links with the exact files for other leads.
+        """
+        state, others = self._state, self._of_others(updates)
+        full = [
+            update
+            for update in others
+            if self._offered_layers(update) == self._layout.num_layers
+            and state.offers(update, self._chunk, EXACT)
+        ]
+        seconds = EXACT_SHARE * (state.collect_end + state.spread_seconds - now)
+        is_possible = (
+            2 * len(full) >= len(others) and self._download_seconds(updates, 1) < 2 * seconds
+        )
+        if self._asked_depth == EXACT:
+            self._exact, self._exact_until = full, math.inf
+        elif is_possible and self._would_layers_lose_work(updates):
+            self._exact, self._exact_until, self._is_exact_needed = full, now + seconds, True
+        elif has_layers:
+            is_cheap = (
+                self._asked_depth is None and full == others and all(map(self._is_quick, full))
+            )
+            self._exact, self._exact_until = full if is_cheap else [], now + self._spare
+
+    def _is_quick(self, update: UpdateId) -> bool:
+        seconds = self._ended.get(update, math.inf) - self._first[update]
+        return seconds <= QUICK_SHARE * self._spare
+
+    def _would_layers_lose_work(self, updates: Collection[UpdateId]) -> bool:
+        manifests = [self._manifest(update) for update in updates]
+        bases = {manifest.header.base_hash for manifest in manifests}
+        return self._state.is_last or len(bases) > 1 or any(m.needs.is_jump for m in manifests)
+
+    # --- the average -------------------------------------------------------------------------
+
+    def _download_seconds(self, updates: Iterable[UpdateId], share: float) -> float:
+        """Estimate how long the slowest owner needs for averages with this share of the bytes."""
+        rates = (self._manifest(update).needs.downlink for update in updates)
+        return (
+            share * self._layout.averages.spec.nbytes / min(filter(None, rates), default=math.inf)
+        )
+
+    def _depth_for_downlinks(self, updates: Collection[UpdateId]) -> int:
+        """Return the usual depth, or a lower one if a member's downlink would hold up the round."""
+        depth = max(MIN_AVERAGE_DEPTH, self._layout.num_layers)
         if self._asked_depth is not None:
-            return math.inf
-        is_fast = all(self._ended[u] - self._first[u] <= QUICK_SHARE * spare for u in updates)
-        return max(self._ended[update] for update in updates) + spare if is_fast else -math.inf
+            return depth
+        collecting = max(self._spare, self._usual_seconds(updates))
+        seconds = min(SLOW_DOWNLOAD * collecting, self._state.spread_seconds / 2)
+        while (
+            depth > MIN_AVERAGE_DEPTH and self._download_seconds(updates, SHARES[depth]) > seconds
+        ):
+            depth -= 1
+        return depth

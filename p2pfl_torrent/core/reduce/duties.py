@@ -22,7 +22,7 @@ from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, shallowest_depth
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.collecting import LayerCollector
 from p2pfl_torrent.core.reduce.round_state import RoundState
@@ -277,7 +277,7 @@ class Duties:
         if state.holds(copy, chunk) and all(update in state.registry for update in average.sources):
             check = ev.SumsCheck(copy, NO_SEED, dict.fromkeys(average.sources, b""))
             sources = self._sources(average.sources, chunk)
-            duty.task = ev.ChunkTask(chunk, sources, check, average.depths)
+            duty.task = ev.ChunkTask(chunk, sources, check, average.depths, average.file_depth)
 
     def _can_ask(self, update: UpdateId) -> bool:
         owner = self._state.registry[update].manifest.owner
@@ -289,7 +289,7 @@ class Duties:
         holds = self._state.holds
         if all(holds(u, chunk, average.depths.get(u, EXACT)) for u in average.sources):
             sources = self._sources(average.sources, chunk)
-            duty.task = ev.ChunkTask(chunk, sources, depths=average.depths)
+            duty.task = ev.ChunkTask(chunk, sources, None, average.depths, average.file_depth)
 
     def _lead(self, chunk: int, duty: _Duty, now: float) -> None:
         """Collect a chunk of all updates, and plan its average once all are here or time is up."""
@@ -302,13 +302,22 @@ class Duties:
         is_complete = self._collect(chunk, duty, known, now, has_all=len(known) == len(awaited))
         ends_at = max(state.collect_end, duty.collecting_since + state.grace_period)
         if is_complete or state.has_passed(ends_at, now):
-            here = state.held_depths(duty.needs, chunk)
-            depths = {update: depth for update, depth in here.items() if depth != EXACT}
-            duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), depths=depths)
+            duty.task = self._average_of_held(chunk, duty)
         elif self._level is Level.GROUP and not self._has_layers:
             here_of = {peer for peer, update in updates.items() if state.holds(update, chunk)}
             lacking = (peer for peer in state.awaited_members() if peer not in here_of)
             duty.lacking = next(lacking, None)
+
+    def _average_of_held(self, chunk: int, duty: _Duty) -> ev.ChunkTask:
+        """Plan the average of what this peer has collected of a chunk."""
+        if duty.collector is not None:
+            here, file_depth = duty.collector.choose_depths(duty.needs)
+        else:  # each source has one file; that of a group's average may have layers
+            held = {update: self._state.held_depths(update, chunk) for update in duty.needs}
+            here = {update: depths[0] for update, depths in held.items() if depths}
+            file_depth = shallowest_depth(here.values())
+        depths = {update: depth for update, depth in here.items() if depth != EXACT}
+        return ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
 
     def _collect(
         self, chunk: int, duty: _Duty, awaited: list[UpdateId], now: float, *, has_all: bool
@@ -317,7 +326,7 @@ class Duties:
         if not self._has_layers:
             return has_all and self._holds_all(awaited, chunk)
         if duty.collector is None:
-            duty.collector = LayerCollector(self._state, chunk, self._layout.compression)
+            duty.collector = LayerCollector(self._state, chunk, self._layout)
         depths, is_enough = duty.collector.review(awaited, now, has_all=has_all)
         duty.depths = {**dict.fromkeys(duty.needs, 1), **depths}
         return is_enough

@@ -15,16 +15,23 @@ from p2pfl_torrent.core.transfer.manifest import Depths, Manifest, UpdateId
 from p2pfl_torrent.core.user_events import AverageRejected
 
 WRONG_COPY = "as a delegate it passed on another average than its group's"
+MANIFEST_PATIENCE = 0.5  # grace periods
 
 
 class GroupResult(RoundResult):
-    """The chosen total of each chunk. Of the updates in it, a peer knows those of its own group."""
+    """The chosen total of each chunk. Of the updates in it, a peer knows those of its own group.
+
+    Attributes:
+        has_requests: whether it has asked the downloader for manifests that are not requested yet.
+    """
 
     def __init__(self, totals: TotalState, group: RoundState, layout: Layout) -> None:
         super().__init__(totals, layout)
         self._totals = totals
         self._group = group
         self._own_group = totals.committees.groups.group_of(totals.local)
+        self._sought: set[UpdateId] = set()
+        self.has_requests = False
 
     def _own_copy(self, total: Average, chunk: int) -> Manifest | None:
         """The manifest by which the average of this peer's group is in a total, if it is."""
@@ -36,18 +43,34 @@ class GroupResult(RoundResult):
                 return copy
         return None
 
+    def _unknown_copies(self, total: Average, chunk: int) -> list[UpdateId]:
+        """The copies in a total whose manifests are missing, if one may be this group's."""
+        if self._own_copy(total, chunk) is not None:
+            return []
+        return [copy for copy in total.sources if copy not in self._totals.registry]
+
+    def _is_final(self, average: Average, chunk: int, now: float) -> bool:
+        """Wait a little for the manifests that show which updates of this group a total has."""
+        unknown, totals = self._unknown_copies(average, chunk), self._totals
+        for copy in unknown:
+            if copy not in self._sought:
+                self._sought.add(copy)
+                self.has_requests = True
+                holders = *average.signatures, *self._group.live
+                totals.downloader.seek_manifest(copy, totals.round, holders)
+        until = average.seen_at + MANIFEST_PATIENCE * totals.grace_period
+        if unknown and not totals.has_passed(until, now):
+            return False
+        return super()._is_final(average, chunk, now)
+
+    def undecided(self) -> frozenset[int]:
+        """As ``RoundResult.undecided``."""
+        here = self._here.items()
+        return frozenset(chunk for chunk, (total, _) in here if self._unknown_copies(total, chunk))
+
     def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:
         copy = self._own_copy(average, chunk)
-        if copy is not None:
-            return copy.sources[chunk], copy.depths[chunk]
-        is_complete = len(average.sources) >= len(self._totals.awaited())
-        if not is_complete or all(each in self._totals.registry for each in average.sources):
-            return (), {}
-        # The total has this group, by a copy whose manifest has not arrived.
-        known = max(self._group.tally.averages(chunk), key=lambda a: len(a.sources), default=None)
-        if known is None:
-            return tuple(self._group.inputs(chunk).values()), {}
-        return known.sources, known.depths
+        return ((), {}) if copy is None else (copy.sources[chunk], copy.depths[chunk])
 
     def _awaited_members(self) -> list[PeerId]:
         return self._group.awaited_members()
@@ -71,7 +94,7 @@ class GroupResult(RoundResult):
         confirmed = next((each for each in tally.averages(chunk) if each.is_confirmed), None)
         if confirmed is None:
             return
-        yield from tally.outvoted(chunk, confirmed)
+        yield from self._group.outvoted(chunk, confirmed)
         if copy is not None and not any(
             each.blocks == copy.entries[chunk].blocks and each.signatures.keys() - {copy.owner}
             for each in tally.averages(chunk)

@@ -38,6 +38,23 @@ def confirmed_chunks(registry: UpdateRegistry, round: int) -> set[int]:
     return {chunk for (chunk, _), peers in signers.items() if len(peers) >= SIGNATURES_NEEDED}
 
 
+def chunks_in_totals(registry: UpdateRegistry, round: int, update: UpdateId) -> set[int]:
+    """The chunks of which a round's known totals have a known copy that names an update."""
+    manifests = [known.manifest for known in registry if known.manifest.round == round]
+    copies = {
+        (each.update, chunk)
+        for each in manifests
+        for chunk in each.weights
+        if update in each.sources[chunk]
+    }
+    return {
+        chunk
+        for each in manifests
+        for chunk, sources in each.sources.items()
+        if each.level is Level.TOTAL and any((copy, chunk) in copies for copy in sources)
+    }
+
+
 def _group_averages(registry: UpdateRegistry, round: int) -> Iterator[Manifest]:
     manifests = (known.manifest for known in registry)
     return (each for each in manifests if each.round == round and each.level is Level.GROUP)

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.reduce.tally import Average
+from p2pfl_torrent.core.rounds.depths import MIN_SPARE_SECONDS
 from p2pfl_torrent.core.rounds.exchange_events import Contribution
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress
 from p2pfl_torrent.core.transfer.manifest import Depths, UpdateId
@@ -31,10 +32,14 @@ class RoundResult:
         self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
         self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
         self._final: set[int] = set()  # chunks that are here, and await no other signature
+        self._reviewed_at = 0.0
+        self._fetch_seconds = 0.0  # in which any chosen average was missing
 
     def review(self, chunk: int, now: float) -> list[UpdateId]:
         """Choose a chunk's average again. Returns the manifests by which to fetch it."""
         state, was_missing = self._state, chunk in self._missing
+        self._fetch_seconds += now - self._reviewed_at if self._missing else 0.0
+        self._reviewed_at = now
         self._here.pop(chunk, None)
         self._missing.discard(chunk)
         self._final.discard(chunk)
@@ -47,7 +52,7 @@ class RoundResult:
             self._progress_at = now
         if is_here:
             self._here[chunk] = average, copy
-            if state.is_final(average, chunk):
+            if self._is_final(average, chunk, now):
                 self._final.add(chunk)
             return []
         self._missing.add(chunk)
@@ -56,10 +61,22 @@ class RoundResult:
             self._stalled.add(chunk)
         return list(average.signatures.values()) if chunk in self._stalled else [copy]
 
+    def _is_final(self, average: Average, chunk: int, now: float) -> bool:
+        return self._state.is_final(average, chunk)
+
     @property
     def is_complete(self) -> bool:
         """Whether the averages of all chunks are here, and final."""
         return len(self._final) == len(self._layout.chunks)
+
+    def measure_downlink(self) -> int:
+        """Return ``OwnerNeeds.downlink``, from the time in which this peer waited for averages."""
+        if self._fetch_seconds <= MIN_SPARE_SECONDS:
+            return 0
+        registry = self._state.registry
+        copies = ((registry[copy].manifest, chunk) for chunk, (_, copy) in self._here.items())
+        received = sum(copy.entries[chunk].size for copy, chunk in copies)
+        return max(1, round(received / self._fetch_seconds))
 
     def progress(self) -> RoundProgress:
         """Measure the round by its averages. It waits for members that some of them lack."""
@@ -132,6 +149,10 @@ class RoundResult:
             if average.sources
         }
 
+    def undecided(self) -> frozenset[int]:
+        """The chunks of which the manifests do not show whether this peer's update has counted."""
+        return frozenset()
+
     def num_unconfirmed(self) -> int:
         """The number of averages that are used although only one member has signed them."""
         return sum(bool(each.sources) and not each.is_confirmed for each, _ in self._here.values())
@@ -150,4 +171,4 @@ class RoundResult:
 
     def _misbehaviour(self, average: Average, chunk: int) -> Iterator[tuple[PeerId, str]]:
         if average.is_confirmed:
-            yield from self._state.tally.outvoted(chunk, average)
+            yield from self._state.outvoted(chunk, average)

@@ -17,7 +17,7 @@ If all members are on time, nobody waits for any of these times.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 
 from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import PeerId
@@ -39,6 +39,7 @@ class RoundState:
 
     Args:
         is_robust: whether the swarm's rule limits what one member can change.
+        is_last: whether the run ends with this round.
 
     Attributes:
         opened_at: when the round began here.
@@ -62,9 +63,11 @@ class RoundState:
         spread_seconds: float,
         grace_period: float,
         is_robust: bool,
+        is_last: bool = False,
     ) -> None:
         self.local = local
         self.is_robust = is_robust
+        self.is_last = is_last
         self.spread_seconds = spread_seconds
         self.round = round
         self.opened_at = opened_at
@@ -76,11 +79,18 @@ class RoundState:
         self.collect_end = math.inf
         self.grace_period = grace_period
         self.review_at = math.inf
+        self._watched_since = math.inf
+        self._present: set[PeerId] = set()  # the members that were awaited ever since
 
     def set_members(self, live: Mapping[PeerId, int], committees: Signers, now: float) -> None:
         """Go on with other members or committees."""
         self.live, self.committees = live, committees
         self.tally.recount(committees, now)
+        self._present.intersection_update(self.awaited_members())
+
+    def watch_members(self, now: float) -> None:
+        """Note from now on which members are present, to tell whom leads have to wait for."""
+        self._watched_since, self._present = now, set(self.awaited_members())
 
     def has_passed(self, time: float, now: float) -> bool:
         """Whether a time has come. If not, ``review_at`` makes sure that this is asked again."""
@@ -132,20 +142,10 @@ class RoundState:
         files, entries = known.manifest.files(chunk, depth), known.manifest.entries
         return all(file in known.held and entries[file].size for file in files)
 
-    def held_depths(self, updates: Iterable[UpdateId], chunk: int) -> dict[UpdateId, int]:
-        """The updates of which a chunk is here, each with the depth to average.
-
-        Exact files count only if all are here. Otherwise the average is coded in any case, and a
-        checker would have to fetch them for nothing.
-        """
-        held: dict[UpdateId, list[int]] = {}
-        for update in updates:
-            offered = self.registry[update].manifest.offered_depths(chunk)
-            if depths := [depth for depth in offered if self.holds(update, chunk, depth)]:
-                held[update] = depths
-        if all(EXACT in depths for depths in held.values()):
-            return dict.fromkeys(held, EXACT)
-        return {u: max(set(depths) - {EXACT}, default=EXACT) for u, depths in held.items()}
+    def held_depths(self, update: UpdateId, chunk: int) -> list[int]:
+        """The depths to which a chunk of a known update is here; the least first."""
+        offered = self.registry[update].manifest.offered_depths(chunk)
+        return [depth for depth in offered if self.holds(update, chunk, depth)]
 
     def can_get(self, update: UpdateId, chunk: int, depth: int = EXACT) -> bool:
         """Whether a chunk of a known update is here, or its owner or another peer can send it."""
@@ -171,6 +171,19 @@ class RoundState:
         Clocks differ a little, so the last grace period of collecting does not count.
         """
         return bool(lacking) and average.seen_at < self.collect_end - self.grace_period
+
+    def outvoted(self, chunk: int, confirmed: Average) -> Iterator[tuple[PeerId, str]]:
+        """Yield the members that have signed a worse average than the confirmed one, and why."""
+        return self.tally.outvoted(chunk, confirmed, self._was_due)
+
+    def _was_due(self, update: UpdateId, average: Average) -> bool:
+        """Whether this peer has seen an average signed too early, while an owner was present.
+
+        An honest lead does not wait for a member that is away, nor beyond the end of collecting.
+        """
+        is_early = self._watched_since <= average.seen_at < self.collect_end - self.grace_period
+        involved = {self.registry.owner_of(update), *average.signatures} - {None}
+        return is_early and involved <= self._present
 
     def copy_of(self, average: Average, chunk: int) -> UpdateId:
         """The manifest by which to read or fetch an average. Each signer has a copy."""

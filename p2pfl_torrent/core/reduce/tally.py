@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.peers import PeerId
@@ -22,6 +22,7 @@ class Average:
         blocks: the hashes of its file.
         sources: the updates that it was computed from.
         depths: with which they have counted.
+        file_depth: of its own file.
         seen_at: when its first signer's first average of the chunk arrived. So a member gains no
             time by signing one after another.
         signatures: the members whose signatures count, each with its manifest, the earliest first.
@@ -30,6 +31,7 @@ class Average:
     blocks: bytes
     sources: tuple[UpdateId, ...]
     depths: Depths
+    file_depth: int
     seen_at: float
     signatures: dict[PeerId, UpdateId] = field(default_factory=dict)
 
@@ -40,7 +42,8 @@ class Average:
 
     def has_inputs_of(self, other: Average) -> bool:
         """Whether both were computed from the same values, and so must be equal."""
-        return self.sources == other.sources and self.depths == other.depths
+        has_same_depths = (self.depths, self.file_depth) == (other.depths, other.file_depth)
+        return self.sources == other.sources and has_same_depths
 
 
 class Tally:
@@ -70,7 +73,8 @@ class Tally:
             return
         first_at = self._first_at[chunk].setdefault(manifest.owner, now)
         blocks, averages = manifest.entries[chunk].blocks, self._averages[chunk]
-        new = Average(blocks, manifest.sources[chunk], manifest.depths[chunk], first_at)
+        depths, file_depth = manifest.depths[chunk], manifest.file_depths[chunk]
+        new = Average(blocks, manifest.sources[chunk], depths, file_depth, first_at)
         average = next((a for a in averages if a.blocks == blocks and a.has_inputs_of(new)), new)
         if average is new:
             averages.append(new)
@@ -88,15 +92,23 @@ class Tally:
         """When the last of a chunk's signers signed for the first time."""
         return max(self._first_at[chunk].values(), default=-math.inf)
 
-    def outvoted(self, chunk: int, confirmed: Average) -> Iterator[tuple[PeerId, str]]:
-        """Yield the members that have signed a worse average than the confirmed one, and why."""
+    def outvoted(
+        self, chunk: int, confirmed: Average, was_due: Callable[[UpdateId, Average], bool]
+    ) -> Iterator[tuple[PeerId, str]]:
+        """Yield the members that have signed a worse average than the confirmed one, and why.
+
+        Args:
+            was_due: whether the signers of an average should have waited for a source.
+        """
         seen = set(confirmed.signatures)
         for average in self._averages[chunk]:
+            left_out = set(confirmed.sources) - set(average.sources)
+            is_part = set(average.sources) < set(confirmed.sources)
             for peer in average.signatures if average is not confirmed else ():
                 if peer in seen:
                     yield peer, "it signed two different averages"
                 elif average.has_inputs_of(confirmed):
                     yield peer, "two other members got another result from the same updates"
-                elif set(average.sources) < set(confirmed.sources):
+                elif is_part and any(was_due(update, average) for update in left_out):
                     yield peer, "it left out an update that two other members counted"
                 seen.add(peer)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 
-from p2pfl_torrent.core.model.codecs.progressive import USUAL_DEPTH
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.depths import Delivery, depth_for_links, spare_seconds
 from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
@@ -15,6 +16,7 @@ LATENCY = 0.5  # seconds for manifests and announcements, which do not grow with
 MAX_LATENCY = 2.0  # the same at most; an update that takes no longer is not held up by its size
 MIN_SECONDS = 0.05  # of a delivery; a tiny update does not show that a large one would be quick
 WINDOW_SHARE = 0.5  # of the exchange timeout, in which an update should be everywhere
+RECENT_ROUNDS = 3  # the best of so many shows what a link can do; one round may be held up
 
 
 class DeliveryTimes:
@@ -31,6 +33,7 @@ class DeliveryTimes:
         self._underway: dict[PeerId, tuple[KnownUpdate, float]] = {}  # and since when
         self._seconds: dict[PeerId, float] = {}  # that an exact update would need
         self._to_half = math.inf  # the same for the own update, to reach half of the neighbours
+        self._recent: deque[float] = deque(maxlen=RECENT_ROUNDS)  # the own of ``_seconds``
         self._next_look = 0.0
         self._depth = USUAL_DEPTH
 
@@ -72,21 +75,31 @@ class DeliveryTimes:
         self._seconds[owner] = self._exact_seconds(owner, now, LATENCY)
         del self._underway[owner]
 
-    def choose_depth(self, now: float) -> int:
-        """Return the depth of the update that this peer is about to make."""
+    def choose_depth(self, now: float, is_jump: bool) -> int:
+        """Return the depth of the update that this peer is about to make.
+
+        A jump and the last update are exact, unless they would miss the deadline.
+        """
         exchange = self._exchange
-        if (asked := exchange.layout.compression.asked_depth) is not None:
-            return asked
         if exchange.local in self._underway:  # it needs at least this long
             self._end(exchange.local, now)
-        if (own := self._seconds.get(exchange.local)) is None:
+        own = self._seconds.get(exchange.local)
+        limit = WINDOW_SHARE * exchange.terms.exchange_timeout
+        if own is not None:
+            self._recent.append(own)
+        is_possible = min(self._recent, default=0.0) <= limit
+        if is_possible and (is_jump or exchange.round >= exchange.terms.total):
+            return EXACT
+        if (asked := exchange.layout.compression.asked_depth) is not None:
+            return asked
+        if own is None:
             return USUAL_DEPTH
         measured = (exchange.live.keys() & self._seconds.keys()) - {exchange.local}
         depth = depth_for_links(
             own=Delivery(min(self._to_half, own), own),
             others=[self._seconds[peer] for peer in measured],
             spare=spare_seconds(now - exchange.opened_at),
-            limit=WINDOW_SHARE * exchange.terms.exchange_timeout,
+            limit=limit,
         )
         # A shallow update may have arrived too quickly to show what the links can carry.
         self._depth = depth if self._depth >= USUAL_DEPTH else min(depth, self._depth + 1)

@@ -11,7 +11,9 @@ from collections.abc import Collection
 from statistics import median_low
 from typing import NamedTuple
 
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, SHARES, USUAL_DEPTH, depth_for
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH, depth_for
+from p2pfl_torrent.core.model.layers import SHARES
+from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
 
 MIN_SPARE_SECONDS = 1.0
 SPARE_SHARE = 0.05  # of the training time; with the way back, an exchange gets a tenth
@@ -19,20 +21,20 @@ FAR_SLOWER = 1.5  # times the seconds that the median member needs
 
 
 class Offer(NamedTuple):
-    """What an update has of each chunk: a number of layers, the exact values, or both."""
+    """What an update has of each chunk: a number of layers, the exact values, or both.
+
+    Attributes:
+        needs: for leads, which choose among these files.
+    """
 
     layers: int
     has_exact: bool
+    needs: OwnerNeeds = NO_NEEDS
 
     @classmethod
     def of_depth(cls, depth: int) -> Offer:
         """Return the offer of one file with this depth."""
         return cls(0, True) if depth == EXACT else cls(depth, False)
-
-    @property
-    def depth(self) -> int:
-        """The largest depth on offer."""
-        return EXACT if self.has_exact else self.layers
 
 
 def spare_seconds(training_seconds: float) -> float:
@@ -45,15 +47,14 @@ def usual_seconds(seconds: Collection[float]) -> float:
     return median_low(seconds) if seconds else math.inf
 
 
-def offer_of_layers(num_layers: int, counted: Collection[int]) -> Offer:
-    """Return what to offer to leads, which take as much of it as arrives in time.
+def layers_to_offer(num_layers: int, counted: Collection[int]) -> int:
+    """Return how many layers to offer to leads, which take as many as arrive in time.
 
     Args:
         counted: the depths with which the chunks of the last update have counted. On a slow link,
             layers far beyond those would only be in the way of the averages.
     """
-    depth = median_low(counted) if counted else EXACT
-    return Offer(min(num_layers, depth + 2), has_exact=depth >= num_layers)
+    return min(num_layers, median_low(counted) + 2) if counted else num_layers
 
 
 class Delivery(NamedTuple):

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.attendance import Absentees
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -265,12 +266,18 @@ class SumsCheck(NamedTuple):
 
 
 class ChunkTask(NamedTuple):
-    """Average a chunk of these updates or, with ``check``, take a given average if it is theirs."""
+    """Average a chunk of these updates or, with ``check``, take a given average if it is theirs.
+
+    Attributes:
+        depths: to which the updates are read.
+        file_depth: to which the average is coded.
+    """
 
     chunk: int
     sources: tuple[ChunkSource, ...]
     check: SumsCheck | None = None
     depths: Depths = ALL_EXACT
+    file_depth: int = EXACT
 
 
 class AverageChunks(msgspec.Struct, frozen=True):
@@ -342,6 +349,8 @@ class CloseRound(msgspec.Struct, frozen=True):
         averages: in the mode ``reduce``, the stored average of each chunk that has one. These are
             merged in place of the contributions, which only say what they contain.
         unconfirmed: how many of them only one member has signed.
+        undecided: chunks whose total may have this peer's update, by a copy whose manifest is
+            missing.
     """
 
     round: int
@@ -357,6 +366,7 @@ class CloseRound(msgspec.Struct, frozen=True):
     absentees: Absentees = Absentees()
     averages: Mapping[int, ChunkSource] | None = None
     unconfirmed: int = 0
+    undecided: frozenset[int] = frozenset()
 
 
 class MissedRound(msgspec.Struct, frozen=True):

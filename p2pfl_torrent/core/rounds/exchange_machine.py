@@ -243,7 +243,7 @@ class ExchangeMachine:
         return self._begin_exchange(now, missed=missed)
 
     def _begin_exchange(self, now: float, *, missed: bool) -> list[ExchangeEffect]:
-        has_result = self.route.begin_exchange() and not self.inbox.is_left_behind()
+        has_result = self.route.begin_exchange(now) and not self.inbox.is_left_behind()
         if missed and not has_result:
             return [self._miss_round(now)]
         self.state.phase = "exchanging"

@@ -120,8 +120,12 @@ class Route(ABC):
         """Pass on the manifest of another member's new update."""
 
     @abstractmethod
-    def choose_offer(self, now: float) -> Offer:
-        """Choose what this peer's next update has, if the codec has layers."""
+    def choose_offer(self, now: float, is_jump: bool) -> Offer:
+        """Choose what this peer's next update has, if the codec has layers.
+
+        Args:
+            is_jump: whether its change is far larger than this peer's recent ones.
+        """
 
     def update_published(self, manifest: Manifest, now: float) -> None:  # noqa: B027
         """Prepare to upload this peer's new update."""
@@ -176,7 +180,7 @@ class Route(ABC):
 
     # --- closing a round ---------------------------------------------------------------------
 
-    def begin_exchange(self) -> bool:
+    def begin_exchange(self, now: float) -> bool:
         """Note that training is over. Returns whether the round's result is here already."""
         return False
 

@@ -25,14 +25,14 @@ from p2pfl_torrent.core.reduce.round_result import RoundResult
 from p2pfl_torrent.core.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import importance_factor
-from p2pfl_torrent.core.rounds.depths import Offer, offer_of_layers
+from p2pfl_torrent.core.rounds.depths import Offer, layers_to_offer
 from p2pfl_torrent.core.rounds.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress, should_extend
 from p2pfl_torrent.core.rounds.route import Route
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, OwnerNeeds, UpdateId
 from p2pfl_torrent.core.transfer.messages import (
     MAX_HAVE,
     Availability,
@@ -98,6 +98,8 @@ class CommitteeRoute(Route):
         self._followers: list[PeerId] = []
         self._to_pass_on: list[tuple[Iterable[PeerId], Manifest, tuple[int, ...]]] = []
         self._pass_on_at, self._last_update_at = math.inf, -math.inf
+        self._restored_round = 0  # the latest of which manifests were stored before a restart
+        self._downlink = 0  # as in ``OwnerNeeds``
         self._num_summed: Counter[PeerId] = Counter()
         self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
         self._begin_round()
@@ -123,6 +125,7 @@ class CommitteeRoute(Route):
             spread_seconds=spread_seconds,
             grace_period=spread_seconds / self.grace_periods,
             is_robust=not is_mean(exchange.agreed),
+            is_last=exchange.round >= exchange.terms.total,
         )
         duties = Duties(
             self.state,
@@ -317,14 +320,13 @@ class CommitteeRoute(Route):
     def chunks_to_fetch(self, owner: PeerId, round: int) -> Bitfield:
         return Bitfield(self.exchange.num_files)  # ``_review`` decides that
 
-    def choose_offer(self, now: float) -> Offer:
+    def choose_offer(self, now: float, is_jump: bool) -> Offer:
         layout, last_round = self.exchange.layout, self.exchange.round - 1
-        if (asked := layout.compression.asked_depth) is not None:
-            return Offer(layout.num_layers, has_exact=asked == EXACT)
-        last = self.registry.find(self.local, last_round)
-        counted = counted_depths(self.registry, last_round)
-        depths = counted.get(last.manifest.update, {}) if last is not None else {}
-        return offer_of_layers(layout.num_layers, depths.values())
+        last, layers = self.registry.find(self.local, last_round), layout.num_layers
+        if last is not None and layout.compression.asked_depth is None:
+            counted = counted_depths(self.registry, last_round).get(last.manifest.update, {})
+            layers = layers_to_offer(layers, counted.values())
+        return Offer(layers, has_exact=True, needs=OwnerNeeds(is_jump, self._downlink))
 
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
         """Of an update, the chunks that the member leads; of averages, those of their lead."""
@@ -406,6 +408,7 @@ class CommitteeRoute(Route):
 
     def take_restored(self, event: ev.Restored, now: float) -> bool:
         manifest = event.manifest
+        self._restored_round = max(self._restored_round, manifest.round)
         if not manifest.has_averages:
             self._review_all()
             return False
@@ -538,7 +541,9 @@ class CommitteeRoute(Route):
 
     # --- closing a round ---------------------------------------------------------------------
 
-    def begin_exchange(self) -> bool:
+    def begin_exchange(self, now: float) -> bool:
+        for state in self.levels if self._restored_round < self.exchange.round else ():
+            state.watch_members(now)
         self._review_all()
         return self._result.is_complete
 
@@ -563,5 +568,11 @@ class CommitteeRoute(Route):
 
     def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
         result = self._result
-        close = replace(close, averages=result.sources(), unconfirmed=result.num_unconfirmed())
+        self._downlink = result.measure_downlink()
+        close = replace(
+            close,
+            averages=result.sources(),
+            unconfirmed=result.num_unconfirmed(),
+            undecided=result.undecided(),
+        )
         return list(map(ev.ReportEvent, result.rejections())), close

@@ -97,9 +97,9 @@ class EverybodyRoute(Route):
     def streams_work(self, since: float) -> bool:
         return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
 
-    def choose_offer(self, now: float) -> Offer:
+    def choose_offer(self, now: float, is_jump: bool) -> Offer:
         assert self._deliveries is not None
-        return Offer.of_depth(self._deliveries.choose_depth(now))
+        return Offer.of_depth(self._deliveries.choose_depth(now, is_jump))
 
     def advance(self, now: float) -> list[ev.ExchangeEffect]:
         if self._deliveries is not None:

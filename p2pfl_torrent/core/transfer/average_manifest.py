@@ -15,7 +15,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, MIN_AVERAGE_DEPTH
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, MIN_AVERAGE_DEPTH, shallowest_depth
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import (
@@ -58,6 +58,8 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         counted: one bit for each of the table's updates.
         size: of the file if it has layers or zstd has packed it; otherwise 0, which is not encoded.
         depths: with layers, one byte for each counted update; otherwise not encoded.
+        file_depth: of the average's own file. If it is the ``shallowest_depth`` of ``depths``, it
+            is 0, which is not encoded.
     """
 
     chunk: Annotated[int, msgspec.Meta(ge=0)]
@@ -65,10 +67,12 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     counted: bytes
     size: Annotated[int, msgspec.Meta(ge=0)] = 0
     depths: bytes = b""
+    file_depth: Annotated[int, msgspec.Meta(ge=0, le=EXACT)] = 0
 
     def encoded_fields(self) -> tuple[object, ...]:
         """Return the fields without the last ones that have their default."""
-        return msgspec.structs.astuple(self)[: 5 if self.depths else 4 if self.size else 3]
+        count = 6 if self.file_depth else 5 if self.depths else 4 if self.size else 3
+        return msgspec.structs.astuple(self)[:count]
 
 
 class _Table(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -93,12 +97,14 @@ class AveragedChunk(NamedTuple):
     Attributes:
         weight: of these updates together; only a delegate's copy and a secure sum have it.
         depths: with which they have counted.
+        file_depth: of the file, if any of them is not exact.
     """
 
     file: bytes | memoryview
     sources: tuple[UpdateId, ...]
     weight: float = 0.0
     depths: Depths = ALL_EXACT
+    file_depth: int = EXACT
 
 
 _header_decoder = msgspec.msgpack.Decoder(prepared(AverageHeader))
@@ -135,8 +141,9 @@ def make_average_manifest(
             Bitfield.from_indices(len(updates), map(index.__getitem__, sources)).to_bytes(),
             len(file) if _has_sizes(layout) else 0,
             bytes(depths.get(u, EXACT) for u in sorted(sources) if compression.is_layered),
+            depth if depths and depth != shallowest_depth(depths.values()) else 0,
         )
-        for chunk, (file, sources, _, depths) in sorted(averages.items())
+        for chunk, (file, sources, _, depths, depth) in sorted(averages.items())
     )
     table = _Table(tuple(updates), rows)
     if level is Level.COPY:
@@ -198,7 +205,7 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
     if list(table.updates) != sorted(set(table.updates)):
         raise RemoteProtocolError("averages of updates that are not in order")
     entries = [ChunkEntry((), 0, 0, b"")] * layout.num_files
-    sources, depths = {}, {}
+    sources, depths, file_depths = {}, {}, {}
     for row in table.rows:
         chunk = layout.chunks[row.chunk]
         size = _file_size(layout.averages, row)
@@ -208,10 +215,11 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
         counted = Bitfield.from_bytes(row.counted, len(table.updates))
         sources[row.chunk] = tuple(UpdateId(table.updates[place]) for place in counted)
         depths[row.chunk] = _depths(layout, row, sources[row.chunk], Level(signed.header.version))
+        file_depths[row.chunk] = _file_depth(layout, row, depths[row.chunk])
     if sum(entry.size for entry in entries) != signed.header.payload_bytes:
         raise RemoteProtocolError("payload_bytes is not the sum of the averages")
     weights = dict(zip(chunks, table.weights, strict=True)) if isinstance(table, _CopyTable) else {}
-    return Manifest(signed, tuple(entries), wire, sources, weights, depths)
+    return Manifest(signed, tuple(entries), wire, sources, weights, depths, file_depths)
 
 
 def _depths(layout: Layout, row: _Row, sources: tuple[UpdateId, ...], level: Level) -> Depths:
@@ -222,6 +230,15 @@ def _depths(layout: Layout, row: _Row, sources: tuple[UpdateId, ...], level: Lev
     if not has_all or not all(1 <= depth <= most for depth in depths.values()):
         raise RemoteProtocolError(f"average {row.chunk} has impossible depths")
     return depths
+
+
+def _file_depth(layout: Layout, row: _Row, depths: Depths) -> int:
+    if not row.file_depth:
+        return shallowest_depth(depths.values())
+    possible = MIN_AVERAGE_DEPTH, *range(MIN_AVERAGE_DEPTH, layout.num_layers + 1), EXACT
+    if not depths or row.file_depth not in possible:
+        raise RemoteProtocolError(f"average {row.chunk} has an impossible depth")
+    return row.file_depth
 
 
 def _has_sizes(layout: Layout) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from blake3 import blake3
@@ -201,6 +201,11 @@ class Downloader:
         """Request the manifest of an update of which only the header is here."""
         if update not in self._registry:
             self._manifest_requests.add_header(update, round)
+
+    def seek_manifest(self, update: UpdateId, round: int, peers: Iterable[PeerId]) -> None:
+        """Request a manifest from holders that have not announced it, but probably have it."""
+        for peer in filter(self.has_holder, peers):
+            self._manifest_requests.add_offer(peer, update, round, (), 0)
 
     def add_manifest(self, known: KnownUpdate, ages: list[int]) -> None:
         """Start to download an update whose manifest arrived."""

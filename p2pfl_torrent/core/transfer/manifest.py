@@ -23,7 +23,7 @@ from blake3 import blake3
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, average_depth
+from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
 
 VERSION = 2
@@ -116,11 +116,33 @@ class ChunkEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
         return len(self.blocks) // HASH_BYTES
 
 
+class OwnerNeeds(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """What leads must know of an owner to choose the depths of its update and of the averages.
+
+    Attributes:
+        is_jump: whether its change is far larger than its recent ones.
+        downlink: the bytes per second with which it received the last averages; 0 if they arrived
+            too quickly to measure that.
+    """
+
+    is_jump: bool
+    downlink: Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
+
+
+NO_NEEDS = OwnerNeeds(is_jump=False, downlink=0)
+
+
 class _LayerTable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The table of an update whose layers are files: ranks by chunk, sizes and blocks by file."""
 
     ranks: Annotated[tuple[int, ...], msgspec.Meta(min_length=1)]
     files: tuple[tuple[int, bytes], ...]
+    needs: OwnerNeeds = NO_NEEDS
+
+    def encode(self) -> bytes:
+        """Return the canonical encoding, which leaves out ``NO_NEEDS``."""
+        values = msgspec.structs.astuple(self)
+        return msgspec.msgpack.encode(values[:-1] if self.needs == NO_NEEDS else values)
 
     def entries(self) -> tuple[ChunkEntry, ...]:
         """Return an entry for each file, with the rank of its chunk."""
@@ -171,6 +193,8 @@ class Manifest:
         weights: in a manifest of copies, for each chunk, the sum of the weights of these updates.
         depths: in a manifest of averages, for each chunk, the depth with which each of these
             updates has counted. Those with their exact values are left out.
+        file_depths: in a manifest of averages, for each chunk, the depth of the average's own file.
+        needs: in an update whose layers are files of their own, those of its owner.
         num_layers: in an update whose layers are files of their own, ``Layout.num_layers``. Its
             entries are then the first layers of all chunks, the second ones, and so on, and at last
             the exact files. Files that the owner does not offer have the size 0.
@@ -182,6 +206,8 @@ class Manifest:
     sources: Mapping[int, tuple[UpdateId, ...]] = field(default_factory=dict, compare=False)
     weights: Mapping[int, float] = field(default_factory=dict, compare=False)
     depths: Mapping[int, Depths] = field(default_factory=dict, compare=False)
+    file_depths: Mapping[int, int] = field(default_factory=dict, compare=False)
+    needs: OwnerNeeds = NO_NEEDS
     num_layers: int = 0
 
     @cached_property
@@ -234,7 +260,7 @@ class Manifest:
     def offered_depths(self, chunk: int) -> Sequence[int]:
         """The depths to which a chunk can be read, in the mode ``reduce``; the least first."""
         if not self.num_layers:
-            return (average_depth(self.depths.get(chunk, {}).values()),)
+            return (self.file_depths.get(chunk, EXACT),)
         depths = *range(1, self.num_layers + 1), EXACT
         entries = self.entries[chunk :: self._layer_length]
         return [depth for depth, entry in zip(depths, entries, strict=True) if entry.size]
@@ -299,16 +325,18 @@ def make_manifest(
     ranks: Sequence[int],
     blocks: Sequence[bytes],
     sign: Sign,
+    needs: OwnerNeeds = NO_NEEDS,
 ) -> Manifest:
     """Create and sign the manifest of an update.
 
     Args:
         sizes, blocks: for each file, its size and the result of ``block_hashes``.
         ranks: for each chunk.
+        needs: must be ``NO_NEEDS`` unless layers are files of their own.
     """
     if layout.num_layers:
-        layers = _LayerTable(tuple(ranks), tuple(zip(sizes, blocks, strict=True)))
-        entries, table = layers.entries(), msgspec.msgpack.encode(layers)
+        layers = _LayerTable(tuple(ranks), tuple(zip(sizes, blocks, strict=True)), needs)
+        entries, table = layers.entries(), layers.encode()
     else:
         entries = tuple(
             ChunkEntry(chunk.slices, size, rank, hashes)
@@ -329,7 +357,7 @@ def make_manifest(
     raw = header.encode()
     signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))
     wire = msgspec.msgpack.encode(EncodedManifest(raw, signed.signature, table))
-    return Manifest(signed, entries, wire, num_layers=layout.num_layers)
+    return Manifest(signed, entries, wire, needs=needs, num_layers=layout.num_layers)
 
 
 _T = TypeVar("_T")
@@ -404,13 +432,15 @@ def decode_manifest(
             f"{layout.compression.name}"
         )
     if layout.num_layers:
-        layers = decode_canonical(_layer_table_decoder, wire.table, "table of layers")
+        layers = decode_canonical(
+            _layer_table_decoder, wire.table, "table of layers", _LayerTable.encode
+        )
         _check_layers(layers, layout)
-        entries = layers.entries()
+        entries, needs = layers.entries(), layers.needs
     else:
-        entries = decode_canonical(_table_decoder, wire.table, "chunk table")
+        entries, needs = decode_canonical(_table_decoder, wire.table, "chunk table"), NO_NEEDS
         _check_chunks(entries, layout)
-    manifest = Manifest(signed, entries, data, num_layers=layout.num_layers)
+    manifest = Manifest(signed, entries, data, needs=needs, num_layers=layout.num_layers)
     _check_entries(manifest, layout)
     return manifest
 

@@ -9,7 +9,7 @@ import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
-from p2pfl_torrent.core.genesis import EVEN_CUT, Terms
+from p2pfl_torrent.core.genesis import EVEN_CUT, LAYERS_2, Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
@@ -86,7 +86,7 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
 
     They are compatible if they differ only in the order of the tensors, in the Unicode form of the
     name, in what ``federate.mode: auto`` has chosen, or in being an old swarm with other rules for
-    buffers, ``int8`` and chunk sizes.
+    buffers, ``int8``, chunk sizes and layers.
     """
     config = adopt_choice(config, theirs)
     order = tensor_order_in_swarm(ours.model, theirs.model)
@@ -98,6 +98,8 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     is_even = theirs.architecture == EVEN_CUT
     for use_old_rules, has_limit in product((False, True), (True, False)):
         terms, _ = _terms(config, model, architecture, use_old_rules, has_limit, is_even)
+        if theirs.compression + LAYERS_2 == terms.compression:
+            terms = msgspec.structs.replace(terms, compression=theirs.compression)
         if terms == msgspec.structs.replace(theirs, name=normalize_name(theirs.name)):
             weights = ours.start.weights
             found = make_setup(

@@ -18,13 +18,15 @@ from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.transfer.average_manifest import max_average_bytes
 from p2pfl_torrent.core.transfer.messages import (
+    LAYERS_REVISION,
     MAX_CONTROL_FRAME,
+    REFUSE_MEMBER,
     REFUSE_SWARM,
     REVISION,
     Hello,
     Refuse,
 )
-from p2pfl_torrent.core.user_events import EdgeChanged, MemberChanged, PeerEvent
+from p2pfl_torrent.core.user_events import EdgeChanged, MemberChanged, PeerEvent, WarningIssued
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.interfaces import ByteStream
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
@@ -175,6 +177,13 @@ class SwarmConnection:
         """As ``PeerCallbacks.check_hello``."""
         if hello.swarm != self._genesis.swarm_id:
             return Refuse(REFUSE_SWARM, self._genesis.encode().decode())
+        if self.exchange.machine.layout.compression.is_layered and hello.revision < LAYERS_REVISION:
+            message = (
+                f"{peer} has a version of p2pfl-torrent that cannot read this swarm's progressive "
+                "updates, so it cannot take part: upgrade it, and start it again."
+            )
+            self._local.feed.emit(WarningIssued("older layers", message))
+            return Refuse(REFUSE_MEMBER, message)
         self.membership.record_received(hello.record, peer)
         return None
 

@@ -27,6 +27,7 @@ from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.peer.round.base_models import BaseModels
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays
+from p2pfl_torrent.store.old_remainder import delete_remainder
 
 _T = TypeVar("_T")
 
@@ -163,6 +164,7 @@ class PeerStorage:
 
     async def store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
         await self._disk_writer.retry(partial(self._store_update, manifest, encode))
+        delete_remainder(self._state_dir)
 
     async def _store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
         store, update, since_pause = self._store, manifest.update, 0

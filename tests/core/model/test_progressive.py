@@ -1,8 +1,7 @@
-"""The codec ``progressive``: its layers, its files, and invalid ones from other peers."""
+"""The codec ``progressive``: its files, and invalid ones from other peers."""
 
 import json
 from dataclasses import replace
-from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -13,21 +12,12 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.errors import CompressionError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunking import cut_model
-from p2pfl_torrent.core.model.codecs.progressive import (
-    EXACT,
-    SHARES,
-    decode_layers,
-    depth_for,
-    encode_layers,
-    encode_stretched,
-    layer_sizes,
-)
+from p2pfl_torrent.core.model.codecs.progressive import EXACT, depth_for
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from tests.core.small_models import finite_arrays, same_bits, specs
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors/progressive.json").read_text("utf-8"))
-CHANGE = np.random.default_rng(0).laplace(size=100_000).astype(np.float32)
 MIXED = ModelSpec(
     (
         TensorSpec("weight", "F32", (40, 30)),
@@ -37,10 +27,6 @@ MIXED = ModelSpec(
     ),
     buffers=frozenset({"variance"}),
 )
-
-
-def decoded(layers, size=CHANGE.size):
-    return decode_layers(memoryview(b"".join(layers)), size)
 
 
 def averages_of(spec):
@@ -55,42 +41,11 @@ def there_and_back(spec, arrays, start, depth=7):
     return dict(zip(arrays, decode_chunk_file(layout, 0, file, start), strict=True))
 
 
-def test_each_layer_leaves_less_of_the_change():
-    layers = encode_layers(CHANGE, 12)
-
-    left = [np.square(CHANGE - decoded(layers[:depth])).mean() for depth in range(1, 13)]
-
-    assert all(later < earlier for earlier, later in pairwise(left))
-    assert left[6] < 0.06 * np.square(CHANGE).mean()
-
-
-def test_layers_have_the_bytes_that_their_depth_promises():
-    sizes = [len(layer) for layer in encode_layers(CHANGE, 12)]
-
-    assert sizes == layer_sizes(CHANGE.size)
-    assert np.cumsum(sizes) / CHANGE.nbytes == pytest.approx(SHARES[1:], rel=0.02)
-
-
 @pytest.mark.parametrize(
     ("share", "depth"), [(1e-6, 1), (0.01, 3), (0.1, 7), (0.9, 12), (1.0, EXACT)]
 )
 def test_a_share_gets_the_closest_depth(share, depth):
     assert depth_for(share) == depth
-
-
-def test_stretched_layers_go_as_far_as_the_change():
-    wide = CHANGE.astype(np.float64)
-
-    assert decoded(encode_stretched(CHANGE, 5)) @ wide == pytest.approx(wide @ wide, rel=1e-5)
-
-
-def test_layers_have_the_bytes_and_values_of_the_specification():
-    change = np.array(VECTORS["change"], np.float32)
-
-    layers = encode_layers(change, 12)
-
-    assert [layer.hex() for layer in layers] == VECTORS["layers"]
-    assert decoded(layers[:7], change.size).astype("<f4").tobytes().hex() == VECTORS["sum_of_7"]
 
 
 def test_an_average_has_the_file_of_the_specification():
@@ -102,18 +57,14 @@ def test_an_average_has_the_file_of_the_specification():
     assert file.hex() == VECTORS["average_of_depth_5"]
 
 
-def test_the_vectors_follow_from_the_text_of_the_specification():
-    size = len(VECTORS["change"])
-    total = np.zeros(size + 256, np.float32)
-    for bits, text in zip((7, 6, 5, 4, 3, 2, 1), VECTORS["layers"], strict=False):
-        layer, columns = bytes.fromhex(text), -(-size // 2**bits) | 1
-        planes = np.unpackbits(np.frombuffer(layer[4:], np.uint8)).reshape(bits + 1, -1)
-        for column in range(columns):
-            row = sum(int(planes[1 + bit, column]) << bit for bit in range(bits))
-            magnitude = np.frombuffer(layer[:4], "<f4")[0]
-            total[row * columns + column] += -magnitude if planes[0, column] else magnitude
+def test_an_average_with_layers_of_version_1_is_read():
+    old, size = VECTORS["version_1"], len(VECTORS["change"])
+    layout = averages_of(ModelSpec((TensorSpec("w", "F32", (size,)),)))
+    file = bytes.fromhex(old["average_of_depth_5"])
 
-    assert total[:size].astype("<f4").tobytes().hex() == VECTORS["sum_of_7"]
+    (values,) = decode_chunk_file(layout, 0, file, {"w": np.ones(size, np.float32)})
+
+    assert values.astype("<f4").tobytes().hex() == old["values_of_the_average"]
 
 
 @given(specs, st.sampled_from([1, 5, 12, EXACT]))
@@ -167,12 +118,13 @@ def test_a_change_beyond_float32_is_refused():
         there_and_back(spec, {"w": np.full(64, 1e200)}, {"w": np.zeros(64)})
 
 
-@pytest.mark.parametrize("magnitude", [-1.0, np.inf, np.nan])
-def test_an_invalid_magnitude_is_refused(magnitude):
-    (layer,) = encode_layers(CHANGE, 1)
+def test_a_negative_zero_that_has_not_changed_keeps_its_sign():
+    spec = ModelSpec((TensorSpec("w", "F32", (64,)),))
+    start = {"w": np.full(64, -0.0, np.float32)}
 
-    with pytest.raises(RemoteProtocolError, match="magnitude"):
-        decoded([np.float32(magnitude).tobytes(), layer[4:]])
+    back = there_and_back(spec, {"w": np.where(np.arange(64) < 8, 1, start["w"])}, start)["w"]
+
+    assert same_bits(back[8:], start["w"][8:])
 
 
 @given(st.data())

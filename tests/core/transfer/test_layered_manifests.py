@@ -11,7 +11,7 @@ from p2pfl_torrent.core.transfer.average_manifest import (
     decode_update_or_average,
     make_average_manifest,
 )
-from p2pfl_torrent.core.transfer.manifest import block_hashes, make_manifest
+from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds, block_hashes, make_manifest
 from p2pfl_torrent.overlay.identity import Identity, verify
 
 SETTINGS = {
@@ -25,18 +25,18 @@ COMMON = {"layout": LAYOUT, "swarm": bytes(32), "round": 1, "base_hash": bytes(3
 FIRST, SECOND = bytes(32), bytes([1]) * 32
 
 
-def update(sizes, ranks=(0, 1)):
+def update(sizes, ranks=(0, 1), needs=NO_NEEDS):
     """Return a manifest with these sizes of the layers and the exact file of both chunks."""
     sizes = [size for size in sizes for _ in LAYOUT.chunks]
     blocks = [block_hashes(bytes(max(0, size)), LAYOUT.block_size) for size in sizes]
     return make_manifest(
         **COMMON, owner=OWNER.peer_id, num_samples=1, sizes=sizes, ranks=ranks, blocks=blocks,
-        sign=OWNER.sign,
+        sign=OWNER.sign, needs=needs,
     )  # fmt: skip
 
 
-def average(depths):
-    chunk = AveragedChunk(bytes(100), (SECOND, FIRST), depths=depths)
+def average(depths, file_depth=5):
+    chunk = AveragedChunk(bytes(100), (SECOND, FIRST), depths=depths, file_depth=file_depth)
     return make_average_manifest({1: chunk}, **COMMON, signer=OWNER.peer_id, sign=OWNER.sign)
 
 
@@ -70,14 +70,34 @@ def test_an_update_with_impossible_layers_is_refused(sizes, reason):
         received(update(sizes))
 
 
+def test_an_update_says_what_its_owner_needs():
+    needs = OwnerNeeds(is_jump=True, downlink=64_000)
+
+    assert received(update([10] * 8, needs=needs)).needs == needs
+
+
 @pytest.mark.parametrize(
-    ("depths", "own"), [({}, EXACT), ({SECOND: 2}, 5), ({FIRST: 7, SECOND: 6}, 6)], ids=str
+    ("depths", "own"),
+    [
+        ({}, EXACT),
+        ({SECOND: 2}, 5),
+        ({SECOND: 2}, 7),
+        ({FIRST: 7, SECOND: 6}, 6),
+        ({FIRST: 7}, EXACT),
+    ],
+    ids=str,
 )
-def test_an_average_is_as_deep_as_its_shallowest_update_but_has_five_layers(depths, own):
-    manifest = received(average(depths))
+def test_an_average_has_a_depth_of_its_own(depths, own):
+    manifest = received(average(depths, own))
 
     assert manifest.depths == {1: depths}
     assert manifest.offered_depths(1) == (own,)
+
+
+@pytest.mark.parametrize("depth", [4, 8])
+def test_an_average_whose_file_has_an_impossible_depth_is_refused(depth):
+    with pytest.raises(RemoteProtocolError, match="an impossible depth"):
+        received(average({FIRST: 3}, depth))
 
 
 @pytest.mark.parametrize("depth", [0, 8])

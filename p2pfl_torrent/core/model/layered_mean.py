@@ -1,0 +1,98 @@
+"""The weighted mean of updates of which some have only their first layers.
+
+Layers name only a part of the values, so a plain mean would give a shallow update little effect.
+An owner with the share w of the samples therefore has the weight w f, with the factor f of its
+layers. For each value, with the changes y of the owners:
+
+    change = sum(w f y) / max(1, sum(w f) over the owners whose y is not 0)
+
+The weights of those who name a value thus add up to 1 at most, so no value moves further than one
+of them has sent. Exact updates have f = 1, so with only those this is FedAvg.
+
+Nothing is kept of what the layers leave out: an owner trains on from the common model, and learns
+that part again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from p2pfl_torrent.core.model.averaging import Averager
+from p2pfl_torrent.core.model.chunk_values import ChunkValues
+from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
+from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide
+from p2pfl_torrent.core.model.layered_files import add_change, coded_slices, find_change
+from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.model.tiles import as_floats
+
+TILE = 1 << 15  # elements; the sums, the weights and their terms stay in the processor's cache
+
+
+class _SliceSums:
+    """The weighted sum of one slice's changes, and the weights of the owners of each value."""
+
+    def __init__(self, form: SliceFormat, start: Array) -> None:
+        self._form, self._start = form, start
+        self._changes, self._weights = np.zeros(start.size), np.zeros(start.size)
+
+    def add_values(self, values: Array, weight: float) -> None:
+        self.add(find_change(self._form, values, self._start), weight)
+
+    def add(self, change: Wide, weight: float) -> None:
+        for begin in range(0, change.size, TILE):
+            tile = slice(begin, begin + TILE)
+            term = change[tile].astype(np.float64)
+            self._weights[tile] += (term != 0) * weight
+            with np.errstate(over="ignore", invalid="ignore"):
+                term *= weight
+                self._changes[tile] += term
+
+    def write_mean(self, total_weight: float, out: Array) -> None:
+        """Write the start plus the mean change to ``out``, which may have a wider dtype."""
+        self._changes /= np.maximum(self._weights, total_weight, out=self._weights)
+        form, start = self._form, self._start
+        if out.dtype != start.dtype:
+            form, start = replace(form, dtype="F32"), as_floats(form.dtype, start)
+        out[...] = add_change(form, start, np.nan_to_num(self._changes, copy=False))
+
+
+def average_layers(
+    layout: Layout,
+    averager: Averager,
+    chunk: ChunkLayout,
+    versions: Iterable[ChunkValues],
+    start: Sequence[Array],
+    merged: Sequence[Array],
+) -> bool:
+    """Write the mean of a chunk to ``merged``, and return whether any values were delivered.
+
+    Args:
+        averager: averages buffers and integers, which are always exact.
+        versions: finite values. Memory holds only one of them at a time.
+        start: the chunk's slices at the start of the round.
+    """
+    sums = {k: _SliceSums(form, start[k]) for k, form in coded_slices(layout, chunk.index).items()}
+    others = [position for position in range(len(chunk.slices)) if position not in sums]
+    total_weight = 0.0
+
+    def other_slices() -> Iterator[ChunkValues]:
+        nonlocal total_weight
+        for version in versions:
+            total_weight += version.weight
+            if version.prefixes is None:
+                for position, slice_sums in sums.items():
+                    slice_sums.add_values(version.arrays[position], version.weight)
+            else:
+                for position, prefix in version.prefixes.items():
+                    sums[position].add(prefix.values, version.weight * prefix.factor)
+            yield replace(version, arrays=[version.arrays[k] for k in others], prefixes=None)
+
+    rest = replace(chunk, slices=tuple(chunk.slices[k] for k in others))
+    delivered = averager.average(rest, other_slices(), [merged[k] for k in others], is_mapped=True)
+    if delivered:
+        for position, slice_sums in sums.items():
+            slice_sums.write_mean(total_weight, merged[position])
+    return bool(delivered)
