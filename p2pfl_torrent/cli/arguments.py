@@ -134,7 +134,7 @@ def _init(commands: Any) -> None:
     add("--site", action="append", metavar="SITE",
         help="a member of a closed swarm, repeatable: NAME=PEERID@HOST:PORT; NAME=PEERID if "
         "nobody can dial it; NAME alone to rehearse on this machine")  # fmt: skip
-    add("--sites", type=_whole_number(2, MAX_MEMBERS), metavar="N",
+    add("--sites", type=_number_of_sites, metavar="N",
         help="also write site-1.yaml to site-N.yaml, with each site's own keys")  # fmt: skip
     add("--authority", metavar="DIR",
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
@@ -440,6 +440,12 @@ def _whole_number(least: int, most: int = 1 << 31) -> Any:
         return value
 
     return count
+
+
+def _number_of_sites(text: str) -> int:
+    if parse_int(text) is None and "," in text:
+        raise argparse.ArgumentTypeError("give a number here, or --site NAME once for each site")
+    return int(_whole_number(2, MAX_MEMBERS)(text))
 
 
 def _positive_number(unit: str, most: float) -> Any:

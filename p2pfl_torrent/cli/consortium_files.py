@@ -105,7 +105,7 @@ class RunFiles:
         config = PeerConfig.from_mapping(self.common)
         texts = {self.path: yaml_with_comments(HEADER, self.common, commented)}
         for site, keys in self.sites.items():
-            own = dict(keys)
+            own = {**keys, "swarm.name": config.swarm.name}  # so that runs cannot be mixed up
             if self._invites:
                 own["security.invitation"] = self._invitation(site).name
             header = SITE_HEADER.format(site=site.name, common=self.path.name)
@@ -113,7 +113,9 @@ class RunFiles:
         invited = list(self.sites) if self._invites else []
         for path in (*texts, *map(self._invitation, invited)):
             if path.exists():
-                raise OutputError(f"{path} already exists, so nothing was written: move it away.")
+                raise OutputError(
+                    f"{path} already exists, so nothing was written: use another directory."
+                )
         if invited:
             if authority is None:
                 raise ConfigError(

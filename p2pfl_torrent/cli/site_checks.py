@@ -30,7 +30,7 @@ def check_site(config: PeerConfig) -> Iterator[CheckResult]:
             yield CheckResult("settings", "missing", text)
             return
         step = "previous_dir"
-        if config.storage.previous_dir:
+        if config.storage.previous_dir and not config.swarm.newcomer:
             text = f"the run starts from its model of round {site_check.previous_round(config)}"
             yield CheckResult(step, "works", text)
         step = "state_dir"

@@ -499,6 +499,7 @@ def combine_sources(*sources: ConfigSource) -> PeerConfig:
         elif isinstance(source, (str, os.PathLike)):
             files.append(Path(source).expanduser())
             keys, state = _read_file(files[-1])
+            _check_same_run(merged.get("swarm", {}), keys.get("swarm", {}), files)
         else:
             raise ConfigError(
                 f"The configuration is {quoted(source)}: give a PeerConfig, the path of a YAML "
@@ -515,6 +516,16 @@ def combine_sources(*sources: ConfigSource) -> PeerConfig:
     if config.storage.state_dir != merged.get("storage", {}).get("state_dir"):
         return config  # OVERRIDES_VARIABLE has replaced it
     return replace(config, _origin=replace(config._origin, state_beside_file=beside))
+
+
+def _check_same_run(before: Mapping[str, Any], new: Mapping[str, Any], files: list[Path]) -> None:
+    """Refuse a site's file together with that of another run, given their sections ``swarm``."""
+    names = before.get("name"), new.get("name")
+    if len(files) > 1 and all(names) and names[0] != names[1] and "site" in {**before, **new}:
+        raise ConfigError(
+            f"swarm.name is {names[0]!r} in {files[-2]} and {names[1]!r} in {files[-1]}: give the "
+            "two files of one run."
+        )
 
 
 def _read_file(file: Path) -> tuple[dict[str, Any], str]:

@@ -60,10 +60,6 @@ def check_sites(config: PeerConfig) -> None:
                     f"{key} has {peer}{names and f' ({names})'} {count} times: list each site "
                     "once, with the PeerId of its own key."
                 )
-    if storage.previous_dir and swarm.newcomer:
-        raise ConfigError(
-            "swarm.newcomer is true, but storage.previous_dir names a previous run: remove one."
-        )
     if storage.previous_dir and storage.state_dir in ("", storage.previous_dir):
         raise ConfigError(
             "storage.previous_dir is set, so the next run needs a directory of its own: name a new "

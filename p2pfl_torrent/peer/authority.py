@@ -77,9 +77,10 @@ class Authority:
 
     def __init__(self, config: PeerConfig, folder: Path) -> None:
         if not (folder / "identity.key").exists():
-            raise ConfigError(
-                f"There is no key in {folder}: 'p2pfl-torrent id {folder}' makes one."
-            )
+            remedy = f"'p2pfl-torrent id {folder}' makes one"
+            if config.security.authorities:
+                remedy = "give --authority the directory of a key in security.authorities"
+            raise ConfigError(f"There is no key in {folder}: {remedy}.")
         self._identity = Identity.load_or_create(folder / "identity.key")
         self._swarm = config.swarm.name
         self._log_path = folder / "invitations.jsonl"

@@ -19,6 +19,7 @@ from p2pfl_torrent.core.shared_metrics import with_metrics
 from p2pfl_torrent.core.user_events import Left, TrainingProgress, WarningIssued
 from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
 from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.pubsub.gossip import GossipCounters
 from p2pfl_torrent.peer.event_feed import EventFeed
@@ -147,12 +148,22 @@ class Node:
             unreachable = self._member.connection.connectivity.unreachable
             if unreachable:
                 raise JoinError(describe_unreachable(unreachable)) from error
-            if absent := self._member.refusals.describe_absent():
-                raise JoinError(f"{error} {absent}") from error
+            if hint := self._member.refusals.describe_absent() or self._how_others_join():
+                raise JoinError(f"{error} {hint}") from error
             raise
         if other is None:
             self._search = None  # frees the start weights, which are in a checkpoint now
         return other
+
+    def _how_others_join(self) -> str:
+        """Say what the others need if this peer has started a swarm that nobody has found."""
+        network = self.config.network
+        if network.bootstrap or network.lan or self.member.runtime.others() or not self.addrs:
+            return ""
+        advice = "Give each of them this peer's address, or it starts a swarm of its own."
+        if all(map(is_loopback, self.addrs)):
+            advice += " For other machines, set network.listen to /ip4/0.0.0.0/tcp/4001."
+        return advice
 
     async def abandon_swarm(self) -> None:
         """Leave a swarm that has not started, so that another one can be joined."""

@@ -24,7 +24,7 @@ def previous_models(previous: Path) -> Iterator[tuple[int, ModelSpec, dict[str, 
     if not files:
         raise StoreError(
             f"storage.previous_dir: {previous} holds no model. If this site has not trained in the "
-            "previous run, make it storage.state_dir instead, and set swarm.newcomer: true."
+            "previous run, set swarm.newcomer: true in its own file, and it downloads the model."
         )
     check_format(previous)
     stored = load_spec(previous)

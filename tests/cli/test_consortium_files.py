@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent import PeerConfig
+from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import config_warnings
 from p2pfl_torrent.overlay.identity import Identity
@@ -130,3 +130,10 @@ def test_a_wrong_next_run_is_refused_and_nothing_is_written(words, sentence, cap
     assert run(f"next {words}") == 1
     assert sentence in capsys.readouterr().err
     assert files() == before
+
+
+def test_the_files_of_two_runs_cannot_be_mixed():
+    assert run(f"init {FOUR} --yes") == run("next swarm.yaml") == 0
+    for pair in (("swarm.yaml", "site-north-2.yaml"), ("swarm-2.yaml", "site-north.yaml")):
+        with pytest.raises(ConfigError, match="give the two files of one run"):
+            PeerConfig.load(*pair)

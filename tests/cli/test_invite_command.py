@@ -83,7 +83,7 @@ def test_files_saved_by_windows_programs_are_read(
 def test_errors_are_one_sentence(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     boss, peer = begin(capsys)
     invite = ("invite", "swarm.yaml", peer, "--authority")
-    assert "'p2pfl-torrent id nowhere' makes one" in run_failing(capsys, *invite, "nowhere")
+    assert "no key in nowhere: give --authority" in run_failing(capsys, *invite, "nowhere")
     assert not (place / "nowhere").exists()
     assert f"{peer}, which is not in security.authorities" in run_failing(capsys, *invite, "state")
     wrong = run_failing(capsys, "invite", "swarm.yaml", boss[:-1], "--authority", "keys")

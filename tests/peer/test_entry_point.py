@@ -12,6 +12,7 @@ from p2pfl_torrent import (
     AsyncPeer,
     ConfigError,
     DistributedPeer,
+    JoinError,
     P2PFLWarning,
     Peer,
     PeerStoppedError,
@@ -103,3 +104,8 @@ def test_every_score_of_evaluate_is_reported():
     with Peer(ALONE, nn.Linear(2, 2), evaluate=lambda _: {"auc": 0.75, "loss": 2}) as peer:
         report = peer.exchange(1)
     assert (report.scores_before, report.loss_before) == ({"auc": 0.75, "loss": 2}, 2)
+
+
+def test_a_peer_that_nobody_finds_says_that_the_others_need_its_address():
+    with pytest.raises(JoinError, match="Give each of them this peer's address"):
+        join(nn.Linear(2, 2), federate__join_timeout=0.1).__enter__()

@@ -36,7 +36,7 @@ def continue_previous_run(
         P2PFLError: there is no such model, or it is not this program's.
     """
     previous = config.storage.previous_dir
-    if not previous or _has_start_weights(Path(config.storage.state_dir)):
+    if not previous or config.swarm.newcomer or _has_start_weights(Path(config.storage.state_dir)):
         return weights
     existing_key(config)  # its error explains a wrong working directory
     _, stored, arrays = next(previous_models(Path(previous)))
@@ -89,8 +89,8 @@ def start_weights_error(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -
             return None  # the creator has missed the last round, and its model is a true one
     return JoinError(
         f"{creator} has started this run from a model that this site, whose previous run ended "
-        f"with round {rounds[0]}, does not have. If this site has missed the last round, start the "
-        "previous run again here and at one other site, so that it gets that model."
+        f"with round {rounds[0]}, does not have. If this site has missed the last round, set "
+        "swarm.newcomer: true in its own file, and it downloads that model."
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from types import TracebackType
@@ -22,8 +23,15 @@ class _BriefErrors:
     ) -> None:
         if isinstance(error, P2PFLError) and not isinstance(error, LocalProtocolError):
             print(f"p2pfl-torrent: {printable(' '.join(str(error).split()))}", file=sys.stderr)
+        elif isinstance(error, KeyboardInterrupt) and _is_in_this_package(trace):
+            print("p2pfl-torrent: Stopped by Ctrl-C.", file=sys.stderr)
         else:
             self.previous(kind, error, trace)
+
+
+def _is_in_this_package(trace: TracebackType | None) -> bool:
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(trace))
+    return any(str(module).startswith("p2pfl_torrent.peer.") for module in modules)
 
 
 def print_errors_briefly() -> None:

@@ -153,3 +153,23 @@ async def test_a_site_without_data_is_absent_and_not_one_that_never_joined():
     for member in members:
         [report] = member.reports
         assert (report.never_joined, report.lacking, report.expected) == (0, (members[2].id,), 3)
+
+
+@pytest.mark.slow
+async def test_a_site_that_has_missed_the_last_round_gets_advice_that_works():
+    init("north", "east", options="--rounds 2")
+    first = [site("north"), site("east")]
+    async with running(*first):
+        await all_done(first)
+    await trio.Path("state-east/checkpoints/round-2.safetensors").unlink()
+    assert main(["next", "swarm.yaml"]) == 0
+    same = {"federate.start_weights": "same"}
+    north = site("north", same, "-2")
+    async with running(north):
+        await until(lambda: bool(north.events_of(WaitingForMembers)))
+        with pytest.raises(JoinError, match=r"ended with round 1, .* set swarm\.newcomer: true"):
+            await site("east", same, "-2").take_part(at_once)
+        east = site("east", {**same, "swarm.newcomer": True}, "-2")
+        await east.take_part(at_once)
+        await all_done([north])
+    assert (east.id, east.reports[-1].model_hash) == (first[1].id, north.reports[-1].model_hash)
