@@ -292,6 +292,7 @@ class Peer:
 
         Raises:
             UpdateError: the weights contain NaN or infinity, or ``num_samples`` is out of range.
+            ModelMismatchError: this peer keeps computing another model than the other members.
             ConfigError: the importance method needs gradients, and ``gradients`` has recorded none.
                 Nothing was shared.
             PeerStoppedError: the network has failed.
