@@ -21,7 +21,7 @@ from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, split_chunk_
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.progressive import EXACT as EXACT_DEPTH
-from p2pfl_torrent.core.model.layers import MAX_STRETCH
+from p2pfl_torrent.core.model.layers import MAX_STRETCH, Prefix
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.plan import Plan
@@ -200,10 +200,13 @@ class Arithmetic:
         found, boosts = {0: self._values(start, chunk)}, {}
         for depth in manifest.offered_depths(chunk):
             file = b"".join(disk.read(manifest.update, k) for k in manifest.files(chunk, depth))
-            found[depth] = _decoded(self._layout, chunk, file, start)
             slices, layers = split_chunk_file(self._layout, chunk, file, start)
-            factors = {position: prefix.factor for position, prefix in (layers or {}).items()}
-            boosts[depth] = _flat(np.full(s.size, factors.get(k, 1)) for k, s in enumerate(slices))
+            prefixes = [
+                (layers or {}).get(k, Prefix(np.zeros(s.size, np.float32), 1.0))
+                for k, s in enumerate(slices)
+            ]
+            found[depth] = _flat(slices) + _flat(each.values for each in prefixes)
+            boosts[depth] = _flat(np.full(each.values.size, each.factor) for each in prefixes)
         errors = [np.abs(values - meant[chunk]) for values in found.values()] if meant else []
         for earlier, later in pairwise(errors):
             if (later > earlier + EXACT + FLOAT32_ERROR * errors[0]).any():

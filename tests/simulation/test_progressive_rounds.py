@@ -162,6 +162,18 @@ def test_the_last_round_has_layers_if_exact_values_would_miss_the_deadline():
     assert run.world.nodes["0"].closed[2].closed_by == "complete"
 
 
+@pytest.mark.parametrize("share", [0.0, 0.1])
+def test_what_a_member_has_learned_apart_from_the_others_counts(share):
+    settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": share}
+    run = unstarted([Link(SLOW, 4 * SLOW)] * 4, settings, rounds=2, learning_rounds=0)
+    apart = {"w": run.learners["3"].change}
+    run._states["3"] = run._disks["3"].checkpoints[0] = model_hash(MODEL, apart), apart
+
+    run.run()
+
+    np.testing.assert_allclose(run.models["0"]["w"], apart["w"] / 4, atol=1e-6)
+
+
 class GoesBack(Learner):
     """The first learner has a spike in round 3. In round 4, all load the weights of round 2."""
 
@@ -172,6 +184,7 @@ class GoesBack(Learner):
         return {"w": self.good if round == 4 else start["w"] + np.float32(size) * self.change}, 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", [REDUCE, GROUPS, {}], ids=["reduce", "groups", "swarm"])
 def test_all_members_can_go_back_to_an_earlier_model(route):
     run = federation([SLOW] * 6, route | PROGRESSIVE, rounds=5, learner=GoesBack)

@@ -113,6 +113,19 @@ def test_a_lead_that_cheats_is_outvoted_and_named(cheat, reason, aggregator):
         assert any(reason in each.reason for each in rejections(run, peer))
 
 
+def test_a_lead_that_signed_while_a_member_was_away_is_not_named():
+    lead, checker, *others = committees().of(0)
+    away, run = next(peer for peer in NAMES if peer not in (lead, checker, *others)), reducing()
+    duties = lambda: run.world.nodes[checker].machine.route._duties[Level.GROUP]  # noqa: E731
+    run.world.at(0.1, lambda: (run.kill(away), duties().mark_signed([0])))
+    run.world.at(DETECTION_DELAY + 3, lambda: run.restart(away))
+    run.world.at(DETECTION_DELAY + 6, lambda: duties()._done.discard(0))
+    run.run()
+    averages = run.world.nodes[checker].manifests.values()
+    assert {len(each.sources[0]) for each in averages if 0 in each.sources} == {5, 6}
+    assert not any(rejections(run, peer) for peer in NAMES)
+
+
 def forge(run, signer, at, value, sources):
     """Let a peer sign an average of chunk 0 at some time, in place of an honest one.
 

@@ -2,10 +2,11 @@
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from p2pfl_torrent import ConfigError, PeerConfig
-from tests.peer.sites import OVERLAP, REDUCE, Sites, are_equal, merged
+from tests.peer.sites import OVERLAP, REDUCE, Sites, are_equal, merged, stopping_in
 
 PROGRESSIVE = {"chunk": {"compression": "progressive"}}
 TENTH = merged(PROGRESSIVE, {"chunk": {"progressive_share": 0.1}})
@@ -33,6 +34,35 @@ async def test_a_tenth_of_the_bytes_gives_nearly_the_plain_model(tmp_path, route
     assert all(0.05 < owner.depth < 0.15 for owner in first.reports[1].owners)
     assert first.reports[1].bytes_payload < 0.25 * plain.reports[1].bytes_payload
     assert first.reports[1].unconfirmed == 0
+    assert [report.is_exact for report in first.reports.values()] == [False, True]
+
+
+async def test_a_site_that_loads_other_weights_after_a_restart_sends_them_exactly(tmp_path):
+    sites = Sites(tmp_path, 2, REDUCE, TENTH, {"federate": {"total_round_num": 3}})
+    await sites.run(network(), stopping_in(2))
+
+    async def load_other_weights(site, round):
+        for parameter in site.model.parameters() if round == 2 else ():
+            parameter.data.mul_(-10)
+
+    first, _ = await sites.run(network(), load_other_weights)
+
+    assert first.reports[2].is_exact
+    assert are_equal(first.after[2], first.trained[2])
+
+
+async def test_a_peer_that_cannot_read_the_layers_is_refused_by_name(tmp_path):
+    sites, refusals = Sites(tmp_path, 2, REDUCE, TENTH), []
+
+    async def greet_as_older_version(site, round):
+        connection = site.peer._node._member.connection
+        hello = replace(connection.make_hello(True), revision=1)
+        refusals.append(connection.check_hello("12D3KooWOld", hello))
+
+    await sites.run(network(), greet_as_older_version)
+
+    assert all("upgrade it" in refusal.detail for refusal in refusals)
+    assert sites.warned("12D3KooWOld has a version")
 
 
 async def test_exact_averages_have_the_bits_of_plain_ones(tmp_path):
