@@ -29,7 +29,7 @@ WIRE = (
     "protocols.member_protocol", "protocols.state_protocol", "overlay.reach.autonat",
     "overlay.reach.hole_punching", "overlay.libp2p_messages", "overlay.reach.observed_address",
     "overlay.connection.http_proxy", "overlay.reach.lan_discovery", "overlay.connection.websocket",
-    "peer.joining.lan_search",
+    "peer.joining.lan_search", "peer.joining.refusals",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
 
