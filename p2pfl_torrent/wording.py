@@ -176,3 +176,9 @@ def describe_shared(means: Mapping[str, float], best_round: int | None) -> list[
 def score_title(name: str) -> str:
     """Return a score's name for the start of a sentence. A user's own name is not changed."""
     return name.capitalize() if name in ("accuracy", "loss") else name
+
+
+def describe_average(is_exact: bool | None, depths: Sequence[float]) -> list[str]:
+    """Return phrases that say whether an average was exact, and how much of the updates it has."""
+    kind = [] if is_exact is None else ["exact average" if is_exact else "lossy average"]
+    return [*kind, *([describe_depths(depths)] if min(depths, default=1.0) < 1 else [])]

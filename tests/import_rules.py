@@ -87,7 +87,7 @@ RULES = {
     "metrics": may_import("core", "prometheus_client"),
     "peer": may_import(f"{BELOW_PEER} progress system wording", f"{TRIO} multiaddr numpy msgspec"),
     "integrations": may_import("config core learning peer system", "transformers lightning"),
-    "fleetlog": may_import("core runlog system", "msgspec"),
+    "fleetlog": may_import("core runlog system wording", "msgspec"),
     "version": may_import(),
     "wording": may_import(),
     "progress": may_import("fleetlog runlog statistics system wording", "rich"),

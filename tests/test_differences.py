@@ -86,6 +86,9 @@ def test_the_older_side_is_the_one_to_upgrade() -> None:
     new = msgspec.structs.replace(old, compression=f"{old.compression}+a later format")
     assert advise(old, new, "north") == "Upgrade p2pfl-torrent at this site."
     assert advise(new, old, "north").startswith("Upgrade p2pfl-torrent at north")
+    longer = old.with_schedule(msgspec.structs.replace(old.rounds, total=3))
+    assert explain_differences(new, longer) == "federate.total_round_num is 10 here and 3 there"
+    assert advise(new, longer, "north").startswith("Use the same configuration")
 
 
 OTHER_CHUNKS = "chunk.num_chunks or chunk.block_size differs"

@@ -134,16 +134,15 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
         text = re.sub(rf"(^|; ){re.escape(path)} is ", rf"\g<1>{key} is ", text)
     text = re.sub(r"(^|; )(?:rounds|aggregation|metrics)\.", r"\g<1>federate.", text)
     found += [text] if text else []
-    if ours.compression != theirs.compression and configured == alike.compression:
-        found.append(OTHER_VERSION)
     found += _frozen_differences(dict(ours.compared), dict(theirs.compared))
     if ours.model != theirs.model:
         found.append(_model_difference(ours.model, theirs.model))
     elif ours.layout != theirs.layout and ours.architecture == theirs.architecture:
         found.append(_layout_difference(ours.architecture))
-    elif is_even and ours != theirs and not found:
+    elif is_even and replace(ours, compression=theirs.compression) != theirs and not found:
         found.append(_layout_difference(EVEN_CUT))
-    return "; ".join(found)
+    has_other_label = ours.compression != theirs.compression and configured == alike.compression
+    return "; ".join(found) or OTHER_VERSION * has_other_label
 
 
 def _switched_features(ours: Terms, theirs: Terms) -> list[str]:
@@ -270,9 +269,10 @@ def advise(ours: Terms, theirs: Terms, other: str) -> str:
         )
     if protects_more(theirs, ours):
         return "Get the swarm's current file, and start this site again."
-    if (order := compare_versions(ours, theirs)) != 0:
-        who = "this site" if order < 0 else f"{other}, and begin a new run"
-        return f"Upgrade p2pfl-torrent at {who}."
+    if compare_versions(ours, theirs) < 0:
+        return "Upgrade p2pfl-torrent at this site."
+    if explain_differences(ours, theirs) == OTHER_VERSION:
+        return f"Upgrade p2pfl-torrent at {other}, and begin a new run."
     if (ours.mode, theirs.mode) == ("swarm", "reduce"):
         return "Set federate.mode: auto here, which follows the swarm."
     return (

@@ -211,6 +211,11 @@ class RoundReport:
         """Members whose updates of this round were not merged, as far as ``owners`` lists them."""
         return tuple(own.owner for own in self._of_this_round() if not own.merged)
 
+    @property
+    def depths(self) -> list[float]:
+        """``OwnerReport.depth`` of each merged update."""
+        return [own.depth for own in self.owners if own.merged]
+
     def _of_this_round(self) -> list[OwnerReport]:
         return [own for own in self.owners if own.trained_round == self.round]
 

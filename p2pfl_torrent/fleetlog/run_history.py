@@ -7,7 +7,7 @@ statistics, the report with times and traffic.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Generic, TypeVar
@@ -15,6 +15,7 @@ from typing import Generic, TypeVar
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import Joined, PeerEvent, RoundFinished, RoundStarted
 from p2pfl_torrent.fleetlog import FleetEvent, FleetPeer
+from p2pfl_torrent.wording import byte_share, mean
 
 
 @dataclass
@@ -126,6 +127,15 @@ def score(report: RoundReport, name: str) -> float | None:
     if name == "loss_before" and value is None and report.loss_after is None:
         return report.metrics.get("loss")
     return value
+
+
+def average_cell(reports: Sequence[RoundReport]) -> str:
+    """Describe a round's average for a table: ``exact``, ``lossy``, or ``lossy, 9%``."""
+    known = [report.is_exact for report in reports if report.is_exact is not None]
+    if not known or all(known):
+        return "exact" if known else "-"
+    depth = mean(depth for report in reports for depth in report.depths) or 1.0
+    return f"lossy, {byte_share(depth)}" if depth < 1 else "lossy"
 
 
 P = TypeVar("P", bound=PeerHistory)
@@ -265,6 +275,12 @@ class RunHistory(Generic[P]):
         """A report of the latest round that any peer has finished, if possible one with a merge."""
         reports = [peer.last_report for peer in self.peers.values() if peer.last_report]
         return max(reports, key=lambda each: (each.round, bool(each.owners)), default=None)
+
+    def was_exact(self, round: int) -> bool | None:
+        """Whether every peer's average of a round was exact; None if no report says."""
+        reports = (peer.reports[round] for peer in self.peers.values() if round in peer.reports)
+        known = [report.is_exact for report in reports if report.is_exact is not None]
+        return all(known) if known else None
 
     def depths(self) -> dict[str, dict[int, float]]:
         """Return each owner's ``OwnerReport.depth`` by round; nothing if all were exact."""

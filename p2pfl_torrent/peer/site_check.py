@@ -132,7 +132,5 @@ def _with_model_of(config: PeerConfig, theirs: Terms) -> Terms:
         layout=theirs.layout,
         compared=theirs.compared,
         architecture=theirs.architecture if ours.mode == "reduce" else ours.architecture,
-        compression=theirs.compression
-        if compare_versions(ours, theirs) > 0 and ours.architecture == theirs.architecture
-        else ours.compression,
+        compression=theirs.compression if compare_versions(ours, theirs) > 0 else ours.compression,
     )

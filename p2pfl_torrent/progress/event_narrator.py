@@ -12,6 +12,7 @@ from p2pfl_torrent.wording import (
     ROUNDED_TO_ZERO,
     VALUES_CUT,
     counted,
+    describe_average,
     describe_counted_updates,
     describe_rounds,
     describe_scores,
@@ -184,6 +185,9 @@ class EventNarrator:
             *describe_scores(*(_other_scores(reports, when) for when in ("before", "after"))),
             *describe_shared(reports[0].shared_metrics, reports[0].best_round),
             merged,
+            *describe_average(
+                self._run.was_exact(round), [d for each in together for d in each.depths]
+            ),
             "" if complete in (1, None) else f"{complete:.0%} arrived",
             f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",
             counted(len(reports), "peer"),

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from p2pfl_torrent import statistics as events
 from p2pfl_torrent.wording import (
     counted,
+    describe_average,
     describe_counted_updates,
-    describe_depths,
     describe_scores,
     describe_shared,
     describe_unsummed,
@@ -156,11 +156,12 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
         missing = sorted(map(name_of, report.lacking))
         text = describe_counted_updates(len(report.counted), report.expected, missing)
         parts += [text] if text else []
-    depths = [own.depth for own in report.owners if own.merged]
-    if min(depths, default=1.0) < 1:
-        parts.append(describe_depths(depths))
-    if len(parts) > 1 and report.closed_by == "complete":
+    is_whole = (
+        len(parts) == 1 and report.is_exact is not False and min(report.depths, default=1) == 1
+    )
+    if report.closed_by == "complete" and not is_whole:
         del parts[0]  # "everything arrived" would be misleading
+    parts += describe_average(report.is_exact, report.depths)
     parts += describe_scores(report.scores("before"), report.scores("after"))
     parts += describe_shared(report.shared_metrics, report.best_round)
     if report.completeness < 1 and not report.alone:

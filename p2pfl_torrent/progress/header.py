@@ -6,7 +6,7 @@ from collections import Counter
 
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, justified_line
-from p2pfl_torrent.wording import counted, describe_shared, mean, number
+from p2pfl_torrent.wording import counted, describe_average, describe_shared, mean, number
 
 PHASE_STYLES = {
     "training": "cyan", "exchanging": "magenta", "waiting": "dim", "aggregating": "magenta",
@@ -74,10 +74,13 @@ def header(swarm: SwarmState, width: int) -> list[Line]:
 
 
 def _last_round(swarm: SwarmState) -> str:
-    """Describe the last average, if it has shared metrics or its updates came in layers."""
-    report = swarm.last_report
-    parts = [] if report is None else describe_shared(report.shared_metrics, report.best_round)
-    return f"Round {report.round}: {', '.join(parts)}." if report and parts else ""
+    """Describe the last average: whether it was exact, if it could be lossy, and shared metrics."""
+    if (report := swarm.last_report) is None:
+        return ""
+    is_exact = swarm.was_exact(report.round)
+    parts = describe_average(is_exact, report.depths) if swarm.choice or not is_exact else []
+    parts += describe_shared(report.shared_metrics, report.best_round)
+    return f"Round {report.round}: {', '.join(parts)}." if parts else ""
 
 
 def _round(swarm: SwarmState) -> str:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from rich.table import Table
 from rich.text import Text
 
+from p2pfl_torrent.fleetlog.run_history import average_cell
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import change, mean, number, size
 
@@ -17,8 +18,8 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
     """Create a table with one row per round.
 
     "to merge" is the longest time from the end of a peer's training to its merged model.
-    The column "viable" appears only if a round was incomplete, and "counted" only if a member's
-    update was missing.
+    The column "viable" appears only if a round was incomplete, "counted" only if a member's
+    update was missing, and "average" only if one was lossy.
 
     Args:
         rounds: the number of each round, and the peers' reports of it.
@@ -27,8 +28,10 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
     viable = ("viable",) if cut_short else ()
     lacking = any(len(r.counted) < r.expected for _, reports in rounds for r in reports)
     counted = ("counted",) if lacking else ()
+    is_lossy = any(report.is_exact is False for _, reports in rounds for report in reports)
+    average = ("average",) if is_lossy else ()
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
-    for name in ("round", "to merge", *counted, "complete", *viable, "received", "twice"):
+    for name in ("round", "to merge", *counted, "complete", *viable, *average, "received", "twice"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("accuracy", no_wrap=True)
     table.add_column("model", overflow="fold")
@@ -41,6 +44,7 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
             *(_attendance(reports) for _ in counted),
             f"{mean([r.completeness for r in reports]) or 0:.0%}",
             *(f"{sum(r.viable for r in reports)}/{len(reports)}" for _ in viable),
+            *(average_cell(reports) for _ in average),
             size(sum(r.bytes_payload for r in reports)),
             size(sum(r.bytes_duplicate for r in reports)),
             change(mean(before), mean(after)),

@@ -64,6 +64,8 @@ def headline(run: RunSummary) -> str:
     lacking = describe_attendance(run, round_attendance(run))
     complete = _completeness(run)
     parts = [f"{which} by {peers}", *([] if lacking and complete == ALL_COMPLETE else [complete])]
+    if lossy := _lossy_rounds(run):
+        parts.append(f"{len(lossy)} with a lossy average")
     return f"{', '.join(parts)}{lacking and f': {lacking}'}."
 
 
@@ -117,7 +119,17 @@ def _mode(run: RunSummary) -> Iterator[str]:
         yield f"No second member checked {averages} {in_rounds(unconfirmed)}."
 
 
+def _lossy_rounds(run: RunSummary) -> list[int]:
+    return [number for number, _ in run.reports() if run.was_exact(number) is False]
+
+
 def _depths(run: RunSummary) -> Iterator[str]:
+    """Say in which rounds the average was exact, and how much of the updates has counted."""
+    exact, lossy = [n for n, _ in run.reports() if run.was_exact(n)], _lossy_rounds(run)
+    if exact and lossy:
+        yield f"The average was lossy {in_rounds(lossy)}, and exact {in_rounds(exact)}."
+    elif exact or lossy:
+        yield f"The average was {'exact' if exact else 'lossy'} in every round."
     if depths := [depth for each in run.depths().values() for depth in each.values()]:
         yield f"Progressive {describe_depths(depths)}; the rest was added to the next ones."
 

@@ -8,7 +8,7 @@ from html import escape
 from importlib.resources import files
 from statistics import median_low
 
-from p2pfl_torrent.fleetlog.run_history import Attendance, score
+from p2pfl_torrent.fleetlog.run_history import Attendance, average_cell, score
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
@@ -125,8 +125,8 @@ def _rounds(run: RunSummary, attended: Sequence[Attendance]) -> Iterator[str]:
     if not rounds:
         return
     heads = (
-        "round", "peers", "counted", "seconds", "to merge", "complete", "received", "twice",
-        "before", "after", "models", "closed by",
+        "round", "peers", "counted", "seconds", "to merge", "complete", "average", "received",
+        "twice", "before", "after", "models", "closed by",
     )  # fmt: skip
     counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
     rows = [
@@ -148,6 +148,7 @@ def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, .
         f"{max(seconds):.1f}",
         f"{max(report.seconds for report in reports):.1f} s",
         f"{mean(each.report.completeness for each in done if not each.is_alone) or 0:.1%}",
+        average_cell(reports),
         format_bytes(sum(report.bytes_payload for report in reports)),
         format_bytes(sum(report.bytes_duplicate for report in reports)),
         format_number(mean(score(report, f"{what}_before") for report in reports)),

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from p2pfl_torrent.progress.event_text import describe_round
 from p2pfl_torrent.progress.frame import live_frame
+from p2pfl_torrent.progress.result_tables import rounds_table
 from p2pfl_torrent.statistics import Joined, RoundFinished
 from tests.progress.swarms import IDS, a_swarm, drawn, owners, report, snapshot
 
@@ -77,8 +78,8 @@ def test_the_view_shows_how_deep_each_progressive_update_has_counted():
         swarm.handle_event(label, RoundFinished(finished))
 
     lines = view(swarm)
-    assert "depth" in lines[3]
-    assert all(text in lines[4 + k] for k, text in enumerate(("0.2%", "9.1%", "exact")))
+    assert "depth" in lines[4]
+    assert all(text in lines[5 + k] for k, text in enumerate(("0.2%", "9.1%", "exact")))
     assert "updates counted with 0.2% to 100% of their bytes" in describe_round(finished, str)
 
 
@@ -112,3 +113,21 @@ def test_every_score_and_shared_metric_is_shown():
     lines = drawn(live_frame(swarm, 100, 24), 100)
     assert lines[2] == "Round 2: shared dice 0.250, best round 1."
     assert (lines[4].split()[-1], lines[5].split()[-1]) == ("auc", "0.750")
+
+
+def test_line_and_view_say_whether_the_average_was_exact():
+    swarm = swarm_in("reduce")
+    exact = report(2, owners=owners("complete", "complete"), is_exact=True)
+    assert "everything arrived, exact average" in describe_round(exact, str)
+    assert "finished: lossy average, accuracy" in describe_round(
+        replace(exact, is_exact=False), str
+    )
+    layered = tuple(replace(own, depth=0.09) for own in exact.owners)
+    lossy = replace(exact, owners=layered, is_exact=False)
+    said = [
+        line for label in swarm.peers for line in swarm.handle_event(label, RoundFinished(lossy))
+    ]
+    facts = "lossy average, updates counted with 9.0% of their bytes"
+    assert facts in said[-1]
+    assert view(swarm)[2] == f"Round 2: {facts}."
+    assert "lossy, 9.0%" in drawn(rounds_table([(2, [lossy])]), 100)[1]

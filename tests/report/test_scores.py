@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from p2pfl_torrent import Joined, PeerConfig, RoundFinished
 from p2pfl_torrent.config.auto_mode import describe_choice
@@ -57,3 +58,13 @@ def test_the_choice_of_auto_is_no_changed_setting(tmp_path):
     assert "auto chose reduce, with topology.type: full" in html_page(
         run_of_north(tmp_path, report(1)), []
     )
+
+
+def test_the_report_says_which_averages_were_exact(tmp_path):
+    whole = owners("complete", "complete")
+    layered = tuple(replace(own, depth=0.09) for own in whole)
+    rounds = report(1, owners=whole, is_exact=True), report(2, owners=layered, is_exact=False)
+    page = html_page(run_of_north(tmp_path, *rounds), [])
+    assert "all complete, 1 with a lossy average." in page
+    assert "The average was lossy in round 2, and exact in round 1." in page
+    assert page.index("<td>exact</td><td>1.2") < page.index("<td>lossy, 9.0%</td>")
