@@ -23,7 +23,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.control_variates import without_controls
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.owner_reports import owner_reports
+from p2pfl_torrent.core.pipeline.reports import owner_reports
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.transfer.picker import PickerPolicy

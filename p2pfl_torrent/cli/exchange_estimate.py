@@ -13,8 +13,7 @@ from pathlib import Path
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH
-from p2pfl_torrent.core.model.layers import SHARES
+from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.rounds.exchange_time import exchange_seconds, least_timeout
 from p2pfl_torrent.core.routes import MODES
@@ -135,7 +134,9 @@ def _layout(config: PeerConfig, megabytes: float) -> Layout:
 def _file_bytes(layout: Layout) -> float:
     if layout.compression.is_layered:  # as much as a round waits for
         depth = layout.compression.asked_depth or USUAL_DEPTH
-        return layout.spec.nbytes * (1.0 if depth == EXACT else SHARES[depth])
+        return layout.spec.nbytes * (
+            1.0 if depth == EXACT else layout.compression.layers.shares[depth]
+        )
     return sum(layout.file_bounds(chunk.index)[1] for chunk in layout.chunks)
 
 

@@ -70,7 +70,6 @@ from p2pfl_torrent.core.model.chunking import (
     cut_with_limit,
 )
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
-from p2pfl_torrent.core.model.codecs.progressive import NOMINAL_SHARES, USUAL_DEPTH
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
@@ -346,7 +345,7 @@ class PeerConfig:
     def _cut_into_shares(self, spec: ModelSpec) -> Layout:
         """Cut a model so that all members can lead equal shares of it."""
         members = self.federate.client_num
-        sent = NOMINAL_SHARES[USUAL_DEPTH] if self._compression().is_layered else 1.0
+        sent = self._compression().usual_share
         wanted = chunks_to_share_out(members, round(sent * spec.nbytes))
         if self.chunk.num_chunks != ChunkSection().num_chunks:
             wanted = max(self.chunk.num_chunks, chunks_to_share_out(members, 0))

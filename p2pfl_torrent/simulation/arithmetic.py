@@ -20,8 +20,8 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, split_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
-from p2pfl_torrent.core.model.codecs.progressive import EXACT as EXACT_DEPTH
-from p2pfl_torrent.core.model.layers import MAX_STRETCH, Prefix
+from p2pfl_torrent.core.model.codecs.layered_codec import Prefix
+from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.plan import Plan
@@ -34,6 +34,7 @@ from p2pfl_torrent.simulation.simulated_storage import StoredWeights
 
 EXACT = 1e-9  # the largest error of a value that only float64's rounding may cause
 FLOAT32_ERROR = 1e-5  # relative; layers are computed in float32
+MAX_STRETCH = 1.5  # of an average's layers, as the specification says
 NOISE_RANGE = (0.7, 1.3)  # of the noise's measured deviation, over the promised one
 
 Vector = npt.NDArray[np.float64]

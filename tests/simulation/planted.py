@@ -19,8 +19,9 @@ from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.sync_scheduler import SyncScheduler
-from p2pfl_torrent.core.model import aggregation, averaging, layered_files, layered_mean
+from p2pfl_torrent.core.model import aggregation, averaging, layered_mean
 from p2pfl_torrent.core.model.codecs.int8 import Int8
+from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer
 from p2pfl_torrent.core.pipeline import carry_over, jobs, overlapped_rounds
 from p2pfl_torrent.core.pipeline.unsent import Unsent
@@ -207,7 +208,7 @@ BUGS = (
     Bug("combine: shallow updates get no more weight", "calm", 0, (layered_mean._SliceSums, "add"),
         lambda right: lambda self, change, weight: right(self, change, min(weight, 1)), LAYERS),
     Bug("encode the average: its layers are not stretched", "calm", 0,
-        (layered_files, "encode_stretched"), lambda right: layered_files.encode_layers, LAYERS),
+        (Progressive, "encode_average"), lambda right: Progressive.encode, LAYERS),
     Bug("ending: a peer does not warn of another final model", "farewell", 14,
         (FinalHandover, "_warn_of_other_models"), lambda right: lambda self, is_restart: None),
     Bug("ending: a peer keeps a final model that few have", "farewell", 8,

@@ -18,7 +18,7 @@ A peer that waits for members in the middle of a run returns from joining to the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.genesis import Genesis
@@ -41,12 +41,6 @@ from p2pfl_torrent.core.user_events import WaitingForMembers
 FIRST_PAUSE = 0.2  # seconds between two attempts to find the weights of a later round
 MAX_PAUSE = 5.0  # seconds; the pause doubles, because each attempt opens streams to several members
 KEPT_DERIVATIONS = 4  # members that ask for one may be some rounds behind
-
-MakeUpdate = Callable[[], Awaitable[Manifest | None]]
-"""Signs and stores this peer's update of the current round; None if it cannot be masked."""
-
-Aggregate = Callable[[ev.CloseRound], Awaitable[Derivation]]
-"""Averages a round, records it as finished, and returns how the new weights came about."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,34 +292,38 @@ class Lifecycle:
 
     # --- one exchange ------------------------------------------------------------------------
 
-    async def publish(self, make_update: MakeUpdate | None) -> bool:
-        """Publish this peer's update of the round, so that the exchange begins.
+    @property
+    def can_exchange(self) -> bool:
+        """Whether this round's exchange has begun, or there are enough members for it."""
+        return self._has_begun or not self._is_alone
 
-        If the call is cancelled after the update was made, the next call publishes the same one: a
-        peer that signs two updates for a round is excluded from it.
+    @property
+    def needs_update(self) -> bool:
+        """Whether this peer has yet to sign its update of the round.
+
+        It must sign only one, also after a restart or a cancelled call: a peer that signs two
+        updates for a round is excluded from it.
+        """
+        return not self._has_begun and self._earlier_update() is None
+
+    @property
+    def _has_begun(self) -> bool:
+        return self._is_published or self._final is not None
+
+    def publish(self, manifest: Manifest | None) -> None:
+        """Begin the exchange, unless it has begun.
 
         Args:
-            make_update: None if this peer has no data for this round.
-
-        Returns:
-            False if there are too few members for an exchange.
+            manifest: of the update that was just signed. If None, one that was signed earlier is
+                published, or else this peer takes part without an update.
         """
-        if self._is_published or self._final is not None:
-            return True
-        if self._is_alone:
-            return False
-        update: ev.ExchangeEvent
-        if (before := self._earlier_update()) is not None:
-            update = ev.UpdateReady(before)
-        elif make_update is not None and (manifest := await make_update()) is not None:
-            update = ev.UpdateReady(manifest)
-        else:
+        if self._has_begun:
+            return
+        manifest = manifest or self._earlier_update()
+        if manifest is None:
             self._announce_no_update()
-            update = ev.NoUpdate()
-        self._is_published = True
-        self.phase = "exchanging"
-        self.runtime.feed(update)
-        return True
+        self._is_published, self.phase = True, "exchanging"
+        self.runtime.feed(ev.NoUpdate() if manifest is None else ev.UpdateReady(manifest))
 
     def _earlier_update(self) -> Manifest | None:
         """This peer's update of the round if it was already signed, for instance before a restart.
@@ -335,14 +333,12 @@ class Lifecycle:
         known = self.machine.registry.find(self.machine.local, self.round)
         return known.manifest if known is not None else None
 
-    async def close(self, aggregate: Aggregate) -> TakenState | None:
-        """Wait until the exchange is over, average the updates, and begin the next round.
-
-        The call may be cancelled and repeated.
+    async def wait_for_close(self) -> ev.CloseRound | TakenState:
+        """Wait until the exchange is over. The call may be cancelled and repeated.
 
         Returns:
-            None if the updates were averaged here. The weights of other members if they had
-            finished the round without this peer.
+            What to average; the caller must then call ``finish``. Or the weights of other members,
+            if they had finished the round without this peer; a later round has then begun.
         """
         if (final := self._final) is not None:
             self.closed_at = self.runtime.now()
@@ -362,11 +358,14 @@ class Lifecycle:
             self.runtime.feed(ev.CloseMissedRound())
             outcome = await self.runtime.outcome()
         assert isinstance(outcome, ev.CloseRound)
-        derivation = self.derivations[self.round] = await aggregate(outcome)
+        return outcome
+
+    def finish(self, derivation: Derivation) -> None:
+        """Begin the next round with the weights that this peer has computed and stored."""
+        self.derivations[self.round] = derivation
         if len(self.derivations) > KEPT_DERIVATIONS:
             del self.derivations[min(self.derivations)]
         self.begin(self.round + 1, derivation.model_hash)
-        return None
 
     def _rejoin_after(self, missed: int) -> None:
         """After a missed round, announce from which round on others should wait for this peer.

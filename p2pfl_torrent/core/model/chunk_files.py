@@ -17,8 +17,8 @@ from p2pfl_torrent.core.model.chunking import (
     encode_plain_slices,
     slice_of,
 )
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.compression import decode_slice, encode_slice, unsent_change
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.layered_files import (
     Prefixes,
     add_change,
@@ -89,7 +89,7 @@ def encode_average(
         return b"".join(_encode(layout, index, slices, bases))
     if depth == EXACT:
         return encode_plain_slices(layout, index, slices)
-    layers = encode_changes(layout, index, slices, bases, depth, is_stretched=True)
+    layers = encode_changes(layout, index, slices, bases, depth, is_average=True)
     return b"".join([*_encode(layout, index, slices, bases), *layers])
 
 

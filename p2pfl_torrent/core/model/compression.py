@@ -12,13 +12,15 @@ from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.codec import (
     Field,
+    SliceCodec,
     SliceFormat,
     Wide,
     largest_finite,
     narrow,
     widen,
 )
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH, depth_for
+from p2pfl_torrent.core.model.codecs.layered_codec import LayeredCodec
+from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array
 
 MAX_ZSTD_LEVEL = 19  # higher levels may need 128 MiB of memory to decompress
@@ -93,9 +95,20 @@ class Compression:
         return CODECS[self.codec].is_layered
 
     @property
+    def layers(self) -> LayeredCodec:
+        """The codec, which must have layers."""
+        return cast("LayeredCodec", CODECS[self.codec])
+
+    @property
+    def usual_share(self) -> float:
+        """The share of the bytes for which a model is cut into chunks."""
+        return self.layers.nominal_shares[USUAL_DEPTH] if self.is_layered else 1.0
+
+    @property
     def asked_depth(self) -> int | None:
         """The depth of updates that the settings ask for; None if the links decide."""
-        return depth_for(self.progressive_share) if self.progressive_share else None
+        share = self.progressive_share if self.is_layered else 0.0
+        return self.layers.depth_for(share) if share else None
 
     @property
     def layers_for_leads(self) -> int:
@@ -133,7 +146,8 @@ def slice_format(
     if dtype not in FLOAT_DTYPES or not is_trained:
         return SliceFormat("none", False, dtype, shape, (plain,))
     delta = compression.needs_base
-    fields = CODECS[compression.codec].fields(compression, dtype, shape)
+    codec = CODECS[compression.codec]
+    fields = codec.fields(compression, dtype, shape) if isinstance(codec, SliceCodec) else ()
     if fields is not None and sum(field.nbytes for field in fields) < plain.nbytes:
         return SliceFormat(compression.codec, delta, dtype, shape, fields)
     return SliceFormat("none", delta and not compression.names_base, dtype, shape, (plain,))
@@ -151,7 +165,7 @@ def encode_slice(
     if form.codec == "none" and not form.delta:
         return [values]
     wide = values_to_send(form, values, base, unsent)
-    return CODECS[form.codec].encode(form, wide, base if form.delta else None)
+    return _codec_of(form).encode(form, wide, base if form.delta else None)
 
 
 def values_to_send(
@@ -201,10 +215,14 @@ def decode_slice(form: SliceFormat, arrays: Sequence[Array], base: Array | None 
     if not form.fields:  # its change is in the layers that follow
         return np.asarray(_require_base(base))
     with np.errstate(over="ignore", invalid="ignore"):  # non-finite values are refused later
-        wide = CODECS[form.codec].decode(form, arrays)
+        wide = _codec_of(form).decode(form, arrays)
         if form.delta:
             wide = widen(form.dtype, _require_base(base)) + wide
     return np.asarray(narrow(form.dtype, wide))
+
+
+def _codec_of(form: SliceFormat) -> SliceCodec:
+    return cast("SliceCodec", CODECS[form.codec])  # only these give a slice fields
 
 
 def _require_base(base: Array | None) -> Array:

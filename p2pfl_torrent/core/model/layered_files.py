@@ -1,4 +1,4 @@
-"""The chunk files of the codec ``progressive``.
+"""The chunk files of a codec with layers.
 
 A file has either the exact values, as without compression, or these parts:
 
@@ -19,7 +19,7 @@ import numpy as np
 from p2pfl_torrent.core.errors import CompressionError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, narrow, widen
-from p2pfl_torrent.core.model.layers import Prefix, decode_layers, encode_layers, encode_stretched
+from p2pfl_torrent.core.model.codecs.layered_codec import Prefix
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model.tiles import is_mean_of
 
@@ -55,7 +55,7 @@ def encode_changes(
     bases: Sequence[Array | None],
     depth: int,
     *,
-    is_stretched: bool = False,
+    is_average: bool = False,
 ) -> list[bytes]:
     """Return the layers of a chunk. The first begins with the bits of the changed slices.
 
@@ -74,9 +74,10 @@ def encode_changes(
     if not all(np.isfinite(change).all() for change in changes):
         raise CompressionError(
             "A parameter has changed by more than float32 can hold, which chunk.compression: "
-            "progressive cannot code: lower the learning rate."
+            f"{layout.compression.codec} cannot code: lower the learning rate."
         )
-    first, *others = (encode_stretched if is_stretched else encode_layers)(changes, depth)
+    codec = layout.compression.layers
+    first, *others = (codec.encode_average if is_average else codec.encode)(changes, depth)
     return [np.packbits(np.array(bits, bool)).tobytes() + first, *others]
 
 
@@ -91,7 +92,9 @@ def decode_changes(layout: Layout, index: int, data: memoryview) -> Prefixes:
     bits = np.unpackbits(np.frombuffer(data[:num_bytes].tobytes() + b"\0", np.uint8))
     changed = [position for position, bit in zip(coded, bits, strict=False) if bit]
     sizes = [int(np.prod(coded[position].shape)) for position in changed]
-    return dict(zip(changed, decode_layers(data[num_bytes:], sizes), strict=True))
+    return dict(
+        zip(changed, layout.compression.layers.decode(data[num_bytes:], sizes), strict=True)
+    )
 
 
 def add_change(form: SliceFormat, values: Array, change: Wide) -> Array:

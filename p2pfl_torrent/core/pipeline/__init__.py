@@ -12,6 +12,7 @@
     jobs, masked_jobs  combine and encode the average, for the chunks that this peer leads
     carry_over         carries changes that missed the average into the next round
     unsent             stores the changes that a codec has left out
+    reports            the report of a round
     plan               what the swarm's settings mean for these stages
     context            what the stages need from a real or simulated peer
 

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunk_values import ChunkReader, RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.check_sums import RandomSums
 from p2pfl_torrent.core.rounds import exchange_events as ev

@@ -1,4 +1,7 @@
-"""What a user's call of ``exchange`` does: publish an update, average the round, and report it."""
+"""What a user's call of ``exchange`` does. ``publish`` and ``close`` show the whole round.
+
+They are two methods because, with overlap, the user trains between them.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +13,18 @@ from functools import partial
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import ModelCheck
+from p2pfl_torrent.core.lifecycle.runtime import TakenState
 from p2pfl_torrent.core.model.chunking import write_tensors
 from p2pfl_torrent.core.model.tensors import Array, Arrays
-from p2pfl_torrent.core.pipeline.carry_over import carry_over, counted_chunks
+from p2pfl_torrent.core.pipeline.carry_over import carry_over
 from p2pfl_torrent.core.pipeline.context import Context
-from p2pfl_torrent.core.pipeline.owner_reports import is_exact, owner_reports
+from p2pfl_torrent.core.pipeline.reports import RoundReporter
 from p2pfl_torrent.core.pipeline.round_merger import MergedRound, RoundMerger
 from p2pfl_torrent.core.pipeline.update_publisher import UpdatePublisher
-from p2pfl_torrent.core.round_report import SOLO, TAKEN, RoundReport, report_without_merging
+from p2pfl_torrent.core.round_report import SOLO, RoundReport, report_without_merging
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import Derivation
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import ImportanceSwitched, WarningIssued
 
 RecordRound = Callable[[RoundReport, ev.CloseRound | None, MergedRound | None], Awaitable[None]]
@@ -44,23 +48,6 @@ class ExchangeResult:
     aggregate: dict[str, Array] | None = None
 
 
-@dataclass(slots=True)
-class _PendingExchange:
-    """The exchange of one round since its update was published; it outlives a cancelled call.
-
-    Attributes:
-        began: the time when the user called ``exchange``.
-        duplicate, uploaded: the machine's byte counters at that time; the report has the increase.
-        method: the importance method that ranked the chunks; empty for an update from before a
-            restart.
-    """
-
-    began: float
-    duplicate: int
-    uploaded: int
-    method: str = ""
-
-
 class RoundExchange:
     """Takes the user's trained weights through the stages of a round.
 
@@ -81,7 +68,7 @@ class RoundExchange:
         self._model_check = ModelCheck(life)
         self._is_called = False
         self._lacked_averages = False  # in the round before
-        self._pending: _PendingExchange | None = None
+        self._reporter: RoundReporter | None = None  # set while an exchange is under way
 
     @property
     def round(self) -> int:
@@ -148,6 +135,53 @@ class RoundExchange:
             solo = await self.publish(arrays, num_samples, metrics, began)
             return await self.close(metrics) if solo is None else solo
 
+    async def publish(
+        self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float], began: float
+    ) -> ExchangeResult | None:
+        """The first half of a round: check, protect, encode, sign and announce the update.
+
+        Args: as ``exchange``. Where an exchange is under way, this changes nothing.
+
+        Returns:
+            The result, where it is known at once since there are too few members; None otherwise.
+        """
+        life, ranker = self.life, self.context.ranker
+        if self._reporter is None:
+            await life.prepare_exchange(has_data=num_samples != 0)
+            await self._check(arrays, num_samples)
+            if life.can_exchange:
+                reporter, manifest = RoundReporter(self.context, life, began), None
+                if life.needs_update and num_samples:
+                    reporter.importance_method = "" if self._plan.hides_updates else ranker.method
+                    manifest = await self.make_update(arrays, num_samples)
+                life.publish(manifest)
+                if not reporter.importance_method:
+                    ranker.skip(self.round)
+                self._reporter = reporter
+        if (why := ranker.observe(self.round, metrics.get("loss"))) is not None:
+            self.context.emit(ImportanceSwitched(self.round + 1, ranker.method, why))
+        return await self._train_alone(arrays, metrics, began) if self._reporter is None else None
+
+    async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
+        """The second half: wait for the averages, step, begin the next round, and carry over.
+
+        It may be cancelled and called again.
+        """
+        life, reporter, start = self.life, self._reporter, self._storage.checkpoint(self.round - 1)
+        assert reporter is not None
+        outcome = await life.wait_for_close()
+        if isinstance(outcome, TakenState):
+            close, report = None, reporter.report_taken(outcome, metrics)
+        else:
+            merged = await self.merger.merge(outcome, self.base_hash, await self._model_check.run())
+            close, report = outcome, reporter.report_merged(outcome, merged, metrics)
+            await self._record_round(report, outcome, merged)
+            self._warn_of_lost_base(outcome, merged)
+            life.finish(Derivation(merged.sources_hash, merged.start_hash, merged.model_hash))
+        result = await self._carry_over(start, close, report)
+        self._reporter = None
+        return result
+
     async def drain(self) -> None:
         """Wait for exchanges in the background, of which there are none without overlap."""
 
@@ -165,94 +199,17 @@ class RoundExchange:
         finally:
             self._is_called = False
 
-    async def publish(
-        self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float], began: float
-    ) -> ExchangeResult | None:
-        """The first half of an exchange: sign the update, store it, and share it.
+    # --- the steps ---------------------------------------------------------------------------
 
-        Args: as ``exchange``. Where an exchange is under way, this changes nothing.
-
-        Returns:
-            The result, where it is known at once since there are too few members; None otherwise.
-        """
-        if self._pending is None:
-            await self.life.prepare_exchange(has_data=num_samples != 0)
-            self._pending = await self._publish_update(arrays, num_samples, began)
-        ranker = self.context.ranker
-        if (why := ranker.observe(self.round, metrics.get("loss"))) is not None:
-            self.context.emit(ImportanceSwitched(self.round + 1, ranker.method, why))
-        return await self._train_alone(arrays, metrics, began) if self._pending is None else None
-
-    async def _publish_update(
-        self, arrays: Arrays, num_samples: int, began: float
-    ) -> _PendingExchange | None:
-        """Begin the exchange; None where there are too few members for one."""
+    async def _check(self, arrays: Arrays, num_samples: int) -> None:
         if self._plan.reads_start:  # the file has lain on the disk during the training
             await self._storage.check_checkpoint(self.round - 1, self.base_hash)
         await self.publisher.check(self.round, arrays, num_samples)
-        machine, ranker = self._machine, self.context.ranker
-        pending = _PendingExchange(
-            began, machine.downloader.bytes_duplicate, machine.uploader.bytes_uploaded
-        )
-
-        async def make_update() -> Manifest | None:
-            pending.method = "" if self._plan.hides_updates else ranker.method
-            return await self.make_update(arrays, num_samples)
-
-        if not await self.life.publish(make_update if num_samples else None):
-            return None
-        if not pending.method:
-            ranker.skip(self.round)
-        return pending
 
     async def make_update(self, arrays: Arrays, num_samples: int) -> Manifest | None:
         """Protect, encode, sign and store this round's update; None if it cannot be masked."""
         offer = partial(self._machine.route.choose_offer, self.now())
         return await self.publisher.publish(self.round, self.base_hash, arrays, num_samples, offer)
-
-    async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
-        """The second half: wait until the round is over, merge it, and begin the next.
-
-        It may be cancelled and called again.
-        """
-        pending = self._pending
-        assert pending is not None
-        result = await self._close_exchange(pending, metrics)
-        self._pending = None
-        return result
-
-    async def _close_exchange(
-        self, pending: _PendingExchange, metrics: Mapping[str, float]
-    ) -> ExchangeResult:
-        closed: list[tuple[ev.CloseRound, RoundReport]] = []
-
-        async def merge(close: ev.CloseRound) -> Derivation:
-            common = await self._model_check.run()
-            merged = await self.merger.merge(close, self.base_hash, common)
-            report = self._report(close, merged, pending, metrics)
-            await self._record_round(report, close, merged)
-            self._warn_of_lost_base(close, merged)
-            closed.append((close, report))
-            return Derivation(merged.sources_hash, merged.start_hash, merged.model_hash)
-
-        round, start = self.round, self._storage.checkpoint(self.round - 1)
-        taken = await self.life.close(merge)
-        if taken is None:
-            return await self._carry_over(start, *closed[-1])
-        report = report_without_merging(
-            round=round,
-            next_round=taken.round,
-            closed_by=TAKEN,
-            members=self.members,
-            seconds=self.now() - pending.began,
-            exchange_seconds=self.life.closed_at - pending.began,
-            aggregate_seconds=self.now() - self.life.closed_at,
-            model_hash=taken.base_hash.hex(),
-            late=True,
-            attested=taken.attested,
-            metrics=metrics,
-        )
-        return await self._carry_over(start, None, report)
 
     async def _carry_over(
         self, start: Arrays, close: ev.CloseRound | None, report: RoundReport
@@ -271,46 +228,6 @@ class RoundExchange:
             carried, report, self.own_controls(), aggregate if has_average else None
         )
 
-    def _report(
-        self,
-        close: ev.CloseRound,
-        merged: MergedRound,
-        pending: _PendingExchange,
-        metrics: Mapping[str, float],
-    ) -> RoundReport:
-        machine, refused = self._machine, {chunk.owner for chunk in merged.result.refused}
-        owners = owner_reports(close, self._plan.layout, refused, merged.baseless)
-        received = machine.downloader.bytes_received
-        return RoundReport(
-            round=close.round,
-            next_round=close.round + 1,
-            closed_by=close.closed_by,
-            members=close.members,
-            owners=owners,
-            completeness=close.completeness,
-            bytes_payload=sum(received.get(update, 0) for update in self._fetched_for(close)),
-            bytes_duplicate=machine.downloader.bytes_duplicate - pending.duplicate,
-            bytes_uploaded=machine.uploader.bytes_uploaded - pending.uploaded,
-            seconds=self.now() - pending.began,
-            exchange_seconds=self.life.closed_at - pending.began,
-            aggregate_seconds=self.now() - self.life.closed_at,
-            model_hash=merged.model_hash.hex(),
-            agreement=self._agreement(),
-            extended=close.extended,
-            below_min_completion=close.below_min_completion,
-            viable=close.viable,
-            doubtful=merged.result.below_guarantee,
-            importance_method=pending.method,
-            untouched=merged.result.unmerged_chunks,
-            metrics=dict(metrics),
-            expected=close.absentees.expected,
-            never_joined=close.absentees.never_joined,
-            unconfirmed=close.unconfirmed,
-            group=machine.route.group_number,
-            late=self._has_missed_averages(close),
-            is_exact=is_exact(close, self._plan.layout, machine.registry),
-        )
-
     def _warn_of_lost_base(self, close: ev.CloseRound, merged: MergedRound) -> None:
         """Warn if leads have added this peer's layers to other weights than it trained from.
 
@@ -327,22 +244,6 @@ class RoundExchange:
                     "its weights had before. A longer bittorrent.timeout avoids that."
                 )
                 self.context.emit(WarningIssued("another base", message))
-
-    def _fetched_for(self, close: ev.CloseRound) -> list[UpdateId]:
-        """The updates, and manifests of averages, whose chunks were fetched for a round."""
-        if close.averages is None:
-            return [contribution.manifest.update for contribution in close.contributions]
-        manifests = (known.manifest for known in self._machine.registry)
-        return [manifest.update for manifest in manifests if manifest.round == close.round]
-
-    def _has_missed_averages(self, close: ev.CloseRound) -> bool:
-        """Whether this peer has an update of the round, and the averages were made without it."""
-        own = self._machine.registry.find(self.context.local, close.round)
-        if own is None:
-            return False
-        if close.averages:
-            return not (counted_chunks(self.context, close) or close.undecided)
-        return own.arrived_late and own.merged_in is None
 
     async def _train_alone(
         self, arrays: Arrays, metrics: Mapping[str, float], began: float
@@ -375,17 +276,3 @@ class RoundExchange:
 
     def _exchanged(self, state: Arrays) -> dict[str, Array]:
         return {tensor.name: state[tensor.name] for tensor in self._plan.layout.spec.tensors}
-
-    def _agreement(self) -> float | None:
-        """Share of the others' updates of this round that were trained from our start weights.
-
-        None where there are none, or where every peer has a model of its own.
-        """
-        if not self._plan.has_common_model:
-            return None
-        bases = [
-            known.manifest.header.base_hash
-            for known in self._machine.registry
-            if known.manifest.round == self.round and known.manifest.owner != self.context.local
-        ]
-        return bases.count(self.base_hash) / len(bases) if bases else None

@@ -13,8 +13,9 @@ from blake3 import blake3
 from p2pfl_torrent.core.lifecycle.model_check import CommonStart
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.context import Context, File, hold_chunks
 from p2pfl_torrent.core.pipeline.jobs import (
     average_chunks,
@@ -23,13 +24,13 @@ from p2pfl_torrent.core.pipeline.jobs import (
     sum_chunks,
 )
 from p2pfl_torrent.core.pipeline.masked_jobs import average_masked_chunks
-from p2pfl_torrent.core.pipeline.owner_reports import refused_updates
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import plan_merge
 from p2pfl_torrent.core.rounds.round_closing import common_start
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Sums
+from p2pfl_torrent.core.user_events import UpdateRefused
 
 _T = TypeVar("_T")
 
@@ -176,7 +177,7 @@ class RoundMerger:
         return [known.manifest for known in found if known is not None]
 
     def _report_refused(self, refused: Iterable[RefusedChunk], round: int) -> None:
-        for refusal in refused_updates(refused, round):
+        for refusal in _refused_updates(refused, round):
             self._context.emit(refusal)
 
     # --- jobs of the mode reduce -------------------------------------------------------------
@@ -248,3 +249,14 @@ class RoundMerger:
         """Call a function that reads these files once; in a thread if they are large."""
         is_small = sum(map(len, files)) <= SMALL_BYTES
         return function() if is_small else await self._storage.compute(function)
+
+
+def _refused_updates(refused: Iterable[RefusedChunk], round: int) -> list[UpdateRefused]:
+    """Return one event for each owner of refused chunks."""
+    by_owner: dict[PeerId, list[RefusedChunk]] = {}
+    for chunk in refused:
+        by_owner.setdefault(chunk.owner, []).append(chunk)
+    return [
+        UpdateRefused(owner, round, len(chunks), min(chunks, key=lambda c: c.chunk).reason)
+        for owner, chunks in sorted(by_owner.items())
+    ]

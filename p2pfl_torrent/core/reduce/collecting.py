@@ -15,8 +15,7 @@ import math
 from collections.abc import Collection, Iterable
 
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, MIN_AVERAGE_DEPTH
-from p2pfl_torrent.core.model.layers import SHARES
+from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH
 from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.rounds.depths import FAR_SLOWER, spare_seconds, usual_seconds
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -176,10 +175,11 @@ class LayerCollector:
         depth = max(MIN_AVERAGE_DEPTH, self._layout.num_layers)
         if self._asked_depth is not None:
             return depth
+        shares = self._layout.compression.layers.shares
         collecting = max(self._spare, self._usual_seconds(updates))
         seconds = min(SLOW_DOWNLOAD * collecting, self._state.spread_seconds / 2)
         while (
-            depth > MIN_AVERAGE_DEPTH and self._download_seconds(updates, SHARES[depth]) > seconds
+            depth > MIN_AVERAGE_DEPTH and self._download_seconds(updates, shares[depth]) > seconds
         ):
             depth -= 1
         return depth

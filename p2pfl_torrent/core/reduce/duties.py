@@ -22,7 +22,7 @@ from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, shallowest_depth
+from p2pfl_torrent.core.model.depths import EXACT, shallowest_depth
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.collecting import LayerCollector
 from p2pfl_torrent.core.reduce.round_state import RoundState

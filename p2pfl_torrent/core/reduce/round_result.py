@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.round_state import RoundState
 from p2pfl_torrent.core.reduce.tally import Average
@@ -71,12 +71,13 @@ class RoundResult:
 
     def measure_downlink(self) -> int:
         """Return ``OwnerNeeds.downlink``, from the time in which this peer waited for averages."""
-        if self._fetch_seconds <= MIN_SPARE_SECONDS:
+        seconds = self._fetch_seconds - MIN_SPARE_SECONDS  # delays do not grow with the depth
+        if seconds <= 0:
             return 0
         registry = self._state.registry
         copies = ((registry[copy].manifest, chunk) for chunk, (_, copy) in self._here.items())
         received = sum(copy.entries[chunk].size for copy, chunk in copies)
-        return max(1, round(received / self._fetch_seconds))
+        return max(1, round(received / max(seconds, 1e-3)))
 
     def progress(self) -> RoundProgress:
         """Measure the round by its averages. It waits for members that some of them lack."""

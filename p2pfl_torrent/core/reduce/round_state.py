@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.committees import Signers
 from p2pfl_torrent.core.reduce.tally import Average, Tally

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH
+from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.depths import Delivery, depth_for_links, spare_seconds
 from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
@@ -96,6 +96,7 @@ class DeliveryTimes:
             return USUAL_DEPTH
         measured = (exchange.live.keys() & self._seconds.keys()) - {exchange.local}
         depth = depth_for_links(
+            exchange.layout.compression.layers,
             own=Delivery(min(self._to_half, own), own),
             others=[self._seconds[peer] for peer in measured],
             spare=spare_seconds(now - exchange.opened_at),

@@ -11,8 +11,8 @@ from collections.abc import Collection
 from statistics import median_low
 from typing import NamedTuple
 
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, USUAL_DEPTH, depth_for
-from p2pfl_torrent.core.model.layers import SHARES
+from p2pfl_torrent.core.model.codecs.layered_codec import LayeredCodec
+from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
 
 MIN_SPARE_SECONDS = 1.0
@@ -64,7 +64,9 @@ class Delivery(NamedTuple):
     all: float
 
 
-def depth_for_links(own: Delivery, others: Collection[float], spare: float, limit: float) -> int:
+def depth_for_links(
+    codec: LayeredCodec, own: Delivery, others: Collection[float], spare: float, limit: float
+) -> int:
     """Return the depth of an update that all members fetch completely.
 
     Only a slow uplink makes it shallower than usual, unless a neighbour would miss the deadline.
@@ -77,5 +79,5 @@ def depth_for_links(own: Delivery, others: Collection[float], spare: float, limi
     if own.all <= min(spare, limit):
         return EXACT
     allowed = FAR_SLOWER * usual_seconds(others)
-    least = SHARES[USUAL_DEPTH] * (allowed / own.half if own.half > allowed else 1.0)
-    return depth_for(min(max(least, spare / own.all), limit / own.all))
+    least = codec.shares[USUAL_DEPTH] * (allowed / own.half if own.half > allowed else 1.0)
+    return codec.depth_for(min(max(least, spare / own.all), limit / own.all))

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.rounds.attendance import Absentees
 from p2pfl_torrent.core.transfer.bitfield import Bitfield

@@ -11,7 +11,7 @@ from typing import ClassVar
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.reduce.committees import (
     SLOW,

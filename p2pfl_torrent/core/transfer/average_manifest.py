@@ -15,7 +15,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, MIN_AVERAGE_DEPTH, shallowest_depth
+from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, shallowest_depth
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import (

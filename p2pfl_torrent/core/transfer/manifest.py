@@ -23,7 +23,7 @@ from blake3 import blake3
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
 
 VERSION = 2

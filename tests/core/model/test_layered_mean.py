@@ -8,8 +8,8 @@ import pytest
 from p2pfl_torrent.core.model.aggregation import AggregationPlan, Combiner
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_layer_files
 from p2pfl_torrent.core.model.chunking import cut_model, encode_plain_chunk
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
 from p2pfl_torrent.core.model.compression import Compression
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
 SPEC = ModelSpec(

@@ -8,14 +8,9 @@ import numpy as np
 import pytest
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.model.layers import (
-    SHARES,
-    decode_layers,
-    encode_layers,
-    encode_stretched,
-    layer_sizes,
-)
+from p2pfl_torrent.core.model.codecs.progressive import Progressive
 
+CODEC = Progressive()
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors/progressive.json").read_text("utf-8"))
 DENSE = np.random.default_rng(0).laplace(size=100_000).astype(np.float32)
 SEEDS = range(40)
@@ -45,7 +40,7 @@ def draw_changes(seed):
 
 
 def prefixes(layers, changes):
-    return decode_layers(memoryview(b"".join(layers)), [change.size for change in changes])
+    return CODEC.decode(memoryview(b"".join(layers)), [change.size for change in changes])
 
 
 def decoded(layers, changes):
@@ -58,7 +53,7 @@ def left(change, values):
     return np.square(wide - values).sum() / np.square(wide).sum()
 
 
-@pytest.mark.parametrize("encode", [encode_layers, encode_stretched])
+@pytest.mark.parametrize("encode", [CODEC.encode, CODEC.encode_average])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_value_that_has_not_changed_stays(seed, encode):
     changes = draw_changes(seed)
@@ -71,7 +66,7 @@ def test_a_value_that_has_not_changed_stays(seed, encode):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_error_of_a_value_grows_with_a_further_layer(seed):
     changes = draw_changes(seed)
-    layers, whole = encode_layers(changes, 12), np.concatenate(changes).astype(np.float64)
+    layers, whole = CODEC.encode(changes, 12), np.concatenate(changes).astype(np.float64)
 
     found = [np.concatenate(decoded(layers[:depth], changes)) for depth in range(1, 13)]
 
@@ -87,7 +82,7 @@ def test_a_few_large_values_arrive_first(seed):
     places = rng.choice(change.size, rng.integers(1, 5), replace=False)
     change[places] = rng.choice([-1, 1], places.size) * rng.uniform(1000, 2000, places.size)
 
-    (values,) = decoded(encode_layers([change], 3), [change])
+    (values,) = decoded(CODEC.encode([change], 3), [change])
 
     assert left(change[places], values[places]) < 0.02
 
@@ -96,7 +91,7 @@ def test_a_few_large_values_arrive_first(seed):
 def test_most_of_each_slice_arrives_whatever_the_scales_of_the_others(seed):
     changes = draw_changes(seed)
 
-    found = decoded(encode_layers(changes, 7), changes)
+    found = decoded(CODEC.encode(changes, 7), changes)
 
     assert max(map(left, changes, found)) < 0.3
 
@@ -105,7 +100,7 @@ def test_most_of_each_slice_arrives_whatever_the_scales_of_the_others(seed):
 def test_a_single_value_arrives_beside_a_million_others(size):
     changes = [np.tile(DENSE, 10) / 1000, np.eye(1, size, dtype=np.float32)[0] * 200]
 
-    _, small = decoded(encode_layers(changes, 7), changes)
+    _, small = decoded(CODEC.encode(changes, 7), changes)
 
     assert small[0] == pytest.approx(200, rel=0.1)
 
@@ -114,7 +109,7 @@ def test_a_single_value_arrives_beside_a_million_others(size):
 def test_each_slice_has_the_factor_by_which_its_layers_fall_short(seed):
     changes = draw_changes(seed)
 
-    found = prefixes(encode_layers(changes, 1 + seed % 7), changes)
+    found = prefixes(CODEC.encode(changes, 1 + seed % 7), changes)
 
     for change, (values, factor) in zip(changes, found, strict=True):
         wide = change.astype(np.float64)
@@ -126,7 +121,7 @@ def test_each_slice_has_the_factor_by_which_its_layers_fall_short(seed):
 def test_a_stretched_slice_is_no_further_from_its_change_than_zero(seed):
     changes = draw_changes(seed)
 
-    found = decoded(encode_stretched(changes, 1 + seed % 7), changes)
+    found = decoded(CODEC.encode_average(changes, 1 + seed % 7), changes)
 
     assert max(map(left, changes, found)) <= 1
 
@@ -134,7 +129,7 @@ def test_a_stretched_slice_is_no_further_from_its_change_than_zero(seed):
 def test_stretched_layers_go_as_far_as_the_change():
     changes = [DENSE, 1000 * DENSE[:500]]
 
-    found = decoded(encode_stretched(changes, 7), changes)
+    found = decoded(CODEC.encode_average(changes, 7), changes)
 
     for change, values in zip(changes, found, strict=True):
         wide = change.astype(np.float64)
@@ -145,18 +140,18 @@ def test_stretched_layers_go_as_far_as_the_change():
 def test_the_smallest_and_largest_changes_are_coded(size):
     changes = [np.array([size, 0, -size / 2], np.float32), DENSE[:100]]
 
-    found = decoded(encode_layers(changes, 7), changes)
+    found = decoded(CODEC.encode(changes, 7), changes)
 
     assert max(map(left, changes, found)) <= 1
 
 
 def test_a_tenth_of_the_bytes_has_most_of_a_dense_change():
-    layers = encode_layers([DENSE], 12)
+    layers = CODEC.encode([DENSE], 12)
 
     sizes = [len(layer) for layer in layers]
 
-    assert sizes == layer_sizes(DENSE.size, 1)
-    assert np.cumsum(sizes) / DENSE.nbytes == pytest.approx(SHARES[1:], rel=0.03)
+    assert sizes == CODEC.layer_sizes(DENSE.size, 1)
+    assert np.cumsum(sizes) / DENSE.nbytes == pytest.approx(CODEC.shares[1:], rel=0.03)
     assert left(DENSE, *decoded(layers[:7], [DENSE])) < 0.06
 
 
@@ -167,7 +162,7 @@ def vector_slices():
 def test_layers_have_the_bytes_and_values_of_the_specification():
     changes = vector_slices()
 
-    layers = encode_layers(changes, 12)
+    layers = CODEC.encode(changes, 12)
 
     assert [layer.hex() for layer in layers] == VECTORS["layers"]
     total = np.concatenate(decoded(layers[:7], changes))
@@ -213,7 +208,7 @@ def test_layers_of_version_1_are_read():
     ],
 )
 def test_an_invalid_number_is_refused(offset, dtype, value, reason):
-    layer, number = bytearray(*encode_layers([DENSE], 1)), np.array(value, dtype).tobytes()
+    layer, number = bytearray(*CODEC.encode([DENSE], 1)), np.array(value, dtype).tobytes()
     layer[offset : offset + len(number)] = number
 
     with pytest.raises(RemoteProtocolError, match=reason):

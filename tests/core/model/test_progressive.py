@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.errors import CompressionError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunking import cut_model
-from p2pfl_torrent.core.model.codecs.progressive import EXACT, depth_for
 from p2pfl_torrent.core.model.compression import Compression
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from tests.core.small_models import finite_arrays, same_bits, specs
 
@@ -45,7 +45,7 @@ def there_and_back(spec, arrays, start, depth=7):
     ("share", "depth"), [(1e-6, 1), (0.01, 3), (0.1, 7), (0.9, 12), (1.0, EXACT)]
 )
 def test_a_share_gets_the_closest_depth(share, depth):
-    assert depth_for(share) == depth
+    assert Compression("progressive").layers.depth_for(share) == depth
 
 
 def test_an_average_has_the_file_of_the_specification():

@@ -4,7 +4,7 @@ import pytest
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.model.codecs.progressive import EXACT
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.transfer.average_manifest import (
     AveragedChunk,

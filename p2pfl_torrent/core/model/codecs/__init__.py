@@ -1,7 +1,8 @@
 """The codecs of ``chunk.compression``, a class each. docs/specs/compression.md has the formats.
 
-A codec sees one slice of floats at a time, and knows nothing of routes, chunks or files. To add
-one, subclass `Codec` in a new module, and list it here and in the type of ``chunk.compression``.
+A codec sees only floats, and knows nothing of routes or manifests. To add one, subclass
+`SliceCodec` or `LayeredCodec` in a new module, and list it here and in the type of
+``chunk.compression``.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ class SliceFormat:
             with ``int8``, and whatever the swarm's codec would not make smaller.
         delta: whether the change since the base is stored, with any codec.
         dtype, shape: of the slice.
-        fields: the tensors that store it.
+        fields: the tensors that store it; none if its change is in the chunk's layers.
     """
 
     codec: str
@@ -73,7 +73,7 @@ class SliceFormat:
 
 
 class Codec(ABC):
-    """Stores the floats of a slice, or their changes, in fewer bytes.
+    """What the stages of a round must know of a codec: a `SliceCodec` or a `LayeredCodec`.
 
     Attributes:
         name: as in ``chunk.compression``.
@@ -84,7 +84,7 @@ class Codec(ABC):
         keeps_unsent: whether an owner adds what was left out to its next update.
         keeps_rounding: whether the state keeps what rounding to half precision takes from the
             common model, see ``rounding_errors``.
-        is_layered: whether a chunk's parameters are coded together, by ``layered_files``.
+        is_layered: whether it is a `LayeredCodec`.
         for_averages: the codec of averages in the mode ``reduce``; None for this one.
         reads: the keys of the configuration that only it reads.
     """
@@ -102,6 +102,10 @@ class Codec(ABC):
     def label(self, settings: CodecSettings) -> str:
         """Return its name in a genesis, with all numbers on which its files depend."""
         return self.name
+
+
+class SliceCodec(Codec):
+    """Stores each slice of floats, or its change, in fewer bytes. A chunk is one file."""
 
     @abstractmethod
     def fields(

@@ -8,9 +8,9 @@ from typing import ClassVar
 import numpy as np
 
 from p2pfl_torrent.core.model.codecs.codec import (
-    Codec,
     CodecSettings,
     Field,
+    SliceCodec,
     SliceFormat,
     Wide,
     avoid_overflow,
@@ -20,7 +20,7 @@ from p2pfl_torrent.core.model.codecs.codec import (
 from p2pfl_torrent.core.model.tensors import Array
 
 
-class Floats(Codec):
+class Floats(SliceCodec):
     """Rounds each value to nearest, ties to even.
 
     Attributes:

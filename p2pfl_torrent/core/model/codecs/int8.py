@@ -11,9 +11,9 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.codecs.codec import (
-    Codec,
     CodecSettings,
     Field,
+    SliceCodec,
     SliceFormat,
     Wide,
     largest_finite,
@@ -31,7 +31,7 @@ magnitude: with a common scale the small ones would become 0. They are less than
 VALUES_PER_SCALE = 256  # how many neighbouring values of a longer vector share a scale
 
 
-class Int8(Codec):
+class Int8(SliceCodec):
     """The error of a value is at most half a scale and one rounding."""
 
     name = "int8"

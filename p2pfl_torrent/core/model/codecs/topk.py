@@ -11,9 +11,9 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.codecs.codec import (
-    Codec,
     CodecSettings,
     Field,
+    SliceCodec,
     SliceFormat,
     Wide,
     avoid_overflow,
@@ -23,7 +23,7 @@ from p2pfl_torrent.core.model.codecs.codec import (
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array
 
 
-class TopK(Codec):
+class TopK(SliceCodec):
     """Stores a share of a slice's changes, ordered by position."""
 
     name = "topk"

@@ -18,7 +18,7 @@ SHARES = (0.0, *accumulate((bits + 1) / (32 << bits) for bits in ROW_BITS))
 MAGNITUDE_BYTES = 4
 
 
-def decode_first_layers(data: memoryview, size: int) -> npt.NDArray[np.float32]:
+def decode(data: memoryview, size: int) -> npt.NDArray[np.float32]:
     """Return the sum of the layers of a vector with ``size`` values.
 
     Raises:

@@ -1,0 +1,78 @@
+"""What a codec must provide whose files can be cut after any layer."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import ClassVar, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl_torrent.core.model.codecs.codec import Codec
+from p2pfl_torrent.core.model.depths import EXACT
+
+Vector = npt.NDArray[np.float32]
+
+
+class Prefix(NamedTuple):
+    """What some first layers have of one slice.
+
+    Attributes:
+        factor: on the owner's weight, at least 1: x . x / x . y for the slice's change x and these
+            values y. The less of the change the layers have, the larger it is.
+    """
+
+    values: Vector
+    factor: float
+
+
+class LayeredCodec(Codec):
+    """Codes the changes of all parameters of a chunk together, as a list of layers.
+
+    Each layer can travel as a file of its own, and any first layers can be decoded. The codec gets
+    only the slices that have changed, flattened, and with finite values.
+
+    Attributes:
+        shares: for each depth from 0, the bytes of that many layers as a share of the values in
+            float32. There must be at least ``USUAL_DEPTH`` layers, and a model should learn well
+            with that many.
+        nominal_shares: the shares by which settings choose a depth, and by which models are cut.
+            They must never change, or stored swarms would get other depths and chunks.
+    """
+
+    needs_base = True
+    keeps_rounding = True
+    is_layered = True
+    largest_error = 1.0
+    shares: ClassVar[Sequence[float]]
+    nominal_shares: ClassVar[Sequence[float]]
+
+    @abstractmethod
+    def encode(self, changes: Sequence[Vector], depth: int) -> list[bytes]:
+        """Return the first layers of an update."""
+
+    def encode_average(self, changes: Sequence[Vector], depth: int) -> list[bytes]:
+        """Return the first layers of an average. They must be the same bytes on every machine."""
+        return self.encode(changes, depth)
+
+    @abstractmethod
+    def decode(self, data: memoryview, sizes: Sequence[int]) -> list[Prefix]:
+        """Return what some first layers, which follow each other in ``data``, have of each slice.
+
+        Raises:
+            RemoteProtocolError: the data, which comes from another peer, is invalid.
+        """
+
+    @abstractmethod
+    def layer_sizes(self, size: int, num_slices: int) -> list[int]:
+        """Return the most bytes that each layer of ``size`` values can have."""
+
+    def depth_for(self, share: float) -> int:
+        """Return the depth whose nominal share is closest to a share, by their ratio."""
+        if share >= 1:
+            return EXACT
+        return 1 + sum(
+            share * share > low * high for low, high in pairwise(self.nominal_shares[1:])
+        )
