@@ -20,6 +20,7 @@ BENCHMARKS = {
     "control": "bytes and CPU time of announcements and membership as the swarm grows",
     "exchange": "one round of a swarm: seconds, CPU time, duplicates, control bytes, memory",
     "freeze": "a peer frozen for a minute: when it is noticed, who waits, how it returns",
+    "frozen_check": "the check that a frozen base has not changed: CPU seconds in each round",
     "join": "a newcomer fetches the model from members with slow uplinks",
     "hidden": "a mesh of peers behind NAT, beside the same peers open: time, share relayed",
     "kills": "random kill -9 and restarts while a swarm learns: what is lost or repeated",

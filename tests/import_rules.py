@@ -86,7 +86,9 @@ RULES = {
     "runlog": may_import("core statistics system", "msgspec"),
     "metrics": may_import("core", "prometheus_client"),
     "peer": may_import(f"{BELOW_PEER} progress system wording", f"{TRIO} multiaddr numpy msgspec"),
-    "integrations": may_import("config core learning peer system", "transformers lightning"),
+    "integrations": may_import(
+        "config core learning peer system", "transformers lightning msgspec"
+    ),
     "fleetlog": may_import("core runlog system wording", "msgspec"),
     "version": may_import(),
     "wording": may_import(),

@@ -202,6 +202,9 @@ def _doctor(commands: Any) -> None:
     command.add_argument("config", nargs="*", default=None, metavar="CONFIG",
         help="also check the addresses, key and directories in these files, and compare their "
         "settings with those of running members")  # fmt: skip
+    command.add_argument("--gpu", nargs="?", const="auto", metavar="DEVICE",
+        help="also train two small peers on the GPU, or on a device such as cuda:1, "
+        "and check them against the CPU")  # fmt: skip
     _add_link_options(command)
     _add_json_option(command, "every finding")
 
@@ -428,6 +431,8 @@ def _export(commands: Any) -> None:
     add("--best", action="store_true", help="the best round by federate.best_metric (the last)")
     add("--prefix", default="", metavar="NAME",
         help="write only this submodule, with the names that it has by itself")  # fmt: skip
+    add("--base", metavar="PATH",
+        help="file or model directory with the tensors that were not exchanged")  # fmt: skip
 
 
 def _whole_number(least: int, most: int = 1 << 31) -> Any:

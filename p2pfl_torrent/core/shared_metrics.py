@@ -6,9 +6,10 @@ that have the same model have the same means, and decide alike (docs/specs/state
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 import msgspec
@@ -17,7 +18,13 @@ import numpy as np
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 
 MAX_METRICS, MAX_METRIC_NAME = 32, 64
-MEANS, BEST_VALUE, BEST_ROUND = ":metrics", ":best_value", ":best_round"
+MEANS, BEST_VALUE, BEST_ROUND, SCORERS = ":metrics", ":best_value", ":best_round", ":scorers"
+METRIC_TENSORS = (MEANS, BEST_VALUE, BEST_ROUND, SCORERS)
+MARKS = 6  # numbers from 0 to 1 that stand for a site
+MARK_SCALE = 16  # lifts them above the steps of a secure sum
+SAME_MARKS = 2e-3  # distance of fingerprints that rounding explains; one site in 100 makes 7e-3
+GRACE = 2  # rounds in a row in which other sites may score before that counts as lasting
+COUNT_UNIT = 8  # divides the count of such rounds, so that it fits a secure sum like the marks
 MIN_SHARE = 1e-3  # of the weight, from which a metric counts as shared; secure sums round
 MIN_GAIN = 1e-6  # relative improvement that counts; the mean of equal values is rounded, too
 
@@ -41,27 +48,56 @@ class Standing:
         means: of the metrics that were shared in the round.
         best_round: the round that ended with the best model so far; None if none was scored.
         should_stop: whether the run ends with this round.
+        best_scorers: the fingerprint of the sites that have scored the best round.
+        changed_for: for how many rounds in a row other sites have scored, up to ``GRACE`` + 1.
+        is_restarted: whether the best round was replaced without a comparison, because no site
+            has its score any more.
     """
 
     means: dict[str, float]
     best_round: int | None = None
     best_value: float = 0.0
     should_stop: bool = False
+    best_scorers: tuple[float, ...] = (0.0,) * MARKS
+    changed_for: int = 0
+    is_restarted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Scorer:
+    """A site that may pass ``best_metric``.
+
+    Attributes:
+        weight: of its update in the average.
+        at_best: its own score of the best round, if it has one.
+    """
+
+    peer: str
+    weight: float
+    at_best: float | None
 
 
 def with_metrics(spec: ModelSpec, terms: MetricTerms) -> ModelSpec:
     """Return a model's spec with the tensors for shared metrics, which are buffers."""
-    added = (
+    added = [
         TensorSpec(MEANS, "F64", (len(terms.shared_metrics), 2)),
         TensorSpec(BEST_VALUE, "F64", (1,)),
         TensorSpec(BEST_ROUND, "I32", (1,)),
-    )
+    ]
+    if terms.best_metric:
+        added.append(TensorSpec(SCORERS, "F64", (5 + 2 * MARKS,)))
     buffers = spec.buffers | {tensor.name for tensor in added}
     return msgspec.structs.replace(spec, tensors=(*spec.tensors, *added), buffers=buffers)
 
 
+def without_scorers(spec: ModelSpec) -> ModelSpec:
+    """Return the spec that a swarm has if an earlier version has started it."""
+    tensors = tuple(tensor for tensor in spec.tensors if tensor.name != SCORERS)
+    return msgspec.structs.replace(spec, tensors=tensors, buffers=spec.buffers - {SCORERS})
+
+
 def encode_metrics(
-    terms: MetricTerms, metrics: Mapping[str, float], before: Standing
+    terms: MetricTerms, metrics: Mapping[str, float], before: Standing, scorer: Scorer
 ) -> dict[str, Array]:
     """Return the tensors of an update. A metric that is missing or not finite has no weight.
 
@@ -70,27 +106,89 @@ def encode_metrics(
     """
     values = (metrics.get(name, math.nan) for name in terms.shared_metrics)
     rows = [(value, 1.0) if math.isfinite(value) else (0.0, 0.0) for value in values]
+    own = _own_entries(metrics.get(terms.best_metric), scorer)
     return {
         MEANS: np.array(rows, np.float64),
         BEST_VALUE: np.array([before.best_value], np.float64),
         BEST_ROUND: np.array([0 if before.best_round is None else before.best_round + 1], np.int32),
+        SCORERS: np.array(
+            [*own, before.changed_for / COUNT_UNIT, *before.best_scorers], np.float64
+        ),
     }
+
+
+def _own_entries(value: float | None, scorer: Scorer) -> list[float]:
+    """Return a site's part of ``SCORERS``, in the order in which ``_Scores`` reads it."""
+    if value is None or not math.isfinite(value):
+        has_failed = value is not None and scorer.at_best is not None
+        return [0.0, 0.0, float(has_failed), *[0.0] * (1 + MARKS)]
+    paired = [0.0, 0.0] if scorer.at_best is None else [value - scorer.at_best, 1.0]
+    marks = (byte / 255 for byte in hashlib.sha256(scorer.peer.encode()).digest()[:MARKS])
+    # Dividing by the weight makes the fingerprint independent of the sites' numbers of samples.
+    return [*paired, 0.0, *(MARK_SCALE * each / scorer.weight for each in (1.0, *marks))]
+
+
+class _Scores:
+    """The averaged tensor ``SCORERS``.
+
+    Attributes:
+        change, paired: the sum of the changes since the best round, and the share of the weight
+            that has scored both rounds.
+        has_failed: whether a site has a score of the best round, and one that is not finite now.
+        scorers: the fingerprint of the sites that have scored: the mean of their marks.
+        changed_for, best_scorers: as in the standing at the start of the round.
+    """
+
+    def __init__(self, state: Arrays) -> None:
+        entries = np.nan_to_num(state[SCORERS]).tolist() if SCORERS in state else []
+        self.change, self.paired, failed, count, *rest = entries or [0.0] * (5 + 2 * MARKS)
+        self.has_failed = failed >= MIN_SHARE
+        self.scorers = tuple(_unit(each / count) if count > 0 else 0.0 for each in rest[:MARKS])
+        self.changed_for = min(GRACE + 1, round(_unit(rest[MARKS]) * COUNT_UNIT))
+        self.best_scorers = tuple(map(_unit, rest[MARKS + 1 :]))
+
+    @property
+    def are_the_same(self) -> bool:
+        """Whether the sites that have scored are those that have scored the best round."""
+        return math.dist(self.scorers, self.best_scorers) <= SAME_MARKS
+
+
+def _unit(value: float) -> float:
+    return min(1.0, max(0.0, value))
 
 
 def read_standing(terms: MetricTerms, round: int, state: Arrays) -> Standing:
     """Return the standing from the tensors that a round ended with.
 
     The round's ``best_metric`` scores the model that it started from, that of the round before.
+    If other sites have scored it than the best round, it is not compared. After ``GRACE`` such
+    rounds, the change of sites counts as lasting, and the sites that have scored both decide.
     """
-    rows = zip(terms.shared_metrics, state[MEANS].tolist(), strict=True)
-    means = {name: total / share for name, (total, share) in rows if share >= MIN_SHARE}
+    rows = dict(zip(terms.shared_metrics, state[MEANS].tolist(), strict=True))
+    means = {name: total / share for name, (total, share) in rows.items() if share >= MIN_SHARE}
     means = {name: mean for name, mean in means.items() if math.isfinite(mean)}
     stored, best = int(state[BEST_ROUND][0]) - 1, float(state[BEST_VALUE][0])
-    best_round = stored if 0 <= stored < round and math.isfinite(best) else None
-    value = means.get(terms.best_metric)
+    value, scores = means.get(terms.best_metric), _Scores(state)
+    if not (0 <= stored < round and math.isfinite(best)):
+        if value is None:
+            return Standing(means)
+        return Standing(means, round - 1, value, best_scorers=scores.scorers)
+    kept = Standing(means, stored, best, False, scores.best_scorers, scores.changed_for)
+    is_over = 0 < terms.patience <= round - 1 - stored
+    if scores.has_failed:
+        return replace(kept, should_stop=is_over)
     if value is None:
-        return Standing(means, best_round, 0.0 if best_round is None else best)
-    gain = value - best if terms.greater_is_better else best - value
-    if best_round is None or gain > MIN_GAIN * abs(best):
-        return Standing(means, round - 1, value)
-    return Standing(means, best_round, best, 0 < terms.patience <= round - 1 - best_round)
+        return kept
+    changed_for = 0 if scores.are_the_same else min(GRACE + 1, scores.changed_for + 1)
+    kept = replace(kept, changed_for=changed_for)
+    if 0 < changed_for <= GRACE:
+        return kept
+    better = replace(kept, best_round=round - 1, best_value=value, best_scorers=scores.scorers)
+    needed = MIN_SHARE if changed_for else max(MIN_SHARE, rows[terms.best_metric][1] - MIN_SHARE)
+    if scores.paired < needed and changed_for:
+        return replace(better, is_restarted=True)
+    # The sites' own changes do not depend on how their weights have changed since the best round.
+    change = scores.change / scores.paired if scores.paired >= needed else value - best
+    if (change if terms.greater_is_better else -change) > MIN_GAIN * abs(best):
+        return better
+    return replace(kept, should_stop=is_over)

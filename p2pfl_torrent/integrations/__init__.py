@@ -1,6 +1,8 @@
 """Callbacks that exchange the model from other libraries' training loops.
 
 exchange_schedule  counts steps into rounds, and keeps the trainer in step with the swarm
+sample_counts      finds out how many samples a data loader trains on
+forked_reports     brings a worker process's reports back to the program
 huggingface        a callback for transformers' Trainer
 lightning          a callback for Lightning's Trainer
 

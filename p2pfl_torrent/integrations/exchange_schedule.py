@@ -5,15 +5,17 @@ from __future__ import annotations
 import atexit
 import math
 import os
-from collections.abc import Callable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.integrations.sample_counts import SampleCount
+from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.rank_group import count_ranks
-from p2pfl_torrent.learning.state import Module, Optimizer
+from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
@@ -25,7 +27,7 @@ class Training:
     """What a trainer is about to do.
 
     Attributes:
-        data: the training set.
+        samples: counts the samples that the site trains on now; None if they have no length.
         epoch: steps per epoch; infinite if the trainer does not know.
         total: steps after which the trainer stops; infinite if it has no limit.
         processes: number of processes that the trainer uses.
@@ -34,13 +36,13 @@ class Training:
     """
 
     model: Module
-    data: object
+    samples: Callable[[], SampleCount | None]
     epoch: float
     total: float
     processes: int = 1
     step: int = 0
     skip: Callable[[int], object] = lambda steps: None
-    optimizer: Optimizer | None = None
+    optimizer: Optimizers | None = None
     uses_deepspeed: bool = False
 
 
@@ -85,7 +87,8 @@ class ExchangeSchedule:
         self._num_samples = num_samples
         self._training: Training  # from `begin` on
         self._rounds: Iterator[int]
-        self._round = self._samples = self._round_begin = self._round_end = 0
+        self._has_doubted = False
+        self._round = self._round_begin = self._round_end = 0
         self._steps = 1
         self._evaluated: dict[str, float] = {}
         self._has_finished_before = False
@@ -162,14 +165,22 @@ class ExchangeSchedule:
                 "A round has no known length: pass steps_per_round=... (1 or more) to the callback."
             )
         self._steps = int(steps)
+        self._count_samples()
+
+    def _count_samples(self) -> int:
         if self._num_samples is not None:
-            self._samples = self._num_samples
-        elif isinstance(training.data, Sized):
-            self._samples = len(training.data)
-        else:
+            return self._num_samples
+        if (found := self._training.samples()) is None:
             raise ConfigError(
                 "The training set has no length: pass num_samples=... to the callback."
             )
+        if found.doubt and not self._has_doubted:
+            self._has_doubted = True
+            warn_user(
+                f"This site counts with {found.count} samples, which may be wrong, because "
+                f"{found.doubt}: pass num_samples=... to the callback."
+            )
+        return found.count
 
     def _check_steps_left(self, round: int, steps: float) -> None:
         rounds = self.config.federate.total_round_num - round + 1
@@ -233,6 +244,16 @@ class ExchangeSchedule:
         """Whether a round has begun, and none of its steps is done."""
         return not self.is_over and self.step_count == self._round_begin
 
+    @property
+    def planned_steps(self) -> int:
+        """The steps of all rounds."""
+        return self.config.federate.total_round_num * self._steps
+
+    @property
+    def is_last_step(self) -> bool:
+        """Whether the next call of ``step`` ends a round."""
+        return not self.is_over and self.step_count + 1 >= self._round_end
+
     def step(self, loss: Callable[[], float | None]) -> bool:
         """Count one step. Returns True if the swarm's last round is over, so training should stop.
 
@@ -248,7 +269,7 @@ class ExchangeSchedule:
         if self.step_count >= self._round_end:
             value = loss()
             metrics = self._evaluated | ({} if value is None else {"loss": value})
-            self.reports.append(self.peer.exchange(self._samples, metrics))
+            self.reports.append(self.peer.exchange(self._count_samples(), metrics))
             self._begin_round()
         return self.is_over
 

@@ -11,6 +11,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from p2pfl_torrent.config import ConfigSource
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.sample_counts import count_samples
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.peer import DistributedPeer, Peer
 
@@ -50,7 +51,8 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples, options)
         self.reports = self._schedule.reports
-        self._loss: float | None = None
+        self._losses = _LoggedLosses(0)
+        self._awaits_loss = False  # whether a round's last step is done, and not counted yet
 
     def close(self) -> None:
         """Leave the swarm after ``train`` has raised an error. The program's end does so, too."""
@@ -76,7 +78,7 @@ class HuggingFaceCallback(TrainerCallback):
             epoch = math.inf
         training = Training(
             kwargs["model"],
-            loader.dataset,
+            partial(count_samples, loader),
             epoch=epoch,
             total=state.max_steps,
             processes=args.world_size,
@@ -85,6 +87,7 @@ class HuggingFaceCallback(TrainerCallback):
             optimizer=kwargs["optimizer"],
             uses_deepspeed=bool(args.deepspeed or getattr(args, "deepspeed_plugin", None)),
         )
+        self._losses, self._awaits_loss = _LoggedLosses(state.global_step), False
         self._schedule.begin(training)
         control.should_training_stop |= self._schedule.is_over
 
@@ -95,9 +98,22 @@ class HuggingFaceCallback(TrainerCallback):
         control: TrainerControl,
         **kwargs: Any,
     ) -> None:
+        """Count a step. A round's last one counts when the trainer has logged its loss."""
+        self._losses.count_step()
+        if self._schedule.is_last_step:
+            self._awaits_loss = control.should_log = True
+        else:
+            self._step(args, control)
+
+    def _end_round(self, args: TrainingArguments, control: TrainerControl) -> None:
+        if self._awaits_loss:
+            self._awaits_loss = False
+            self._step(args, control)
+
+    def _step(self, args: TrainingArguments, control: TrainerControl) -> None:
         """Exchange the model at the end of a round, and validate the result if that is shared."""
         schedule = self._schedule
-        if schedule.step(lambda: self._loss):
+        if schedule.step(self._losses.take_mean):
             control.should_training_stop = True
         elif schedule.is_between_rounds and args.eval_strategy != "no":
             shared = schedule.config.federate.shared_metrics
@@ -122,8 +138,20 @@ class HuggingFaceCallback(TrainerCallback):
         logs: dict[str, float] | None = None,
         **kwargs: Any,
     ) -> None:
-        """Remember the latest loss for the next report."""
-        self._loss = (logs or {}).get("loss", self._loss)
+        """Add the loss to that of the round, and end the round after its last step."""
+        if logs and "loss" in logs:
+            self._losses.add(float(logs["loss"]), state.global_step)
+        self._end_round(args, control)
+
+    def on_step_begin(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **kwargs: Any,
+    ) -> None:
+        """End the round if the trainer has not logged after its last step."""
+        self._end_round(args, control)
 
     def on_train_end(
         self,
@@ -133,7 +161,30 @@ class HuggingFaceCallback(TrainerCallback):
         **kwargs: Any,
     ) -> None:
         """Make sure that the model is the swarm's, and leave if this callback has joined."""
+        self._end_round(args, control)
         self._schedule.end()
+
+
+class _LoggedLosses:
+    """The mean loss of a round's steps, from the means that the trainer logs."""
+
+    def __init__(self, step: int) -> None:
+        self._logged_at = step
+        self._unlogged = self._steps = 0
+        self._sum = 0.0
+
+    def count_step(self) -> None:
+        self._unlogged += 1
+
+    def add(self, mean: float, step: int) -> None:
+        self._sum += mean * (step - self._logged_at)  # the trainer also divides by skipped steps
+        self._steps += self._unlogged
+        self._logged_at, self._unlogged = step, 0
+
+    def take_mean(self) -> float | None:
+        mean = self._sum / self._steps if self._steps else None
+        self._sum, self._steps = 0.0, 0
+        return mean
 
 
 def _skip(state: TrainerState, scheduler: Any, steps: int) -> None:

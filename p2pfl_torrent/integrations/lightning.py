@@ -10,8 +10,12 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DeepSpeedStrategy
 
 from p2pfl_torrent.config import ConfigSource
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.forked_reports import ForkedReports
+from p2pfl_torrent.integrations.sample_counts import SampleCount, count_samples
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
+from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
@@ -40,9 +44,16 @@ class LightningCallback(Callback):
         **options: Any,
     ) -> None:
         self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples, options)
-        self.reports = self._schedule.reports
+        self._forked = ForkedReports()
+        self._loss = RunningLoss()
         self._loaded_batches: int | None = None
         self._is_training = False
+
+    @property
+    def reports(self) -> list[RoundReport]:
+        """The reports of all rounds so far, also if the strategy has trained in other processes."""
+        self._forked.take(self._schedule.reports)
+        return self._schedule.reports
 
     def state_dict(self) -> dict[str, Any]:
         """Return the number of batches so far, for the trainer's checkpoints."""
@@ -54,22 +65,30 @@ class LightningCallback(Callback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Check the trainer's settings, and bring it to the swarm's current round."""
-        epoch, parts = trainer.num_training_batches, trainer.accumulate_grad_batches
+        epoch = trainer.num_training_batches
         epochs = math.inf if trainer.max_epochs in (None, -1) else trainer.max_epochs
         steps = math.inf if trainer.max_steps == -1 else trainer.max_steps
         batches, self._loaded_batches = self._loaded_batches, None
+        done = trainer.fit_loop.epoch_loop.batch_progress.total.ready
         training = Training(
             pl_module,
-            getattr(trainer.train_dataloader, "dataset", None),
+            partial(_count_samples, trainer),
             epoch=epoch,
-            total=min(epochs * epoch, steps * parts),
+            total=min(epochs * epoch, _batches_in(trainer, steps)),
             processes=trainer.world_size,
-            step=batches if trainer.ckpt_path and batches else trainer.global_step * parts,
+            step=batches if trainer.ckpt_path and batches else done,
             skip=partial(_skip, trainer),
-            optimizer=trainer.optimizers[0] if len(trainer.optimizers) == 1 else None,
+            optimizer=list(trainer.optimizers) or None,
             uses_deepspeed=isinstance(trainer.strategy, DeepSpeedStrategy),
         )
+        self._loss = RunningLoss()
         self._schedule.begin(training)
+        needed = self._schedule.planned_steps
+        if (count := len(trainer.optimizers)) > 1 and needed <= steps < count * needed:
+            warn_user(
+                f"max_steps counts the steps of all {count} optimizers, so the trainer may stop "
+                f"before the {needed} batches of the swarm's rounds: set max_steps=-1."
+            )
         self._is_training = True
         if self._schedule.is_over:
             _stop(trainer)
@@ -84,8 +103,12 @@ class LightningCallback(Callback):
     ) -> None:
         """Exchange the model at the end of a round."""
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
-        parts = trainer.accumulate_grad_batches  # Lightning divides the loss by this
-        if self._schedule.step(lambda: None if loss is None else parts * float(loss)):
+        if loss is not None:
+            self._loss.add(trainer.accumulate_grad_batches * loss)  # Lightning has divided it
+        sum_ranks = partial(trainer.strategy.reduce, reduce_op="sum")
+        if self._schedule.step(
+            partial(self._loss.take_mean, trainer.strategy.root_device, sum_ranks)
+        ):
             _stop(trainer)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -102,6 +125,11 @@ class LightningCallback(Callback):
             self.on_train_start(trainer, pl_module)
         self._is_training = False
         self._schedule.end()
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Leave the reports for the program, if the strategy has forked or spawned this process."""
+        if trainer.is_global_zero:
+            self._forked.give(self._schedule.reports)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -121,6 +149,21 @@ class LightningCallback(Callback):
     on_validation_start = on_predict_start = on_test_start
 
 
+def _count_samples(trainer: Trainer) -> SampleCount | None:
+    loader, batches = trainer.train_dataloader, trainer.num_training_batches
+    copies = getattr(trainer, "distributed_sampler_kwargs", None) or {}
+    return count_samples(loader, ranks=copies.get("num_replicas", 1), batches=batches)
+
+
+def _batches_in(trainer: Trainer, steps: float) -> float:
+    """Return the batches of so many optimizer steps. An epoch's last step may have fewer."""
+    epoch, parts = trainer.num_training_batches, trainer.accumulate_grad_batches
+    if math.inf in (epoch, steps) or not epoch:
+        return steps * parts
+    epochs, rest = divmod(steps, math.ceil(epoch / parts))
+    return epochs * epoch + rest * parts
+
+
 def _stop(trainer: Trainer) -> None:
     trainer.should_stop = True
     trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0  # or it trains on
@@ -133,7 +176,7 @@ def _skip(trainer: Trainer, batches: int) -> None:
     steps = rest // parts + (epochs and epochs * math.ceil(epoch / parts))
     loop = trainer.fit_loop.epoch_loop
     loop.automatic_optimization.optim_progress.optimizer.step.total.completed += steps
-    loop.manual_optimization.optim_step_progress.total.completed += steps
+    loop.manual_optimization.optim_step_progress.total.completed += steps * len(trainer.optimizers)
     loop._batches_that_stepped += steps  # the step in logs
     progress = trainer.fit_loop.epoch_progress.current
     for counter in ("ready", "started", "processed", "completed"):

@@ -3,6 +3,13 @@
     state               reads a torch module as named arrays, and writes them back
     architecture        groups the tensors of a torch module that belong together
     wrappers            removes the wrappers of torch.compile and DataParallel from models and names
+    frozen_parameters   finds the frozen part of a model, hashes it, and notices when it changes
+    tensor_bytes        the bytes and checksums of quantised, sharded and offloaded tensors
+    peft_adapters       how PEFT saves a model's adapter
+    base_files          reads a pretrained model's tensors for export
+    optimizers          the state of inner optimizers, and the gradients that a step will use
+    sharding            moves the tensors of several ranks to rank 0, and back
+    rank_group          messages between the ranks, in the group that gloo_group connects
     proximal            FedProx's penalty on moving away from the start of the round
     scaffold            SCAFFOLD's corrected gradients and control variates
     gradient_stats      gradient statistics per chunk, taken while the user trains

@@ -52,7 +52,9 @@ _POSITIONS = ("position", "pos_emb", "wpe")
 _HEAD_NAMES = ("lm_head", "classifier", "head", "fc", "cls")
 
 
-def architecture_of(model: nn.Module, spec: ModelSpec) -> Architecture:
+def architecture_of(
+    model: nn.Module, spec: ModelSpec, *, is_earlier_run: bool = False
+) -> Architecture:
     """Return the groups of a model's tensors, and its family.
 
     Position embeddings come first, then other embeddings, then the modules as they are nested.
@@ -62,8 +64,9 @@ def architecture_of(model: nn.Module, spec: ModelSpec) -> Architecture:
 
     Args:
         spec: what ``state.describe`` returns for this model.
+        is_earlier_run: ignore the structure inside checkpoint wrappers, as earlier versions did.
     """
-    reader = _Reader(name_unwrapper(model))
+    reader = _Reader(name_unwrapper(model, hidden="") if is_earlier_run else name_unwrapper(model))
     rest = reader.members(model, "")
     groups = [
         TensorGroup("position", tuple(reader.positions)),

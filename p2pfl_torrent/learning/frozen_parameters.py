@@ -3,26 +3,37 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
 
-from p2pfl_torrent.learning.sharding import whole_tensor
-from p2pfl_torrent.learning.state import named_tensors
+from p2pfl_torrent.learning.state import named_tensors, trainable_names
+from p2pfl_torrent.learning.tensor_bytes import (
+    OffloadedTensors,
+    byte_parts,
+    checksum,
+    has_values,
+    is_sharded,
+    whole_tensor,
+)
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 HASH_DIGITS = 16  # finds mistakes; a dishonest peer could announce any hash anyway
 MAX_SETTINGS, MAX_SETTING = 32, 64  # of adapters, and characters of each: they are in the genesis
 
 _UNUSED = ".original_module."  # PEFT's frozen copy of a module that it trains, such as a new head
+_LORA_FACTOR = re.compile(r"(\.lora(?:_embedding)?_)([AB])(?=\.)")
 
 
 def frozen_names(model: nn.Module) -> list[str]:
     """Return the names of the parameters that need no gradient, with their quantisation state."""
     unwrapped = name_unwrapper(model)
     frozen = {
-        unwrapped(name).replace("_checkpoint_wrapped_module.", "")
+        unwrapped(name)
         for name, parameter in model.named_parameters(remove_duplicate=False)
         if not parameter.requires_grad
     }
@@ -33,19 +44,108 @@ def frozen_names(model: nn.Module) -> list[str]:
     return list(filter(is_frozen, named_tensors(model)))
 
 
-def hash_tensors(model: nn.Module, names: Iterable[str]) -> str:
-    """Return a hex hash of these tensors, without those that the model never uses.
+def packed_names(model: nn.Module) -> list[str]:
+    """Return the names of the tensors in frozen, quantised layers that are not parameters.
+
+    GPTQ and AWQ keep weights in buffers, and bitsandbytes adds scales to the state_dict.
+    """
+    unwrapped, layers = name_unwrapper(model), set()
+    for path, module in model.named_modules(remove_duplicate=False):
+        own = {**module._parameters, **module._buffers}
+        tensors = {name: tensor for name, tensor in own.items() if tensor is not None}
+        is_trained = any(tensor.requires_grad for tensor in tensors.values())
+        if not is_trained and any(_is_packed(*each) for each in tensors.items()):
+            layers.add(unwrapped(f"{path}.").removesuffix("."))
+    found = [name for name in named_tensors(model) if name.rpartition(".")[0] in layers]
+    parameters = set(frozen_names(model))
+    return [name for name in found if name not in parameters]
+
+
+def _is_packed(name: str, tensor: torch.Tensor) -> bool:
+    is_narrow = not tensor.is_floating_point() or tensor.dtype.itemsize == 1
+    return "weight" in name and is_narrow and tensor.dtype != torch.bool and tensor.dim() > 1
+
+
+def hash_tensors(model: nn.Module, names: Iterable[str], *, is_earlier_run: bool = False) -> str:
+    """Return a hex hash of these tensors, without those that have no effect on the model.
 
     If the model is sharded, every rank must call this.
+
+    Args:
+        is_earlier_run: skip offloaded values and cover idle adapters, as earlier versions did.
     """
-    tensors, hasher = named_tensors(model), hashlib.sha256()
-    for name in sorted(name for name in names if _UNUSED not in f".{name}"):
-        tensor = tensors[name]
+    tensors, hasher, offloaded = named_tensors(model), hashlib.sha256(), OffloadedTensors(model)
+    used = sorted(name for name in names if _UNUSED not in f".{name}")
+    idle = set() if is_earlier_run else _idle_factors(model, used, tensors)
+    for name in used:
+        tensor = tensors[name] if is_earlier_run else offloaded.load(name, tensors[name])
         hasher.update(f"{name} {tensor.dtype} {list(tensor.shape)}".encode())
-        if not tensor.is_meta:  # offloaded
-            values = whole_tensor(tensor).detach().cpu().contiguous().reshape(-1)
-            hasher.update(values.view(torch.uint8).numpy().data)
+        if not tensor.is_meta and name not in idle:
+            for part in byte_parts(whole_tensor(tensor)):
+                hasher.update(part.cpu().numpy().data)
     return hasher.hexdigest()[:HASH_DIGITS]
+
+
+def _idle_factors(
+    model: nn.Module, names: Sequence[str], tensors: Mapping[str, torch.Tensor]
+) -> set[str]:
+    """Return the factors of LoRA whose other factor is frozen at zero, as in DPO's reference."""
+    trained, idle = trainable_names(model), set()
+    for name in names:
+        other = _LORA_FACTOR.sub(lambda found: found[1] + "AB"[found[2] == "A"], name)
+        if other != name and other in tensors and other not in trained:
+            if has_values(tensors[other]) and not whole_tensor(tensors[other]).any():
+                idle.add(name)
+    return idle
+
+
+class FrozenWatch:
+    """Finds frozen tensors that have changed, by their values.
+
+    A tensor's version counter would miss a write through ``.data`` or numpy. Offloaded tensors are
+    read only once.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._checksums: dict[str, str] = {}  # of this rank's shards
+
+    def watch(self, names: Sequence[str]) -> dict[str, str]:
+        """Note these tensors' values, and return the checksums of the whole tensors.
+
+        If the model is sharded, every rank must call this.
+        """
+        tensors, offloaded, whole = named_tensors(self._model), OffloadedTensors(self._model), {}
+        for name in names:
+            if has_values(tensor := offloaded.load(name, tensors[name])):
+                self._checksums[name] = whole[name] = checksum(tensor)
+                if is_sharded(tensor):
+                    whole[name] = checksum(whole_tensor(tensor))
+        return whole
+
+    def changed(self) -> list[str]:
+        """Return the tensors that have changed or gone since ``watch``, each in one call only."""
+        tensors = named_tensors(self._model)
+        names = [
+            name
+            for name, before in self._checksums.items()
+            if name not in tensors
+            or (has_values(tensors[name]) and checksum(tensors[name]) != before)
+        ]
+        for name in names:
+            del self._checksums[name]
+        return names
+
+
+def frozen_tasks(model: nn.Module) -> dict[str, Callable[[Sequence[str]], Any]]:
+    """Return by name the work on frozen tensors in which all ranks of a site take part."""
+    watch = FrozenWatch(model)
+    return {
+        "hash": partial(hash_tensors, model),
+        "earlier hash": partial(hash_tensors, model, is_earlier_run=True),
+        "watch": watch.watch,
+        "changed": lambda _: watch.changed(),
+    }
 
 
 def adapter_settings(model: nn.Module) -> dict[str, str]:

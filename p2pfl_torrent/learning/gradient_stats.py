@@ -10,7 +10,7 @@ since the picker multiplies importance by age. If any value of a parameter's gra
 this step is ignored for the whole parameter. snip, which uses a single mini-batch, then keeps the
 previous one.
 
-Loss scalers unscale gradients before they call the optimizer, so the hook reads true gradients. A
+The hook reads true gradients, also where a loss scaler leaves the unscaling to a fused optimizer. A
 callback may read scaled ones, which does not change the ranks of snip and fisher.
 """
 
@@ -28,8 +28,9 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.importance import GradientMoments
 from p2pfl_torrent.learning.gradient_sums import DeviceSums, ParameterSlice, moment_sums, widen_half
+from p2pfl_torrent.learning.optimizers import call_before_updates, gradient_scale
 from p2pfl_torrent.learning.sample_gradients import LossFunction, SampleGradients, Weights
-from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_model, unwrap_optimizer
+from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_model
 
 STEP_INTERVALS = {"magnitude": 64, "snip": 32, "fisher": 8}
 """Method -> number of steps per step that is used; keeps the cost of each method small."""
@@ -45,7 +46,7 @@ class _Tracked:
     name: str  # in the model without wrappers
     parameter: nn.Parameter
     pieces: list[ParameterSlice] = field(default_factory=list)
-    steps: torch.Tensor | None = None  # how many were added to ``squares``: 0-d, float64
+    steps: torch.Tensor | None = None  # how many were added to ``squares``: 0-d, an integer
     squares: torch.Tensor | None = None  # sum of g * g, in the parameter's shape
 
 
@@ -105,7 +106,7 @@ class GradientStats:
         self._history: dict[int, list[GradientMoments]] = {}
         self._scored: tuple[int, list[float]] | None = None  # the last scored round and its scores
         if optimizer is not None:
-            unwrap_optimizer(optimizer).register_step_pre_hook(self._before_step)
+            call_before_updates(optimizer, self._before_step)
 
     @property
     def has_samples(self) -> bool:
@@ -162,46 +163,22 @@ class GradientStats:
 
     # --- while the user trains ---------------------------------------------------------------
 
-    def _before_step(
-        self, _: object, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        """Read the gradients now or, if the step has a closure that computes them, after that."""
-        is_positional = len(args) > 1  # args[0] is the optimizer
-        closure = args[1] if is_positional else kwargs.get("closure")
-        if not callable(closure):
-            self.on_before_step()
-            return None
-        if is_positional:
-            return (args[0], self._observing(closure), *args[2:]), kwargs
-        return args, {**kwargs, "closure": self._observing(closure)}
-
-    def _observing(self, closure: Callable[[], object]) -> Callable[[], object]:
-        """Return a closure that reads the gradients after its first call."""
-        was_called = False
-
-        def observed_closure() -> object:
-            nonlocal was_called
-            loss = closure()
-            if not was_called:
-                was_called = True
-                self.on_before_step()
-            return loss
-
-        return observed_closure
-
     def on_before_step(self, *_: object) -> None:
         """Read the gradients if this step is used. A callback's arguments are ignored."""
+        self._before_step(None)
+
+    def _before_step(self, optimizer: object) -> None:
         step, self._step = self._step, self._step + 1
         if not self._uses_training or step % STEP_INTERVALS[self._method]:
             return
         if self._method == "fisher" and step // STEP_INTERVALS["fisher"] >= self._max_steps:
             return
-        if not self._observe():
+        if not self._observe(gradient_scale(optimizer)):
             self._step = step  # use the next step instead
 
     @torch.no_grad()  # only here, because it costs more than all else in a step that is not used
-    def _observe(self) -> bool:
-        """Add the current gradients. Returns whether there are any."""
+    def _observe(self, scale: torch.Tensor | None) -> bool:
+        """Add the current gradients, divided by their scale. Returns whether there are any."""
         gradients = [entry.parameter.grad for entry in self._tracked]
         found = {
             number: g.to_dense() if g.is_sparse else g
@@ -211,6 +188,8 @@ class GradientStats:
         if not found:
             return False
         self._has_gradients = True
+        if scale is not None:
+            found = {number: widen_half(g) / scale.to(g.device) for number, g in found.items()}
         if self._method == "fisher":
             for number, gradient in found.items():
                 self._add_squares(self._tracked[number], widen_half(gradient).square(), 1)
@@ -242,16 +221,19 @@ class GradientStats:
                 width = 3 if self._method == "magnitude" else 1
                 self._sums[device] = DeviceSums(pieces, width, device)
             self._sums[device].add(of_device, replace=replace)
+        if replace:  # also what was seen before the model moved to another device
+            for device, sums_there in self._sums.items():
+                sums_there.forget(slice_sums.keys() - by_device.get(device, {}).keys())
 
     def _add_squares(self, entry: _Tracked, square: torch.Tensor, steps: int) -> None:
         """Add the squared gradients of one step, or the sum of several."""
         counts = square.sum().isfinite()
         square = torch.where(counts, square, torch.zeros_like(square))
         if entry.squares is None or entry.steps is None:
-            entry.squares, entry.steps = square, counts.double() * steps
+            entry.squares, entry.steps = square, counts * steps
         else:
-            entry.squares += square
-            entry.steps += counts.double() * steps
+            entry.squares = entry.squares.to(square.device).add_(square)  # the model may move
+            entry.steps = entry.steps.to(square.device).add_(counts * steps)
 
     # --- when the round is scored ------------------------------------------------------------
 

@@ -7,7 +7,7 @@ call.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -41,9 +41,10 @@ class DeviceSums:
         self._pieces, self._width = pieces, width
         numbers = [number for number, each in enumerate(pieces) for _ in each]
         self._numbers = torch.tensor(numbers, device=device)  # the parameter of each slice
-        self._no_sum = torch.full((), torch.nan, dtype=torch.float64, device=device)
-        self._steps = torch.zeros(len(numbers), 1, dtype=torch.float64, device=device)
-        self._sums = torch.zeros(len(numbers), width, dtype=torch.float64, device=device)
+        self._dtype = dtype = widest_float(device)
+        self._no_sum = torch.full((), torch.nan, dtype=dtype, device=device)
+        self._steps = torch.zeros(len(numbers), 1, dtype=dtype, device=device)
+        self._sums = torch.zeros(len(numbers), width, dtype=dtype, device=device)
 
     def add(
         self, slice_sums: Mapping[int, Sequence[torch.Tensor]], *, replace: bool = False
@@ -59,16 +60,23 @@ class DeviceSums:
         rows: list[torch.Tensor] = []
         for number, each in enumerate(self._pieces):
             rows += slice_sums.get(number) or [self._no_sum] * (len(each) * self._width)
-        sums = torch.stack(rows).double().view(-1, self._width)
-        invalid = torch.isfinite(sums.sum(1)).logical_not_().double()
+        sums = torch.stack(rows).to(self._dtype).view(-1, self._width)
+        invalid = torch.isfinite(sums.sum(1)).logical_not_().to(self._dtype)
         invalid_slices = invalid.new_zeros(len(self._pieces)).index_add_(0, self._numbers, invalid)
         counts = (invalid_slices == 0)[self._numbers].unsqueeze(1)
         if replace:
             self._sums = torch.where(counts, sums, self._sums)
-            self._steps = torch.maximum(self._steps, counts.double())
+            self._steps = torch.maximum(self._steps, counts.to(self._dtype))
         else:
             self._sums += torch.where(counts, sums, 0.0)
             self._steps += counts
+
+    def forget(self, numbers: Collection[int]) -> None:
+        """Drop the sums of the parameters with these numbers."""
+        for number in numbers:
+            is_other = (self._numbers != number).unsqueeze(1)
+            self._sums *= is_other
+            self._steps *= is_other
 
     def add_to(self, totals: Sequence[list[float]]) -> None:
         """Add each chunk's element count and sums to ``totals``. Waits for the device once."""
@@ -79,6 +87,14 @@ class DeviceSums:
             total[0] += steps * piece.size
             for index, value in enumerate(sums, 1):
                 total[index] += value
+
+
+def widest_float(device: torch.device) -> torch.dtype:
+    """Return float64, or float32 if a device lacks it."""
+    try:
+        return torch.zeros(1, dtype=torch.float64, device=device).dtype
+    except (TypeError, RuntimeError):  # Apple's GPUs and some of Intel's lack it
+        return torch.float32
 
 
 def widen_half(tensor: torch.Tensor) -> torch.Tensor:

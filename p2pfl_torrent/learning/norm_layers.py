@@ -32,27 +32,48 @@ Batch = torch.Tensor | tuple[torch.Tensor, ...] | list[torch.Tensor]
 
 def is_norm(module: nn.Module) -> bool:
     """Whether this is a single norm layer, by the name of its class or a base class."""
-    if next(module.children(), None) is not None:
-        return False
+    return next(module.children(), None) is None and _is_named_as_norm(module)
+
+
+def _is_named_as_norm(module: nn.Module) -> bool:
     names = [cls.__name__ for cls in type(module).__mro__]
     names.append(getattr(module, "original_name", ""))  # of modules that TorchScript compiled
     return any(kind in name for name in names for kind in _NORM_KINDS)
 
 
-def local_only_names(model: nn.Module, policy: NormPolicy) -> frozenset[str]:
-    """Return the state_dict names that this policy excludes from the exchange."""
+def local_tensors(model: nn.Module, policy: NormPolicy) -> dict[str, torch.Tensor]:
+    """Return the tensors that this policy excludes from the exchange, by their paths."""
     if policy not in ("average", "local", "recalibrate"):
         raise ConfigError(f"Unknown norm_policy {policy!r}: choose average, local or recalibrate.")
-    if policy == "average":
-        return frozenset()
-    excluded = set()
+    excluded: dict[str, torch.Tensor] = {}
     for prefix, module in model.named_modules(remove_duplicate=False):
-        if is_norm(module):
+        # A norm layer may have children, such as an activation or parametrizations.
+        if policy != "average" and _is_named_as_norm(module):
             # state_dict() would copy tensors, run hooks and include the children.
             own = {**module._parameters, **module._buffers}
-            names = own if policy == "local" else own.keys() & set(RUNNING_STATISTICS)
-            excluded |= {f"{prefix}.{name}" if prefix else name for name in names}
-    return frozenset(excluded)
+            if isinstance(inner := getattr(module, "parametrizations", None), nn.Module):
+                own |= dict(inner.named_parameters("parametrizations"))
+                own |= dict(inner.named_buffers("parametrizations"))
+            for name, tensor in own.items():
+                if tensor is not None and (policy == "local" or name in RUNNING_STATISTICS):
+                    excluded[f"{prefix}.{name}" if prefix else name] = tensor
+    return excluded
+
+
+def unset_ranges(model: nn.Module) -> list[str]:
+    """Return the paths of the buffers in which running quantisation observers begin at infinity."""
+    paused = [
+        f"{path}."
+        for path, part in model.named_modules()
+        if not getattr(part, "observer_enabled", 1)
+    ]
+    return [
+        path
+        for path, buffer in model.named_buffers()
+        if path.endswith((".min_val", ".max_val"))
+        and not path.startswith(tuple(paused))
+        and torch.isinf(buffer).any()
+    ]
 
 
 @torch.no_grad()

@@ -36,7 +36,7 @@ def proximal_term(
             continue
         if name not in start:
             raise ConfigError(f"Parameter {name!r} is not in start: copy all when a round begins.")
-        squares.append((parameter - start[name].detach()).pow(2).sum())
+        squares.append((parameter - start[name].detach().to(parameter.device)).pow(2).sum())
     if not squares:
         raise ConfigError("The model has no parameter that is trained.")
     return torch.stack(squares).sum() * (mu / 2)

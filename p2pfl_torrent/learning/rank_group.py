@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -13,10 +13,13 @@ import torch
 import torch.distributed as dist
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.learning.gloo_group import connect_ranks
 
 # The swarm has deadlines of its own, and a rank that dies closes its connections.
 TIMEOUT = timedelta(days=365)
 MAX_PAUSE = 0.05  # seconds between two checks of a collective
+
+_ABANDONED: list[object] = []  # groups that cannot be freed, as that would wait for a collective
 
 
 class RankError(P2PFLError):
@@ -39,15 +42,27 @@ class RankGroup:
 
     def __init__(self) -> None:
         self.is_first = dist.get_rank() == 0
-        self._group: Any = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        self._group: Any = connect_ranks()
         self._is_waiting = False
 
     def meet(self, purpose: str) -> bool:
         """Wait for all ranks, and return whether they all have the same purpose."""
-        code = zlib.crc32(purpose.encode())
-        extremes = torch.tensor([code, -code], device="cpu")
-        self._run(dist.all_reduce, extremes, op=dist.ReduceOp.MAX)
-        return extremes.tolist() == [code, -code]
+        return not self.differ([zlib.crc32(purpose.encode())])[0]
+
+    def at_any_rank(self, flags: Sequence[bool]) -> list[bool]:
+        """Return for each flag whether any rank has set it."""
+        return [bool(x) for x in self._largest(torch.tensor([0, *flags], device="cpu"))[1:]]
+
+    def differ(self, codes: Sequence[int]) -> list[bool]:
+        """Return for each number of up to 63 bits whether the ranks have different ones."""
+        both = self._largest(torch.tensor([0, *codes, *(-x for x in codes)], device="cpu"))[1:]
+        return [high != -low for high, low in zip(both, both[len(codes) :], strict=False)]
+
+    def _largest(self, numbers: torch.Tensor) -> list[int]:
+        options = dist.AllreduceOptions()
+        options.reduceOp = dist.ReduceOp.MAX  # type: ignore[assignment]
+        self._run("allreduce", numbers, options)
+        return numbers.tolist()
 
     def share(self, message: bytes = b"") -> bytes:
         """Return the message that rank 0 passes, which must not be empty."""
@@ -60,19 +75,19 @@ class RankGroup:
     def broadcast(self, tensor: torch.Tensor) -> None:
         """Overwrite a contiguous CPU tensor with that of rank 0."""
         if tensor.numel():
-            self._run(dist.broadcast, tensor.reshape(-1).view(torch.uint8), src=0)
+            self._run("broadcast", tensor.reshape(-1).view(torch.uint8), dist.BroadcastOptions())
 
     def close(self) -> None:
         """Close the connections, so that ranks which wait for this one get an error."""
         group, self._group = self._group, None
-        if group is not None and not self._is_waiting:  # or this would wait for the collective
-            with suppress(ValueError, AssertionError):  # the program has destroyed all groups
-                dist.destroy_process_group(group)
+        if group is not None and self._is_waiting:
+            _ABANDONED.append(group)
 
-    def _run(self, collective: Callable[..., Any], tensor: torch.Tensor, **options: Any) -> None:
+    def _run(self, collective: str, tensor: torch.Tensor, options: Any) -> None:
+        options.timeout = TIMEOUT
         if self._group is not None:
             with suppress(RuntimeError):  # not raised from: its traceback would keep the group open
-                self._wait(collective(tensor, group=self._group, async_op=True, **options))
+                self._wait(getattr(self._group, collective)([tensor], options))
                 return
             self._is_waiting = False
             self.close()

@@ -12,6 +12,7 @@ from torch import nn, optim
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
 from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.learning.optimizers import call_before_updates, gradient_scale, skips_step
 from p2pfl_torrent.learning.sgd import SGD
 from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_optimizer
 
@@ -49,18 +50,13 @@ class Scaffold:
 
     def __init__(self, model: nn.Module, optimizer: optim.Optimizer | SGD) -> None:
         optimizer = unwrap_optimizer(optimizer)
-        for group in optimizer.param_groups:
-            is_plain = isinstance(optimizer, (optim.SGD, SGD)) and not group["momentum"]
-            if not is_plain or group.get("maximize"):
-                raise ConfigError(
-                    "Scaffold needs steps that are gradients times a learning rate: give it "
-                    "torch.optim.SGD with momentum=0, not maximizing."
-                )
-        self._parameters = {name: each for name, (_, each) in parameters_by_name(model).items()}
+        _check_plain(optimizer)
+        self._model = model
+        self._parameters: dict[str, nn.Parameter] = {}
         self._tracked: dict[nn.Parameter, _TrackedParameter] = {}
         self._server: dict[str, Array] = {}
         self._own: dict[str, Array] = {}
-        optimizer.register_step_pre_hook(self._before_step)
+        call_before_updates(optimizer, self._before_step)
 
     @torch.no_grad()
     def begin(self, state: Arrays, own: Arrays | None) -> None:
@@ -78,6 +74,7 @@ class Scaffold:
             for name, array in self._server.items()
         }
         self._tracked = {}
+        self._parameters = {name: p for name, (_, p) in parameters_by_name(self._model).items()}
         for name, server in self._server.items():
             parameter = self._parameters.get(name.removesuffix(CONTROL_SUFFIX))
             if parameter is not None:
@@ -87,15 +84,37 @@ class Scaffold:
                 )
 
     @torch.no_grad()
-    def _before_step(self, optimizer: optim.Optimizer | SGD, args: object, kwargs: object) -> None:
+    def _before_step(self, optimizer: optim.Optimizer | SGD) -> None:
+        _check_plain(optimizer)  # a scheduler may have set a momentum
+        if skips_step(optimizer):
+            return
+        scale = gradient_scale(optimizer)
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 tracked = self._tracked.get(parameter)
                 if tracked is not None and parameter.grad is not None:
                     if parameter.grad.is_sparse:  # the correction applies to all rows
                         parameter.grad = parameter.grad.to_dense()
-                    parameter.grad.add_(tracked.correction)
+                    change = tracked.correction = tracked.correction.to(parameter.device)
+                    parameter.grad.add_(
+                        change if scale is None else change * scale.to(change.device)
+                    )
                     tracked.rate_sum += float(group["lr"])
+
+    @torch.no_grad()
+    def problem(self) -> str | None:
+        """Return a warning if a parameter was trained in this round without the correction."""
+        for name, parameter in self._parameters.items():
+            tracked = self._tracked.get(parameter)
+            if tracked is None or tracked.rate_sum or not parameter.requires_grad:
+                continue
+            if not torch.equal(tracked.start.to(parameter), parameter):
+                return (
+                    f"{name!r} has changed without a step of the optimizer that Scaffold was "
+                    "given, so it is averaged as by fedavg. Keep one optimizer for all parameters "
+                    "and rounds, and give Scaffold that one."
+                )
+        return None
 
     @torch.no_grad()
     def controls(self) -> Mapping[str, Array]:
@@ -111,3 +130,13 @@ class Scaffold:
             new = own.astype(np.float64) - self._server[name].astype(np.float64) + mean
             result[name] = np.asarray(new, own.dtype)
         return result
+
+
+def _check_plain(optimizer: optim.Optimizer | SGD) -> None:
+    for group in optimizer.param_groups:
+        is_plain = isinstance(optimizer, (optim.SGD, SGD)) and not group["momentum"]
+        if not is_plain or group.get("maximize"):
+            raise ConfigError(
+                "Scaffold needs steps that are gradients times a learning rate: give it "
+                "torch.optim.SGD with momentum=0, not maximizing."
+            )

@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import inspect
+from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
 from typing import Any, TypeVar
 
 import torch
 from torch import nn
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning.rank_group import RankGroup
-from p2pfl_torrent.learning.state import named_tensors
-from p2pfl_torrent.learning.wrappers import unwrap_model
+from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS
+from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
+from p2pfl_torrent.learning.state import named_tensors, trainable_names
+from p2pfl_torrent.learning.tensor_bytes import checksum, is_sharded, whole_tensor
+from p2pfl_torrent.learning.wrappers import (
+    CHECKPOINTED,
+    name_unwrapper,
+    unwrap_model,
+    without_opacus,
+)
 
 T = TypeVar("T")
 
-_CHECKPOINTED = "_checkpoint_wrapped_module"  # in activation checkpointing's wrapper
+DRIFT = 1e-5  # relative; replicas differ by less if a GPU has added in another order
 
 
 class SpreadModel:
@@ -23,46 +32,51 @@ class SpreadModel:
 
     One tensor at a time is whole on a device.
 
+    Args:
+        patterns: as for ``without_opacus``.
+
     Attributes:
+        model: the model that is trained.
         whole: the model as one process would have it. If it is sharded, this is a copy on the CPU
             that cannot be run. Only rank 0 writes its tensors, and only those that are gathered;
             the others take no memory.
-        outline: the names, types and shapes of the tensors, to compare them between ranks.
+        outline: the names, types and shapes of the tensors, and which are trained, to compare
+            them between ranks.
 
     Raises:
         ConfigError: the model is sharded in another way.
     """
 
-    def __init__(self, model: nn.Module, group: RankGroup) -> None:
-        is_fsdp1 = any(
-            type(part).__name__ == "FullyShardedDataParallel" for part in model.modules()
-        )
+    def __init__(self, model: nn.Module, group: RankGroup, patterns: Sequence[str] = ()) -> None:
+        is_fsdp1 = _has_fsdp1(model)
         if is_fsdp1 or any(hasattr(parameter, "ds_id") for parameter in model.parameters()):
             raise ConfigError(
                 f"The model is sharded by {'FSDP1' if is_fsdp1 else 'DeepSpeed'}, whose shards a "
                 "peer cannot read: use FSDP2 (fully_shard) or DDP."
             )
-        self._model, self._group = model, group
+        self._outer, self._group = model, group
+        self.model = model = without_opacus(model, patterns)
         tensors = named_tensors(model)  # also makes FSDP2 put its shards back into the modules
-        is_sharded = any(map(_is_sharded, tensors.values()))
-        self.whole = _unwritten_copy(model, {}) if is_sharded else model
-        self.outline = str([(name, each.dtype, each.shape) for name, each in tensors.items()])
+        has_shards = any(map(is_sharded, tensors.values()))
+        self.whole = _unwritten_copy(model, {}) if has_shards else model
+        trained = trainable_names(model)
+        self.outline = str([(n, t.dtype, t.shape, n in trained) for n, t in tensors.items()])
 
     def run(self, function: Callable[[nn.Module], T]) -> T:
         """Call a function that runs the model, and leave the model with its shards.
 
         After a pass without gradients, FSDP2 keeps whole parameters, which no optimizer may get.
         """
-        result = function(self._model)
-        if self.whole is not self._model:
-            self._model.state_dict()
+        result = function(self._outer)
+        if self.whole is not self.model:
+            self.model.state_dict()
         return result
 
     @torch.no_grad()
     def gather(self, names: Iterable[str]) -> None:
         """Copy tensors from the model to ``whole`` at rank 0."""
-        if self.whole is not self._model:
-            tensors, copies = named_tensors(self._model), named_tensors(self.whole)
+        if self.whole is not self.model:
+            tensors, copies = named_tensors(self.model), named_tensors(self.whole)
             for name in names:
                 tensor = whole_tensor(tensors[name])
                 if self._group.is_first:
@@ -71,31 +85,92 @@ class SpreadModel:
     @torch.no_grad()
     def scatter(self, names: Iterable[str]) -> None:
         """Copy tensors from ``whole`` at rank 0 into the model at every rank."""
-        tensors, copies = named_tensors(self._model), named_tensors(self.whole)
+        tensors, copies = named_tensors(self.model), named_tensors(self.whole)
         for name in names:
             target: Any = tensors[name]
-            device = target.device if _is_sharded(target) else "cpu"
-            if self._group.is_first:
-                values = copies[name].to(device).contiguous()
+            values = self._from_first_rank(copies[name] if self._group.is_first else target)
+            if is_sharded(target):
+                target.to_local().copy_(_own_shard(values, target))
             else:
-                values = torch.empty(target.shape, dtype=target.dtype, device=device)
-            if _is_sharded(target):
-                from torch.distributed.tensor import distribute_tensor  # since torch 2.5
+                target.copy_(values)
 
-                values = distribute_tensor(values, target.device_mesh, target.placements)
-            else:
-                self._group.broadcast(values)
-            target.copy_(values)
+    def _from_first_rank(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return rank 0's tensor on the CPU. Of the other ranks' only shape and dtype count."""
+        if self._group.is_first:
+            values = tensor.cpu().contiguous()
+        else:
+            values = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+        self._group.broadcast(values)
+        return values
+
+    @torch.no_grad()
+    def differing(self, names: Sequence[str]) -> list[str]:
+        """Return those tensors that the ranks should have copies of, and that differ.
+
+        Running statistics may differ, and so may buffers that DDP takes from rank 0 anyway.
+        """
+        tensors, synced = named_tensors(self.model), _broadcast_buffers(self.model)
+        names = [n for n in names if n not in synced and _has_copies(n, tensors[n])]
+        codes = [int(checksum(whole_tensor(tensors[name])), 16) >> 1 for name in names]
+        names = list(compress(names, self._group.differ(codes)))
+        wholes = (whole_tensor(tensors[name]).cpu() for name in names)
+        apart = [not _is_close(ours, self._from_first_rank(ours)) for ours in wholes]
+        return list(compress(names, self._group.at_any_rank(apart)))
+
+    def at_any_rank(self, found: Iterable[str], names: Sequence[str]) -> list[str]:
+        """Return those of the names that any rank has found."""
+        own = set(found)
+        return list(compress(names, self._group.at_any_rank([name in own for name in names])))
 
 
-def whole_tensor(tensor: Any) -> torch.Tensor:
-    """Return all values of a tensor. If it is sharded, every rank must call this."""
-    whole: torch.Tensor = tensor.full_tensor() if _is_sharded(tensor) else tensor
-    return whole
+def _has_fsdp1(model: nn.Module) -> bool:
+    """Whether FSDP1 has sharded a model. Its wrapper may be outside, as in Lightning."""
+    return any(
+        type(part).__name__ == "FullyShardedDataParallel"
+        or any(getattr(each, "_fsdp_flattened", False) for each in part._parameters.values())
+        or "_flat_param" in part._parameters
+        for part in model.modules()
+    )
 
 
-def _is_sharded(tensor: torch.Tensor) -> bool:
-    return hasattr(tensor, "device_mesh")
+def _own_shard(values: torch.Tensor, target: Any) -> torch.Tensor:
+    """Return this rank's part of values that every rank has.
+
+    By default torch takes them from the first rank of the tensor's mesh, which need not be rank 0.
+    """
+    from torch.distributed.tensor import distribute_tensor  # since torch 2.5
+
+    is_local = "src_data_rank" in inspect.signature(distribute_tensor).parameters  # since 2.7
+    options = {"src_data_rank": None} if is_local else {}
+    return distribute_tensor(values, target.device_mesh, target.placements, **options).to_local()
+
+
+def _has_copies(name: str, tensor: Any) -> bool:
+    """Whether several ranks have the same part of a tensor, and are meant to keep it equal."""
+    if is_sharded(tensor):
+        is_replicated = any(placement.is_replicate() for placement in tensor.placements)
+        return is_replicated or bool(tensor.device_mesh.size() < count_ranks())
+    return name.rpartition(".")[2] not in RUNNING_STATISTICS
+
+
+def _broadcast_buffers(model: nn.Module) -> set[str]:
+    """Return the names of the buffers that DDP overwrites with those of rank 0."""
+    unwrapped = name_unwrapper(model)
+    return {
+        unwrapped(f"{path}.module.{name}".removeprefix("."))
+        for path, part in model.named_modules()
+        if isinstance(part, nn.parallel.DistributedDataParallel) and part.broadcast_buffers
+        for name, _ in part.module.named_buffers()
+        if name not in part.parameters_to_ignore
+    }
+
+
+def _is_close(ours: torch.Tensor, first: torch.Tensor) -> bool:
+    if not ours.is_floating_point():
+        return torch.equal(ours, first)
+    tolerance = max(DRIFT, torch.finfo(ours.dtype).eps / 8)
+    ours, first = (each.float().nan_to_num(0, 0, 0) for each in (ours, first))
+    return bool((ours - first).norm() <= tolerance * first.norm())
 
 
 def _unwritten_copy(module: nn.Module, copies: dict[int, Any]) -> nn.Module:
@@ -105,7 +180,7 @@ def _unwritten_copy(module: nn.Module, copies: dict[int, Any]) -> nn.Module:
         copies: the tensors made so far by the ids of their originals, which keeps tied weights.
     """
     module = unwrap_model(module)
-    if (inner := module._modules.get(_CHECKPOINTED)) is not None:
+    if (inner := module._modules.get(CHECKPOINTED)) is not None:
         return _unwritten_copy(inner, copies)
     copy: nn.Module = object.__new__(type(module))
     copy.__dict__.update(module.__dict__)

@@ -25,7 +25,7 @@ from p2pfl_torrent.core.model.tensors import (
     TensorSpec,
     check_arrays,
 )
-from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, NormPolicy, local_only_names
+from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, NormPolicy, local_tensors
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 Module = nn.Module
@@ -61,6 +61,7 @@ def describe(
     exclude: Sequence[str] = (),
     norm_policy: NormPolicy = "average",
     frozen: Collection[str] = (),
+    despite_policy: Collection[str] = (),
 ) -> ModelSpec:
     """Return the spec of the tensors that are exchanged, in state_dict order.
 
@@ -73,6 +74,7 @@ def describe(
         exclude: glob patterns for names to leave out of these.
         norm_policy: see `NormPolicy`.
         frozen: further names to leave out.
+        despite_policy: names to which ``norm_policy`` does not apply.
 
     Raises:
         ConfigError: no tensor is left, a pattern matches no name, or a tensor cannot be exchanged
@@ -82,8 +84,7 @@ def describe(
     for pattern in (*include, *exclude):
         if state and not any(fnmatchcase(name, pattern) for name in state):
             raise ConfigError(f"{quoted(pattern)} matches no tensor{_suggestion(pattern, state)}.")
-    unwrapped = name_unwrapper(model)
-    withheld = {unwrapped(name) for name in local_only_names(model, norm_policy)}
+    withheld = local_names(model, norm_policy).difference(despite_policy)
     withheld |= {name for name in state if _matches(name, exclude)} | set(frozen)
     parameters = _storage_addresses(model.parameters())
     owned = parameters | _storage_addresses(model.buffers())
@@ -169,7 +170,6 @@ def weights_hash(model: nn.Module, spec: ModelSpec) -> bytes:
     return hasher.digest()
 
 
-@torch.inference_mode()  # tensors that were made in this mode can be written only in it
 def load_arrays(model: nn.Module, spec: ModelSpec, arrays: Arrays) -> None:
     """Write arrays into the model in place, which keeps parameters' identity and tied weights.
 
@@ -180,6 +180,11 @@ def load_arrays(model: nn.Module, spec: ModelSpec, arrays: Arrays) -> None:
     """
     state = _checked_state(model, spec)
     check_arrays(spec, arrays)
+    _write(state, spec, arrays)
+
+
+@torch.inference_mode()  # tensors that were made in this mode can be written only in it
+def _write(state: Mapping[str, torch.Tensor], spec: ModelSpec, arrays: Arrays) -> None:
     for expected in spec.tensors:
         array, target = arrays[expected.name], state[expected.name]
         if array.ndim == 0:
@@ -200,6 +205,26 @@ def named_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
         for name, value in model.state_dict().items()
         if isinstance(value, torch.Tensor) and name.rpartition(".")[2] != EXTRA_STATE
     }
+
+
+def trainable_names(model: nn.Module) -> set[str]:
+    """Return all names of the parameters that need a gradient."""
+    unwrapped, parameters = name_unwrapper(model), model.named_parameters(remove_duplicate=False)
+    return {unwrapped(path) for path, parameter in parameters if parameter.requires_grad}
+
+
+def local_names(model: nn.Module, policy: NormPolicy) -> set[str]:
+    """Return the names that a policy keeps at this site, however a wrapper has renamed them."""
+    unwrapped = name_unwrapper(model)
+    local = {unwrapped(path): tensor for path, tensor in local_tensors(model, policy).items()}
+    identities = {_identity(name, tensor) for name, tensor in local.items()}
+    state = named_tensors(model) if local else {}
+    return {*local, *(name for name, each in state.items() if _identity(name, each) in identities)}
+
+
+def tensor_to_array(tensor: torch.Tensor) -> Array | None:
+    """Return a tensor as ``to_arrays`` does; None if it is of a kind that cannot be exchanged."""
+    return None if _unsupported(tensor) else _to_array(_on_cpu(tensor))
 
 
 def _storage_addresses(tensors: Iterable[torch.Tensor]) -> set[int]:
@@ -262,7 +287,7 @@ def _unsupported(tensor: torch.Tensor) -> str | None:
         return "is nested, and its parts have shapes of their own"
     if tensor.layout != torch.strided:
         return f"has the layout {str(tensor.layout).removeprefix('torch.')}, only strided works"
-    if not _has_memory(tensor):
+    if hasattr(tensor, "__tensor_flatten__") or not _has_memory(tensor):
         return "has no memory of its own (sharded, as by FSDP, or packed)"
     if tensor.dim() > MAX_DIMENSIONS:
         return f"has {tensor.dim()} dimensions, above the limit of {MAX_DIMENSIONS}"
@@ -343,7 +368,7 @@ def forgotten_names(
     norm_policy: NormPolicy,
 ) -> list[str]:
     """Return the trainable parameters that are left out only because ``include`` lacks them."""
-    local = set(map(name_unwrapper(model), local_only_names(model, norm_policy)))
+    local = local_names(model, norm_policy)
     return [
         name
         for name in changing_names(model, spec)

@@ -16,6 +16,7 @@ from torch.nn import functional
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.learning.datasets import Dataset
 from p2pfl_torrent.learning.gradient_stats import GradientStats
+from p2pfl_torrent.learning.gradient_sums import widest_float
 from p2pfl_torrent.learning.recipes import OnMerge
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.sgd import SGD
@@ -87,7 +88,7 @@ class Trainer:
         on_merge: OnMerge = "keep",
     ) -> None:
         _check(dataset, batch_size, lr, momentum, proximal, on_merge)
-        self._device = _check_device(device)
+        self._device = check_device(device)
         self.model = model.to(self._device)
         self.dataset = dataset
         self.batch_size = batch_size
@@ -119,7 +120,7 @@ class Trainer:
         self.model.train()
         with self._seeded():
             for _ in range(epochs):
-                weighted = torch.zeros((), dtype=torch.float64, device=self._device)
+                weighted = torch.zeros((), dtype=widest_float(self._device), device=self._device)
                 for x, y in self._shuffled():
                     batch_loss = self._step(x, y, start_weights)
                     weighted += batch_loss * len(y)
@@ -249,7 +250,8 @@ def evaluate(model: nn.Module, dataset: Dataset, batch_size: int = EVALUATION_BA
     return Evaluation(loss / len(dataset), right / len(dataset), len(dataset))
 
 
-def _check_device(device: str | torch.device) -> torch.device:
+def check_device(device: str | torch.device) -> torch.device:
+    """Return the device; ConfigError if it cannot be used here."""
     try:
         torch.empty(1, device=device)
         return torch.device(device)

@@ -2,24 +2,35 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 import torch
 from torch import nn, optim
 
 from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.wrappers import parameters_by_name
 
 COMPARED = 64  # values of each parameter
 TOLERANCE = 2.0**-7  # relative; a float32 copy differs from bfloat16 weights by half of this
 
 
-def trains_copies(optimizer: optim.Optimizer, model: nn.Module, spec: ModelSpec) -> bool:
-    """Whether an optimizer has tensors of its own in place of the model's exchanged parameters."""
-    optimized = {_memory(each) for group in optimizer.param_groups for each in group["params"]}
-    parameters = parameters_by_name(model)
-    own = {_memory(parameter) for _, parameter in parameters.values()}
-    exchanged = (parameters[t.name][1] for t in spec.tensors if t.name in parameters)
-    trainable = {_memory(parameter) for parameter in exchanged if parameter.requires_grad}
-    return bool(optimized - own) and bool(trainable - optimized)
+def not_optimized(optimizers: Sequence[Any], model: nn.Module, spec: ModelSpec) -> list[str]:
+    """Return the exchanged parameters that need a gradient, and that no optimizer has."""
+    optimized, parameters = _optimized(optimizers), parameters_by_name(model)
+    exchanged = {t.name: parameters[t.name][1] for t in spec.tensors if t.name in parameters}
+    return [n for n, p in exchanged.items() if p.requires_grad and _memory(p) not in optimized]
+
+
+def has_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
+    """Whether an optimizer trains tensors that are not the model's."""
+    return bool(_optimized(optimizers) - set(map(_memory, model.parameters())))
+
+
+def _optimized(optimizers: Sequence[Any]) -> set[int]:
+    groups = (group for each in optimizers for group in getattr(each, "param_groups", ()))
+    return {_memory(parameter) for group in groups for parameter in group["params"]}
 
 
 def copy_in_state(optimizer: optim.Optimizer) -> str | None:
@@ -35,13 +46,14 @@ def copy_in_state(optimizer: optim.Optimizer) -> str | None:
 
 def _has_state(parameter: object, state: object) -> bool:
     """Whether an entry of the state is about a parameter. Some optimizers add others."""
-    return isinstance(parameter, torch.Tensor) and isinstance(state, dict) and bool(state)
+    is_whole = isinstance(parameter, torch.Tensor) and not is_sharded(parameter)
+    return is_whole and isinstance(state, dict) and bool(state)
 
 
 def _memory(tensor: torch.Tensor) -> int:
     """Return a number that is equal for tensors that share their values."""
     try:
-        return tensor.untyped_storage().data_ptr()
+        return tensor.untyped_storage().data_ptr() or id(tensor)
     except (RuntimeError, ValueError):  # sharded, or without a shape yet
         return id(tensor)
 

@@ -1,7 +1,8 @@
 """Removes the wrappers around a model, which each peer chooses itself, from its tensors' names.
 
 ``torch.compile`` adds ``_orig_mod.`` to the names in a state_dict; ``nn.DataParallel`` and
-``DistributedDataParallel`` add ``module.``. Without these, peers that compile their model or use
+``DistributedDataParallel`` add ``module.``; activation checkpointing adds a part to the paths of
+modules only. Without these, peers that compile their model or use
 several accelerators can train with peers that do not. Opacus adds ``_module.``, which swarms that
 were started with it have in their names.
 """
@@ -15,6 +16,7 @@ from typing import TypeVar
 from torch import nn
 
 OPACUS_PREFIX = "_module."
+CHECKPOINTED = "_checkpoint_wrapped_module"  # the module in torch's checkpoint or offload wrapper
 
 _T = TypeVar("_T")
 
@@ -42,15 +44,20 @@ def _inner_of(module: nn.Module) -> tuple[str, nn.Module] | None:
     )
 
 
-def name_unwrapper(model: nn.Module) -> Callable[[str], str]:
-    """Return a function that removes wrappers from the names of the model's state_dict."""
+def name_unwrapper(model: nn.Module, *, hidden: str = f"{CHECKPOINTED}.") -> Callable[[str], str]:
+    """Return a function that removes wrappers from the names and paths of the model's tensors.
+
+    Args:
+        hidden: a part that paths have, and the names in a state_dict lack.
+    """
     inner = []  # paths of wrapped modules, outermost first
     for path, module in model.named_modules(remove_duplicate=False):
         found = _inner_of(module)
         if found is not None:
-            inner.append(f"{path}.{found[0]}." if path else f"{found[0]}.")
+            inner.append((f"{path}.{found[0]}." if path else f"{found[0]}.").replace(hidden, ""))
 
     def unwrapped(name: str) -> str:
+        name = name.replace(hidden, "")
         for path in reversed(inner):  # innermost first, so that the outer paths still match
             if name.startswith(path):
                 outside = path.removesuffix(".").rpartition(".")[0]

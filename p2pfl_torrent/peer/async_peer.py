@@ -14,8 +14,9 @@ from p2pfl_torrent.config import ConfigSource, SiteNames
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
+from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
-from p2pfl_torrent.learning.state import Module, Optimizer
+from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.node import Node
@@ -55,7 +56,7 @@ class AsyncPeer:
         model: Module,
         *,
         evaluate: Evaluate | None = None,
-        optimizer: Optimizer | None = None,
+        optimizer: Optimizers | None = None,
         calibration: Iterable[Any] | None = None,
         gradients: GradientStats | None = None,
         controls: Scaffold | None = None,
@@ -144,6 +145,7 @@ class AsyncPeer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = await trio.to_thread.run_sync(self._model.score)
         arrays = await trio.to_thread.run_sync(self._model.arrays)
+        self._node.feed.warnings.issue()  # before the update leaves
         with self._output.shown(EXCHANGING):
             result = await self._node.exchange(arrays, samples, values)
         finished = partial(trio.from_thread.run_sync, self._node.finished)

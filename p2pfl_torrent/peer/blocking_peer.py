@@ -17,8 +17,9 @@ from p2pfl_torrent.core.errors import PeerStoppedError as PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
+from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
-from p2pfl_torrent.learning.state import Module, Optimizer
+from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.node import Node
@@ -49,8 +50,8 @@ class Peer:
         evaluate: returns the model's scores, which the report shows for before and after each
             merge. It is called in the thread that calls ``exchange``, which also raises its errors.
             An error after the merge does not undo the round.
-        optimizer: required by ``federate.on_merge: reset``. The peer also warns if it has copies of
-            the weights, with which it would undo each average.
+        optimizer: one, or a list of all; required by ``federate.on_merge: reset``. The peer also
+            warns if one has copies of the weights, with which it would undo each average.
         calibration: batches, required by ``chunk.norm_policy: recalibrate``.
         gradients: `GradientStats` of the model and optimizer. Required by the importance methods
             ``magnitude``, ``snip`` and ``fisher``, and by ``adaptive`` if it uses one of them. With
@@ -73,7 +74,7 @@ class Peer:
         model: Module,
         *,
         evaluate: Evaluate | None = None,
-        optimizer: Optimizer | None = None,
+        optimizer: Optimizers | None = None,
         calibration: Iterable[Any] | None = None,
         gradients: GradientStats | None = None,
         controls: Scaffold | None = None,
@@ -218,6 +219,7 @@ class Peer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self._node.failure = error
         try:
             # After an error leave at once; otherwise upload first what the neighbours still need.
             with self._output.shown(LEAVING if kind is None else ""):
@@ -301,6 +303,7 @@ class Peer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = self._model.score()
         arrays = self._model.arrays()
+        self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._call(self._node.exchange, arrays, samples, values)
         report = self._model.apply_result(

@@ -12,9 +12,10 @@ from p2pfl_torrent.config import ConfigSource, PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.sharding import SpreadModel
-from p2pfl_torrent.learning.state import Module, Optimizer
+from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
 from p2pfl_torrent.peer.first_rank import FirstRankPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.inputs import read_config
@@ -38,7 +39,8 @@ class DistributedPeer:
     Args: as ``Peer``. ``evaluate`` is called at every rank, and reports have the scores of rank 0.
 
     Raises:
-        ConfigError: as ``Peer``; or the model is sharded by FSDP1 or DeepSpeed, or the
+        ConfigError: as ``Peer``; or the model is sharded by FSDP1 or DeepSpeed, the ranks have
+            different values in a tensor that is not a DTensor, they cannot connect, or the
             configuration needs ``gradients`` or ``controls``.
     """
 
@@ -48,7 +50,7 @@ class DistributedPeer:
         model: Module,
         *,
         evaluate: Evaluate | None = None,
-        optimizer: Optimizer | None = None,
+        optimizer: Optimizers | None = None,
         calibration: Iterable[Any] | None = None,
         on_address: Callable[[str], object] | None = None,
         show_progress: bool = False,
@@ -74,15 +76,17 @@ class DistributedPeer:
 
         with self._closed_on_error():
             if self._group is not None:
-                spread = SpreadModel(model, self._group)
+                chunk = self._config.chunk
+                spread = SpreadModel(model, self._group, [*chunk.include, *chunk.exclude])
                 if not self._group.meet(spread.outline):
                     raise ConfigError(
                         "The ranks of this site have different models: give each the whole model, "
-                        "with DDP or FSDP2. Pipeline stages cannot be exchanged."
+                        "with the same frozen layers, by DDP or FSDP2. Pipeline stages cannot be "
+                        "exchanged."
                     )
-                tasks = rank_tasks(model, spread, evaluate, optimizer, calibration)
+                tasks = rank_tasks(spread, evaluate, optimizer, calibration)
                 self._ranks = SiteRanks(self._group, tasks)
-                make = partial(FirstRankPeer, self._ranks, config, spread.whole)
+                make = partial(FirstRankPeer, self._ranks, config, spread)
             self._call("DistributedPeer", create, None)
 
     def __enter__(self) -> DistributedPeer:

@@ -92,14 +92,17 @@ class EventFeed:
             self._subscriptions.append(subscription)
         return subscription
 
-    def emit(self, event: PeerEvent) -> None:
+    def emit(self, event: PeerEvent, *, is_urgent: bool = False) -> None:
         """Send an event to every subscriber and to Python's logging.
 
         A warning of a topic that was already warned of is dropped.
+
+        Args:
+            is_urgent: issue a warning at once, as the user's thread may be blocked for long.
         """
         if isinstance(event, WarningIssued):
             event = replace(event, message=self._with_names(event.message))
-            if not self.warnings.add(event):
+            if not self.warnings.add(event, is_urgent=is_urgent):
                 return
         log_event(event, self._with_names)
         t = time.time()

@@ -13,15 +13,17 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.learning.frozen_parameters import hash_tensors
+from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
 from p2pfl_torrent.learning.norm_layers import recalibrate
+from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
 from p2pfl_torrent.learning.sharding import SpreadModel
-from p2pfl_torrent.learning.state import Module, Optimizer
+from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.round.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.site_ranks import SiteRanks, Task
 from p2pfl_torrent.peer.swarm_member import FinalWeights
+from p2pfl_torrent.wording import some_of
 
 NOT_COVERED = (
     "This site failed, so its model may hold training that epsilon does not cover. Start the site "
@@ -44,20 +46,22 @@ def check_config(config: PeerConfig) -> None:
 
 
 def rank_tasks(
-    model: Module,
     spread: SpreadModel,
     evaluate: Evaluate | None,
-    optimizer: Optimizer | None,
+    optimizer: Optimizers | None,
     calibration: Iterable[Any] | None,
 ) -> dict[str, Task]:
     """Return the tasks that `FirstRankPeer` requests from every rank."""
     batches = () if calibration is None else calibration
+    frozen = frozen_tasks(spread.model)
     return {
+        **frozen,
+        "changed": lambda names: spread.at_any_rank(frozen["changed"](names), names),
+        "differing": spread.differing,
         "gather": spread.gather,
         "scatter": spread.scatter,
-        "hash": lambda names: hash_tensors(model, names),
         "evaluate": lambda _: None if evaluate is None else spread.run(evaluate),
-        "reset": lambda _: None if optimizer is None else optimizer.state.clear(),
+        "reset": lambda _: reset_optimizers(optimizer),
         "recalibrate": lambda _: spread.run(partial(recalibrate, batches=batches)),
     }
 
@@ -65,45 +69,63 @@ def rank_tasks(
 class FirstRankPeer(Peer):
     """A `Peer` of ``SpreadModel.whole``. Call its methods in ``SiteRanks.call`` only."""
 
-    def __init__(self, ranks: SiteRanks, config: PeerConfig, whole: Module, **options: Any) -> None:
-        self._ranks = ranks
-        super().__init__(config, whole, **options)
+    def __init__(
+        self, ranks: SiteRanks, config: PeerConfig, spread: SpreadModel, **options: Any
+    ) -> None:
+        self._site = ranks, spread
+        super().__init__(config, spread.whole, **options)
 
     def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
-        return _SiteModel(self._ranks, config, model, **options)
+        return _SiteModel(*self._site, config, **options)
 
 
 class _SiteModel(LocalModel):
     """Gathers the weights before they are read, and scatters them after they are written."""
 
-    def __init__(self, ranks: SiteRanks, config: PeerConfig, whole: Module, **options: Any) -> None:
-        self._ranks = ranks
-        super().__init__(config, whole, **options)
+    def __init__(
+        self, ranks: SiteRanks, spread: SpreadModel, config: PeerConfig, **options: Any
+    ) -> None:
+        self._ranks, self._spread = ranks, spread
+        super().__init__(config, spread.whole, **options)
 
-    def _run(self, task: str, spec: ModelSpec) -> None:
-        self._ranks.run(task, [tensor.name for tensor in spec.tensors])
+    @property
+    def _trained(self) -> Module:
+        return self._spread.model
+
+    def _run(self, task: str, names: Sequence[str]) -> Any:
+        return self._ranks.run(task, names)
+
+    def _run_on(self, task: str, spec: ModelSpec) -> Any:
+        return self._run(task, [tensor.name for tensor in spec.tensors])
 
     def _describe(self, chunk: ChunkSection) -> tuple[ModelSpec, Architecture]:
-        self._run("gather", super()._describe(chunk)[0])
+        spec = super()._describe(chunk)[0]
+        if names := self._run_on("differing", spec):
+            raise ConfigError(_describe_difference(names))
+        self._run_on("gather", spec)
         return super()._describe(chunk)  # which tensors are masks depends on their values
 
-    def _check_optimizer(self, optimizer: Optimizer) -> None:
-        """Check nothing: the optimizer has the shards, which this peer does not."""
-
-    def _hash_frozen(self, names: Sequence[str]) -> str:
-        return str(self._ranks.run("hash", names))
-
     def arrays(self) -> dict[str, Array]:
-        self._run("gather", self.spec)
-        return super().arrays()
+        self._run_on("gather", self.spec)
+        arrays, names = super().arrays(), self._run_on("differing", self.spec)
+        if parameters := [name for name in names if name not in self.spec.buffers]:
+            raise ConfigError(_describe_difference(parameters))
+        if names:
+            message = (
+                f"The ranks of this site have different values in the buffers {some_of(names)}, "
+                "and only those of rank 0 count. Average them before each exchange, or list them "
+                "in chunk.exclude."
+            )
+            self._emit(WarningIssued("buffers of the ranks", message))
+        return arrays
 
     def _hash(self) -> bytes | None:
-        self._run("gather", self.spec)
+        self._run_on("gather", self.spec)
         return super()._hash()
 
     def load(self, arrays: Arrays, own_controls: Arrays | None = None) -> None:
         super().load(arrays, own_controls)
-        self._run("scatter", self.spec)
+        self._run_on("scatter", self.spec)
 
     def end(self, final: FinalWeights, *, has_failed: bool) -> None:
         if not has_failed:
@@ -118,6 +140,13 @@ class _SiteModel(LocalModel):
         if self._calibration is not None:
             self._ranks.run("recalibrate")
 
-    def _prepare_optimizer(self) -> None:
-        if self._resets_optimizer:
-            self._ranks.run("reset")
+    def _reset_optimizer(self) -> None:
+        self._ranks.run("reset")
+
+
+def _describe_difference(names: Sequence[str]) -> str:
+    return (
+        f"The ranks of this site have different values in {some_of(names)}, and an exchange would "
+        "overwrite them with those of rank 0. Keep copies equal, with one seed and DDP. Make "
+        "experts and shards DTensors, or list them in chunk.exclude."
+    )

@@ -2,39 +2,37 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection
+import math
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
-from p2pfl_torrent.core.errors import P2PFLError, quoted
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.model.chunking import safetensors_header
-from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
-from p2pfl_torrent.core.model.server_optimizers import STATE_SUFFIXES
-from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, array_bytes
-from p2pfl_torrent.core.shared_metrics import (
-    BEST_ROUND,
-    BEST_VALUE,
-    MEANS,
-    MetricTerms,
-    read_standing,
+from p2pfl_torrent.core.model.tensors import FROZEN_HASH, NUMPY_DTYPES, Arrays, array_bytes
+from p2pfl_torrent.core.shared_metrics import MetricTerms, read_standing
+from p2pfl_torrent.learning.base_files import WHOLE_FILE, BaseFiles
+from p2pfl_torrent.peer.exported_tensors import (
+    ExportError,
+    Tensors,
+    adapter_tensors,
+    below,
+    exchanged_tensors,
+    guessed_adapter_tensors,
+    tensors_of_base,
 )
 from p2pfl_torrent.store import check_format, load_genesis, replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import recorded_hash
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
+from p2pfl_torrent.store.unshared_tensors import UnsharedTensor, load_unshared
+from p2pfl_torrent.wording import some_of
+
+__all__ = ["ExportError", "ExportedModel", "export_model"]
 
 ADAPTER_FILE = "adapter_model.safetensors"  # the name under which PEFT looks for an adapter
-
-# PEFT saves an adapter's tensors without the adapter's name, and adds that name when it loads them.
-_ADAPTER_NAME = re.compile(
-    r"\.modules_to_save\.default(?=\.)|(?<=\.lora_magnitude_vector)\.default\.weight$"
-    r"|\.default(?=\.|$)"
-)
-
-
-class ExportError(P2PFLError):
-    """The model cannot be exported; the message says what to do."""
+ADD_BASE = "add --base with the model that the training began with"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,23 +41,25 @@ class ExportedModel:
 
     Attributes:
         round: the round that ended with this model.
-        has_tied_names: False if an earlier version wrote the directory, which did not record them.
+        notes: sentences on how the file may differ from the site's model.
     """
 
     round: int
-    has_tied_names: bool
+    notes: tuple[str, ...]
 
 
 def export_model(
-    state_dir: Path, output: Path, *, best: bool = False, prefix: str = ""
+    state_dir: Path, output: Path, *, best: bool = False, prefix: str = "", base: Path | None = None
 ) -> ExportedModel:
     """Write the model of the last round, or of the best one. The peer may be running.
 
     Args:
         prefix: write only the tensors whose names begin with this, and leave it out of the names.
+        base: the file or directory from which to take the tensors that were not exchanged.
 
     Raises:
-        P2PFLError: there is no such model, it is damaged, or the output cannot be written.
+        P2PFLError: there is no such model, it is damaged, the output cannot be written, or it
+            would be taken for more than it is.
     """
     check_format(state_dir)
     genesis, files = load_genesis(state_dir), checkpoint_files(state_dir)
@@ -70,7 +70,7 @@ def export_model(
     round = max(files)
     if not round:
         raise ExportError(f"The peer of {state_dir} has finished no round: export when it has.")
-    stored = load_spec(state_dir)
+    stored, unshared = load_spec(state_dir), load_unshared(state_dir)
     spec = stored or spec_of_file(files[round])
     spec.validate()
 
@@ -82,16 +82,51 @@ def export_model(
     if best:
         round = _best_round(genesis.terms.metrics, round, arrays, files)
         arrays = read(round)
-    tensors = _by_exported_name(spec, prefix, is_adapter=output.name == ADAPTER_FILE)
-    shapes = {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
-    header, order = safetensors_header(shapes, {"format": "pt"})
-    try:
-        output.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(output, [header, *(array_bytes(arrays[tensors[name].name]) for name in order)])
-    except (OSError, P2PFLError) as error:
-        reason = getattr(error.__cause__ or error, "strerror", error)
-        raise ExportError(f"{output} cannot be written ({reason}): give another file.") from error
-    return ExportedModel(round, has_tied_names=stored is not None)
+    tensors = exchanged_tensors(spec, arrays)
+    prefix = f"{prefix.removesuffix('.')}." if prefix else ""
+    is_current = stored is not None and unshared is not None
+    notes = [] if is_current else [_earlier_version(has_tied_names=stored is not None)]
+    lacking: list[str] = []
+    if output.name == ADAPTER_FILE:
+        if base is not None:
+            raise ExportError(f"{ADAPTER_FILE} holds an adapter without its base: omit --base.")
+        if unshared is None:
+            tensors = guessed_adapter_tensors(below(prefix, tensors))
+        else:
+            tensors = adapter_tensors(state_dir, unshared.adapters, tensors, prefix)
+    elif base is not None:
+        source = BaseFiles(base)
+        missing = _others_in(source, tensors, prefix) if unshared is None else unshared.tensors
+        missing = [tensor for tensor in missing if tensor.name.startswith(prefix)]
+        tensors = below(prefix, tensors | tensors_of_base(source, missing))
+        if unchecked := [tensor.name for tensor in missing if not tensor.checksum]:
+            notes.append(
+                f"The file has the base's values of {some_of(unchecked)}, which are not "
+                "exchanged. If the site has changed them, its model differs from the file."
+            )
+    else:
+        tensors = below(prefix, tensors)
+        if unshared is not None:
+            lacking = [t.name for t in unshared.tensors if t.name.startswith(prefix)]
+        elif FROZEN_HASH in dict(genesis.terms.compared):
+            lacking = ["the frozen tensors"]
+    if lacking:
+        notes.append(_check_partial_file(output, lacking))
+    _check_replaced_file(output, tensors, is_whole=unshared is not None and not lacking)
+    _write(output, tensors)
+    return ExportedModel(round, tuple(notes))
+
+
+def _earlier_version(*, has_tied_names: bool) -> str:
+    doubt = (
+        "it is not known whether the file has all of the model or adapter"
+        if has_tied_names
+        else "a tied weight has only its first name"
+    )
+    return (
+        f"An earlier version wrote this state directory, so {doubt}: start the peer once, and "
+        "export again."
+    )
 
 
 def _best_round(terms: MetricTerms | None, last: int, state: Arrays, kept: Collection[int]) -> int:
@@ -105,30 +140,56 @@ def _best_round(terms: MetricTerms | None, last: int, state: Arrays, kept: Colle
     return best
 
 
-def _by_exported_name(spec: ModelSpec, prefix: str, *, is_adapter: bool) -> dict[str, TensorSpec]:
-    """Return the model's tensors under all their names, without the swarm's own state."""
-    tensors = {tensor.name: tensor for tensor in spec.tensors}
-    added = {name + suffix for name in tensors for suffix in (CONTROL_SUFFIX, *STATE_SUFFIXES)}
-    added |= {MEANS, BEST_VALUE, BEST_ROUND}
-    tensors |= {alias: tensors[name] for alias, name in spec.aliases}
-    prefix = f"{prefix.removesuffix('.')}." if prefix else ""
-    found = {
-        name.removeprefix(prefix): tensor
-        for name, tensor in tensors.items()
-        if name not in added and name.startswith(prefix)
-    }
-    if not found:
+def _others_in(base: BaseFiles, tensors: Tensors, prefix: str) -> Sequence[UnsharedTensor]:
+    """Return the tensors of a base that were not exchanged, if nothing records which these are."""
+    dtypes = {name: base.dtype(name) for name in base.shapes if prefix + name not in tensors}
+    return [
+        UnsharedTensor(prefix + name, dtype if dtype in NUMPY_DTYPES else "", base.shapes[name], "")
+        for name, dtype in dtypes.items()
+    ]
+
+
+def _check_partial_file(output: Path, lacking: Sequence[str]) -> str:
+    """Return the note on a file that lacks tensors; ExportError if it would pass for the model."""
+    problem = f"{some_of(lacking)}, which the swarm does not exchange"
+    if output.name == WHOLE_FILE and output.with_name("config.json").exists():
         raise ExportError(
-            f"No tensor's name begins with {quoted(prefix)}: the first is {next(iter(tensors))!r}."
+            f"{output} would lack {problem}, and from_pretrained would make up their values: "
+            f"{ADD_BASE}, or give the file another name."
         )
-    if not is_adapter:
-        return found
-    adapter = {_ADAPTER_NAME.sub("", n): t for n, t in found.items() if _ADAPTER_NAME.search(n)}
-    if not adapter:
+    return f"The file lacks {problem}. For the whole model, {ADD_BASE}."
+
+
+def _check_replaced_file(output: Path, tensors: Tensors, *, is_whole: bool) -> None:
+    """Raise ExportError if the output exists, and has more than these tensors.
+
+    Args:
+        is_whole: whether they are the whole model. Other names in the output are then no loss
+            by themselves: transformers renames and joins tensors when it saves a model.
+    """
+    if not output.is_file() or not output.stat().st_size:
+        return
+    try:
+        shapes = BaseFiles(output).shapes
+    except ConfigError as error:
         raise ExportError(
-            "The model has no PEFT adapter named 'default': give the file another name."
+            f"{output} exists, and is no safetensors file: delete it, or give another file."
+        ) from error
+    sizes = {name: math.prod(tensor.shape) for name, tensor in tensors.items()}
+    lost = [name for name, shape in shapes.items() if math.prod(shape) > sizes.get(name, -1)]
+    if lost and (not is_whole or sum(map(math.prod, shapes.values())) > sum(sizes.values())):
+        raise ExportError(
+            f"{output} has {some_of(lost)}, which would be lost, so it was not replaced: give "
+            "another file, or delete it first."
         )
-    # Other tensors, such as trained biases, belong to the adapter unless the base travelled, too.
-    has_base = any(name.endswith(".base_layer.weight") for name in found)
-    others = {} if has_base else {n: t for n, t in found.items() if not _ADAPTER_NAME.search(n)}
-    return adapter | others
+
+
+def _write(output: Path, tensors: Tensors) -> None:
+    shapes = {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
+    header, order = safetensors_header(shapes, {"format": "pt"})
+    try:
+        output.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(output, chain([header], (array_bytes(tensors[n].read()) for n in order)))
+    except (OSError, P2PFLError) as error:
+        reason = getattr(error.__cause__ or error, "strerror", error)
+        raise ExportError(f"{output} cannot be written ({reason}): give another file.") from error

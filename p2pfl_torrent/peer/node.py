@@ -55,6 +55,7 @@ class Node:
 
     Attributes:
         feed: delivers the events for the user.
+        failure: what has ended the user's block, if that runs in another thread and cancels this.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Node:
         self._local: LocalPeer | None = None
         self._member: SwarmMember | None = None
         self._exchanges = 0  # calls so far
+        self.failure: BaseException | None = None
 
     @property
     def local(self) -> LocalPeer:
@@ -173,10 +175,10 @@ class Node:
         """Upload what the neighbours still need, then leave."""
         await self.member.finish()
 
-    async def leave(self) -> None:
-        """Announce that this peer leaves, if it is in a swarm. Takes two seconds at most."""
+    async def leave(self, error: BaseException) -> None:
+        """Announce that this peer leaves after an error. Takes two seconds at most."""
         if self._member is not None:
-            await self._member.leave()
+            await self._member.leave(self.failure or error)
 
     def close(self, reason: str) -> None:
         """Report that this peer has stopped, and why."""

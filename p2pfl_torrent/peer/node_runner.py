@@ -63,7 +63,7 @@ async def _run(node: Node) -> AsyncIterator[None]:
                     except BaseException as error:  # noqa: BLE001 - raised below, outside the nursery
                         failure, swarm = error, None
                         with trio.CancelScope(shield=True):
-                            await node.leave()
+                            await node.leave(error)
                     finally:
                         nursery.cancel_scope.cancel()
                 if swarm is not None:

@@ -15,6 +15,7 @@ from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.membership.member_messages import Welcome
+from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.peers import PeerId
@@ -25,7 +26,13 @@ from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RoundExch
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.state_votes import Derivation
-from p2pfl_torrent.core.user_events import Joined, PeerDropped, RoundFinished, WarningIssued
+from p2pfl_torrent.core.user_events import (
+    Joined,
+    MemberChanged,
+    PeerDropped,
+    RoundFinished,
+    WarningIssued,
+)
 from p2pfl_torrent.peer.components import (
     make_exchange_machine,
     make_lifecycle,
@@ -41,6 +48,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.outputs.departures import Departures, farewell_after
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
@@ -117,6 +125,7 @@ class SwarmMember:
             nursery,
             on_other_swarm=self._compare_swarms,
             on_shared_identity=self._report_shared_identity,
+            on_member_change=self._note_member_change,
         )
         exchange = self.connection.exchange
         self.refusals = Refusals(config, genesis, setup.terms, self._present, local.feed.emit)
@@ -180,14 +189,22 @@ class SwarmMember:
         nursery.start_soon(self._do_jobs, nursery)
         self._decisions: JointDecisions | None = None
         if (metrics := genesis.terms.metrics) is not None:
-            self._decisions = JointDecisions(metrics, self.checkpoints, self.life, local.feed.emit)
+            self._decisions = JointDecisions(
+                metrics,
+                self.checkpoints,
+                self.life,
+                local.feed.emit,
+                is_weighted=plan.aggregator.is_weighted,
+            )
             self._reviews.append(self._decisions.review)
         self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints, bases)
         self._resumed: dict[str, Array] | None = None  # the weights to begin with, until taken
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
-        self._has_joined = False
+        self._has_joined = self._is_exchanging = False
+        self._departures = Departures(self.life)
+        self._farewell = Farewell.ENDED  # why this peer leaves, unless the run is over
         self._last_report: RoundReport | None = None
         self._has_adopted = False  # whether most members had other final weights
 
@@ -325,6 +342,7 @@ class SwarmMember:
             return False
         if self._accountant.allows_update(self.round):
             return True
+        self._farewell = Farewell.BUDGET
         message = (
             f"This peer stops before round {self.round}, because another update would exceed "
             "privacy.max_epsilon. To train on, raise it and start the peer again."
@@ -344,9 +362,23 @@ class SwarmMember:
         started_at = trio.current_time()
         self._resumed = None
         if self._decisions is not None:
-            arrays = {**arrays, **self._decisions.tensors(metrics)}
-        result = await self._user_rounds.exchange(arrays, num_samples, metrics, started_at)
+            arrays = {**arrays, **self._decisions.tensors(self.round, metrics, num_samples)}
+        self._is_exchanging = True
+        try:
+            self._warn_of_departures()
+            result = await self._user_rounds.exchange(arrays, num_samples, metrics, started_at)
+        finally:
+            self._is_exchanging = False
         return replace(result, report=self._review(result.report))
+
+    def _note_member_change(self, event: MemberChanged) -> None:
+        if self._has_joined:
+            self._departures.note(event)
+            self._warn_of_departures()
+
+    def _warn_of_departures(self) -> None:
+        for warning in self._departures.warnings(is_exchanging=self._is_exchanging):
+            self._local.feed.emit(warning, is_urgent=True)
 
     def _review(self, report: RoundReport) -> RoundReport:
         """Add privacy, secure sums and shared metrics to a round's report, and warn of problems."""
@@ -403,8 +435,9 @@ class SwarmMember:
             report = replace(self._last_report, model_hash=taken.base_hash.hex(), attested=True)
             self._local.feed.emit(RoundFinished(report))
 
-    async def leave(self) -> None:
-        """Announce that this peer leaves. Takes two seconds at most."""
+    async def leave(self, error: BaseException | None = None) -> None:
+        """Announce that this peer leaves, and why. Takes two seconds at most."""
+        self.life.membership.farewell = self._farewell if error is None else farewell_after(error)
         if self.life.round and self.life.is_networked:
             with suppress(StoreError):  # after a disk has failed, which the user knows already
                 self.final_weights = self._final_weights()

@@ -10,8 +10,13 @@ from torch import nn
 
 from p2pfl_torrent import ConfigError, Peer, PeerConfig
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.sample_counts import SampleCount
 
 ROUNDS = 2
+
+
+def seven() -> SampleCount:
+    return SampleCount(7)
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +34,7 @@ def peer(model: nn.Module) -> Iterator[Peer]:
 
 def test_model_is_exchanged_after_each_round_and_training_ends_with_the_last(peer: Peer) -> None:
     schedule = ExchangeSchedule(peer, None, None)
-    schedule.begin(Training(nn.Sequential(peer.model), range(7), epoch=3, total=6))
+    schedule.begin(Training(nn.Sequential(peer.model), seven, epoch=3, total=6))
     num_reports: list[int] = []
 
     def loss() -> float:
@@ -41,14 +46,20 @@ def test_model_is_exchanged_after_each_round_and_training_ends_with_the_last(pee
     assert [report.round for report in schedule.reports] == [1, 2]
     for report in schedule.reports:
         assert report.metrics == {"loss": 0.5}
-    (again := ExchangeSchedule(peer, 1, 1)).begin(Training(peer.model, None, epoch=1, total=9))
+    (again := ExchangeSchedule(peer, 1, 1)).begin(Training(peer.model, seven, epoch=1, total=9))
     assert again.is_over
+
+
+def test_deepspeed_is_refused(model: nn.Module) -> None:
+    training = Training(model, seven, epoch=1, total=99, uses_deepspeed=True)
+    with pytest.raises(ConfigError, match="DeepSpeed keeps copies"):
+        ExchangeSchedule(PeerConfig(), None, None).begin(training)
 
 
 def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Peer) -> None:
     def refusal(
         model: nn.Module = peer.model,
-        data: object = (1, 2),
+        data: object = seven,
         steps: int | None = None,
         epoch: float = 3,
         total: float = 6,
@@ -64,7 +75,7 @@ def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Pe
     assert "another model than the peer" in refusal(nn.Linear(4, 4))
     assert "pass steps_per_round" in refusal(epoch=math.inf)
     assert "pass steps_per_round" in refusal(steps=0)
-    assert "pass num_samples" in refusal(data=iter(()))
+    assert "pass num_samples" in refusal(data=lambda: None)
     assert refusal(total=5) == (
         "The trainer would stop after 5 steps, but the swarm's 2 rounds take 6: let it train "
         "longer. It stops after the last round."
@@ -76,7 +87,7 @@ def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Pe
 def test_a_model_that_got_an_adapter_after_joining_is_refused_before_training(peer, monkeypatch):
     monkeypatch.setattr(peer.model, "weight", nn.Parameter(peer.model.weight[:2]))
     with pytest.raises(ConfigError, match="rebuilt after the peer was created"):
-        ExchangeSchedule(peer, 1, 1).begin(Training(peer.model, None, epoch=1, total=9))
+        ExchangeSchedule(peer, 1, 1).begin(Training(peer.model, seven, epoch=1, total=9))
 
 
 def test_wrong_arguments_are_refused(peer):
@@ -96,7 +107,7 @@ def test_the_last_round_ends_with_the_trainers_last_step(rounds, ends, peer, mon
     schedule.config = peer.config.with_values(federate__total_round_num=3)
     monkeypatch.setattr(peer, "rounds", lambda: iter(rounds))
     monkeypatch.setattr(peer, "exchange", lambda *_: found.append(schedule.step_count))
-    schedule.begin(Training(peer.model, None, epoch=4, total=12))
+    schedule.begin(Training(peer.model, seven, epoch=4, total=12))
     while not schedule.step(lambda: None):
         pass
     assert found == ends

@@ -137,7 +137,7 @@ def test_round_that_is_trained_again_after_publishing_counts_once() -> None:
     again.recall(kept)
     train(model, trained_again, 1, seed=2)
     again.skip(1)
-    optimizer.register_step_pre_hook(again._before_step)
+    optimizer.register_step_pre_hook(again.on_before_step)
     train(model, optimizer, 1, seed=3)
     assert again.moments(2) == stats.moments(2)
 

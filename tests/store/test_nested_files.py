@@ -13,6 +13,7 @@ from p2pfl_torrent.store.dealt_round import load_dealt_round
 from p2pfl_torrent.store.partial_download import open_download
 from p2pfl_torrent.store.privacy_account import load_account
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
+from p2pfl_torrent.store.unshared_tensors import load_unshared
 
 NESTED = b'{"x":' + b"[" * 200_000
 
@@ -36,6 +37,7 @@ def test_files_that_can_be_missed_are_ignored(tmp_path: Path) -> None:
     [
         ("genesis.json", load_genesis),
         ("model.json", load_spec),
+        ("unshared.json", load_unshared),
         ("privacy.json", load_account),
         ("secure-sums.json", lambda folder: load_dealt_round(folder, bytes(32))),
     ],

@@ -50,6 +50,10 @@ def run(arguments: Namespace) -> int:
             "--model-size and --rate check the bittorrent.timeout of a configuration: name its "
             "YAML file, too."
         )
+    if arguments.gpu:
+        from p2pfl_torrent.cli.gpu_rehearsal import rehearse  # imports torch and libp2p
+
+        groups.append(("A rehearsal on the GPU", rehearse(arguments.gpu)))
     found: list[CheckResult] = []
     for title, findings in groups:
         some = list(findings)

@@ -12,12 +12,9 @@ from p2pfl_torrent.peer.model_export import export_model
 def run(arguments: Namespace) -> int:
     """Write the file, and print which round it is from."""
     state_dir, output = Path(arguments.state_dir).expanduser(), Path(arguments.output).expanduser()
-    model = export_model(state_dir, output, best=arguments.best, prefix=arguments.prefix)
+    base = Path(arguments.base).expanduser() if arguments.base else None
+    model = export_model(state_dir, output, best=arguments.best, prefix=arguments.prefix, base=base)
     print(f"{output} has the model of round {model.round}.")
-    if not model.has_tied_names:
-        print(
-            "An earlier version wrote this state directory, so a tied weight has only its first "
-            "name: if the model has any, start the peer once, and export again.",
-            file=sys.stderr,
-        )
+    for note in model.notes:
+        print(note, file=sys.stderr)
     return 0

@@ -383,6 +383,11 @@ class Lifecycle:
             self.join_after(self.round)
 
     def join_after(self, round: int) -> None:
-        """Announce that the others should wait for this peer only after this round."""
-        self.runtime.set_ready(round + 1)
+        """Announce that the others should wait for this peer only after this round.
+
+        They wait in this round already if they are too few for a secure sum without it.
+        """
+        others = (each for each in self.membership.roster() if each.peer != self.machine.local)
+        is_needed = sum(each.joined_round <= round for each in others) < self.terms.min_members
+        self.runtime.set_ready(round if is_needed and self.sums is not None else round + 1)
         self._postponing_record = self.membership.record()

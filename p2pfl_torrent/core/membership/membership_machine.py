@@ -53,6 +53,7 @@ from p2pfl_torrent.core.membership.statements import (
     MAX_INCARNATION,
     RESULT,
     VERSION,
+    Farewell,
     MemberRecord,
     Suspicion,
     encode_batch,
@@ -77,6 +78,7 @@ class Membership:
         policy: timeouts and intervals of the failure detector.
         member_table: the newest statements about all members.
         result: the last round and the hash of its model, once this peer has finished the run.
+        farewell: why this peer leaves, if it has no result.
     """
 
     def __init__(
@@ -105,6 +107,7 @@ class Membership:
         self.local = local
         self.policy = policy or FailureDetectorPolicy()
         self.result: tuple[int, bytes] | None = None
+        self.farewell: Farewell | None = None
         self._admission = admission
         self.member_table = MemberTable(
             swarm, verify, admission.verify_member if admission else None
@@ -219,13 +222,15 @@ class Membership:
         return self._take_effects()
 
     def leave(self) -> list[MembershipEffect]:
-        """Announce that this peer leaves, and with which ``result``.
+        """Announce that this peer leaves, and with which ``result`` or ``farewell``.
 
         Afterwards it suspects no other member, and does not refute suspicions.
         """
         if self._own_record.status != LEFT:
             if self.result is not None:
                 self._addrs = (result_entry(*self.result), *self._addrs)
+            elif self.farewell is not None:
+                self._addrs = (self.farewell.entry, *self._addrs)
             self._publish_record(status=LEFT)
             self._send_to_random(self.record())
         return self._take_effects()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from enum import Enum
 from functools import cached_property
 from typing import Annotated
 
@@ -128,6 +129,27 @@ _decode_batch = msgspec.msgpack.Decoder(
     prepared(Annotated[tuple[_Wire, ...], msgspec.Meta(max_length=MAX_STATEMENTS)])
 ).decode
 _decode_statement = msgspec.msgpack.Decoder(prepared(Statement)).decode
+
+
+class Farewell(Enum):
+    """Why a member leaves before the end of the run. Its record has the value as ``entry``."""
+
+    UPDATE = "update"  # its update could not be shared
+    SETTINGS = "settings"  # its model does not fit the settings
+    ERROR = "error"  # any other error of its program
+    STOPPED = "stopped"  # by a signal or a cancellation
+    BUDGET = "budget"  # privacy.max_epsilon
+    ENDED = "ended"  # its program left the loop
+
+    @property
+    def entry(self) -> str:
+        """What stands before the addresses, in place of a ``result_entry``."""
+        return f"{RESULT}none/{self.value}"
+
+
+def read_farewell(addrs: Sequence[str]) -> Farewell | None:
+    """Return why a member has left; None if its record does not say."""
+    return next((each for each in Farewell if each.entry in addrs[:1]), None)
 
 
 def result_entry(last_round: int, model_hash: bytes = b"") -> str:

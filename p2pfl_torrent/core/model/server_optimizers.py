@@ -42,9 +42,10 @@ from p2pfl_torrent.core.model.tensors import (
     Array,
     Arrays,
     ModelSpec,
+    Role,
     TensorSpec,
 )
-from p2pfl_torrent.core.model.tiles import TILE, as_floats, is_mean_of, write_rounded
+from p2pfl_torrent.core.model.tiles import TILE, as_floats, is_mean_of, widened, write_rounded
 
 MOMENT_SUFFIXES = (":m", ":v")  # follow a tensor's name in the names of its moments
 STATE_SUFFIXES = (*MOMENT_SUFFIXES, ROUNDING_SUFFIX)
@@ -140,17 +141,20 @@ class Step:
 
     def _stepped(self, part: TensorSlice, mean: Array) -> tuple[Array, dict[str, Array]]:
         """Return the new weights of a slice, and what the state has beside them."""
-        values, beside = mean, self._beside(part)
-        dtype, optimizer = self._layout.spec.tensors[part.tensor].dtype, self._optimizer
+        values, beside, spec = mean, self._beside(part), self._layout.spec
+        dtype, optimizer = spec.tensors[part.tensor].dtype, self._optimizer
         error = beside.get(ROUNDING_SUFFIX)
         if beside and optimizer is not None:
             before = self._layout.rows(self._start, part)
             if is_mean_of(before, mean) and self._is_unchanged(part.tensor):
                 return before, beside
             values = np.empty_like(before if error is None else error)
-            moments = [beside[suffix] for suffix in optimizer.suffixes]
-            stepped = step_slice(optimizer, dtype, before, mean, moments, values)
-            beside.update(zip(optimizer.suffixes, stepped, strict=True))
+            if spec.role(spec.tensors[part.tensor]) is Role.FROZEN:  # such as a moving average
+                write_rounded(values.reshape(-1), widened(mean).reshape(-1))
+            else:
+                moments = [beside[suffix] for suffix in optimizer.suffixes]
+                stepped = step_slice(optimizer, dtype, before, mean, moments, values)
+                beside.update(zip(optimizer.suffixes, stepped, strict=True))
         if error is not None:
             values, beside[ROUNDING_SUFFIX] = round_with_error(dtype, values, error)
         return values, beside

@@ -75,7 +75,7 @@ class Role(Enum):
 
     TRAINED: a parameter. Its change is clipped, gets noise, is coded and is stepped along.
     FROZEN: a parameter that is sent like a trained one, but keeps its exact values for as long as
-        no site changes it.
+        no site changes it. A server optimizer takes no step along its change.
     MEASURED: a buffer of floats, such as a running variance or a constant mask. It is sent
         exactly, and its mean lies between the sites' values.
     COUNTED: integers or booleans. They are sent exactly, and the largest value counts.

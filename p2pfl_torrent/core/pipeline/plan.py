@@ -112,7 +112,8 @@ def make_plan(genesis: Genesis, layout: Layout) -> Plan:
 def frozen_bits(terms: Terms, layout: Layout, frozen: Collection[str]) -> str:
     """Return ``Genesis.frozen`` for a new swarm whose creator has frozen these parameters."""
     bits = sum(1 << index for index, t in enumerate(layout.spec.tensors) if t.name in frozen)
-    is_needed = _has_noise(terms) or layout.compression.rounds_unchanged
+    has_steps = make_aggregator(terms.aggregator, terms.aggregation).optimizer is not None
+    is_needed = _has_noise(terms) or layout.compression.rounds_unchanged or has_steps
     return f"{bits:x}" if bits and is_needed else ""
 
 

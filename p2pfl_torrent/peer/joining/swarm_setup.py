@@ -16,6 +16,7 @@ from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.server_optimizers import first_state, state_spec
 from p2pfl_torrent.core.model.tensor_order import reorder_architecture, reorder_spec
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.shared_metrics import without_scorers
 from p2pfl_torrent.core.user_input import normalize_name
 
 
@@ -86,13 +87,15 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
 
     They are compatible if they differ only in the order of the tensors, in the Unicode form of the
     name, in what ``federate.mode: auto`` has chosen, or in being an old swarm with other rules for
-    buffers, ``int8``, chunk sizes and layers.
+    buffers, ``int8``, chunk sizes, layers and the best round.
     """
     config = adopt_choice(config, theirs)
-    order = tensor_order_in_swarm(ours.model, theirs.model)
-    if order is None:
+    for model in (ours.model, without_scorers(ours.model)):
+        if (order := tensor_order_in_swarm(model, theirs.model)) is not None:
+            break
+    else:
         return None
-    model, architecture = reorder_spec(ours.model, order), ours.architecture
+    model, architecture = reorder_spec(model, order), ours.architecture
     if architecture is not None:
         architecture = reorder_architecture(architecture, order)
     is_even = theirs.architecture == EVEN_CUT

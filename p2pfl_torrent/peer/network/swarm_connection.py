@@ -51,6 +51,7 @@ class SwarmConnection:
     Args:
         nursery: runs all tasks. Cancel it to stop.
         on_other_swarm, on_shared_identity: as for `MembershipDriver`.
+        on_member_change: called after each such event was emitted.
     """
 
     def __init__(
@@ -65,7 +66,9 @@ class SwarmConnection:
         *,
         on_other_swarm: Callable[[Welcome, PeerId], None],
         on_shared_identity: Callable[[Sequence[str]], None],
+        on_member_change: Callable[[MemberChanged], None],
     ) -> None:
+        self._on_member_change = on_member_change
         self._local = local
         self._genesis = genesis
         self._nursery = nursery
@@ -151,6 +154,7 @@ class SwarmConnection:
         self._local.feed.emit(event)
         if event.change in ("dead", "left"):
             self.exchange.remove_member(event.member)
+        self._on_member_change(event)
 
     def _update_roster(self, roster: tuple[Member, ...]) -> None:
         self.neighbourhood.update_roster(roster)

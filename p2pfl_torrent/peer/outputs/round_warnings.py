@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
@@ -15,12 +15,13 @@ MORE_TIME = "Raise bittorrent.timeout at every peer, or train less in a round at
 
 
 def round_warnings(
-    report: RoundReport, terms: Terms, local: PeerId, live: Collection[PeerId], num_chunks: int
+    report: RoundReport, terms: Terms, local: PeerId, live: Mapping[PeerId, int], num_chunks: int
 ) -> Iterator[WarningIssued]:
     """Yield the warnings of a finished round.
 
     Args:
-        live: the live members. One of them that has no update had no data, which is no fault.
+        live: the live members, with the round from which each is waited for. One of them that has
+            no update had no data, which is no fault.
     """
     for topic, problem in _problems(report, terms, local, live, num_chunks):
         yield WarningIssued(topic, f"In round {report.round}, {problem}")
@@ -54,13 +55,24 @@ def secure_sum_warnings(round: int, rounding: Rounding, total: int) -> Iterator[
 
 
 def _problems(
-    report: RoundReport, terms: Terms, local: PeerId, live: Collection[PeerId], num_chunks: int
+    report: RoundReport, terms: Terms, local: PeerId, live: Mapping[PeerId, int], num_chunks: int
 ) -> Iterator[tuple[str, str]]:
     if report.solo:
         yield (
             "solo round",
             f"fewer than {terms.rounds.min_members} members were left, so nothing was averaged. "
             "Start the others, or raise federate.wait_timeout to wait longer for them.",
+        )
+    elif report.untouched == num_chunks and (resting := _lacking_data(report, terms, live)):
+        names = ["this site" if peer == local else peer for peer in resting]
+        rule = terms.aggregator if terms.secure_sums is None else "a secure sum"
+        advice = (
+            "" if terms.secure_sums is None else ", or raise federate.secure_absent in a new run"
+        )
+        yield (
+            "too few with data",
+            f"nothing was averaged, because {named(names)} had no update, as after exchange(0), "
+            f"and {rule} needs {terms.least_updates()}. Train at more sites in each round{advice}.",
         )
     elif report.untouched == num_chunks:
         yield "no average", f"nothing was averaged, because {_too_few(terms)}. {MORE_TIME}"
@@ -84,6 +96,13 @@ def _problems(
             "this peer caught up with weights that no quorum of the members has confirmed. "
             "Compare report.model_hash with the other sites.",
         )
+
+
+def _lacking_data(report: RoundReport, terms: Terms, live: Mapping[PeerId, int]) -> list[PeerId]:
+    """Return the members that have sat the round out, if the others were too few without them."""
+    expected = {each.owner for each in report.owners if each.status != "absent"}
+    resting = [peer for peer in sorted(live) if live[peer] > report.round and peer not in expected]
+    return resting if len(live) - len(resting) < terms.least_updates() <= len(live) else []
 
 
 def _too_few(terms: Terms) -> str:

@@ -6,6 +6,7 @@ import inspect
 import threading
 import warnings
 from collections import deque
+from contextlib import suppress
 from types import FrameType
 
 from p2pfl_torrent.core.errors import P2PFLWarning
@@ -38,14 +39,22 @@ class UserWarnings:
         self._pending: deque[str] = deque()
         self._lock = threading.Lock()
 
-    def add(self, warning: WarningIssued) -> bool:
-        """Keep a warning until ``issue`` is called; return False if its topic is not new."""
+    def add(self, warning: WarningIssued, *, is_urgent: bool = False) -> bool:
+        """Keep a warning until ``issue`` is called; return False if its topic is not new.
+
+        Args:
+            is_urgent: issue it in this thread, unless a filter turns it into an exception.
+        """
         with self._lock:
             if warning.topic in self._topics:
                 return False
             self._topics.add(warning.topic)
-            self._pending.append(warning.message)
-            return True
+        if is_urgent:
+            with suppress(P2PFLWarning):
+                warn_user(warning.message)
+                return True
+        self._pending.append(warning.message)
+        return True
 
     def issue(self) -> None:
         """Issue the warnings since the last call. Call this in the user's thread."""

@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.shared_metrics import MetricTerms, Standing, encode_metrics, read_standing
+from p2pfl_torrent.core.shared_metrics import (
+    GRACE,
+    MetricTerms,
+    Scorer,
+    Standing,
+    encode_metrics,
+    read_standing,
+)
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.store import Checkpoints
 
 
 class JointDecisions:
-    """Acts on the shared metrics in this peer's checkpoints. It stores nothing else."""
+    """Acts on the shared metrics in this peer's checkpoints. It stores nothing else.
+
+    Args:
+        is_weighted: whether updates count by their numbers of samples.
+    """
 
     def __init__(
         self,
@@ -22,7 +34,11 @@ class JointDecisions:
         checkpoints: Checkpoints,
         life: Lifecycle,
         emit: Callable[[WarningIssued], object],
+        *,
+        is_weighted: bool,
     ) -> None:
+        self._is_weighted = is_weighted
+        self._scores: dict[int, float] = {}  # this site's, of the best round and the last
         self._terms = terms
         self._checkpoints = checkpoints
         self._life = life
@@ -30,9 +46,28 @@ class JointDecisions:
         self._standing = Standing({})
         self._missing: set[str] = set()  # metrics without a mean in the last report
 
-    def tensors(self, metrics: Mapping[str, float]) -> dict[str, Array]:
-        """Return the tensors to add to this peer's next update."""
-        return encode_metrics(self._terms, metrics, self._standing)
+    def tensors(self, round: int, metrics: Mapping[str, float], samples: int) -> dict[str, Array]:
+        """Return the tensors to add to this peer's update of a round."""
+        self._warn_of_lost_values(round, metrics, samples)
+        best = self._standing.best_round
+        at_best = None if best is None else self._scores.get(best)
+        self._scores = {each: score for each, score in self._scores.items() if each == best}
+        if math.isfinite(score := metrics.get(self._terms.best_metric, math.nan)):
+            self._scores[round - 1] = score
+        weight = max(1, samples) if self._is_weighted else 1
+        scorer = Scorer(self._life.machine.local, weight, at_best)
+        return encode_metrics(self._terms, metrics, self._standing, scorer)
+
+    def _warn_of_lost_values(self, round: int, metrics: Mapping[str, float], samples: int) -> None:
+        for name in filter(metrics.__contains__, self._terms.shared_metrics):
+            if not math.isfinite(metrics[name]):
+                cause, advice = f"it is {metrics[name]}", "Check this site's model and data."
+            elif not samples:
+                cause, advice = "num_samples is 0", "Only sites with an update share metrics."
+            else:
+                continue
+            message = f"In round {round}, the mean of {name!r} lacks this site's, because {cause}."
+            self._emit(WarningIssued(f"{name} left out: {cause}", f"{message} {advice}"))
 
     def follow(self, round: int) -> None:
         """Act on the stored result of a round: keep the best checkpoint, and stop if it is time."""
@@ -55,4 +90,21 @@ class JointDecisions:
             )
             self._emit(WarningIssued(f"metric {name}", message))
         self._missing = missing
+        self._warn_of_other_scorers(report.next_round - 1)
         return replace(report, shared_metrics=means, best_round=self._standing.best_round)
+
+    def _warn_of_other_scorers(self, round: int) -> None:
+        name, standing = self._terms.best_metric, self._standing
+        if standing.is_restarted:
+            message = (
+                f"In round {round}, no site that shared {name!r} had a score of the best round, so "
+                "the search for the best round begins again."
+            )
+            self._emit(WarningIssued("best round forgotten", message))
+        elif standing.changed_for:
+            message = (
+                f"In round {round}, other sites shared {name!r} than for the best round, so the "
+                f"two are not compared. If that lasts for more than {GRACE} rounds, the sites that "
+                "have scored both decide."
+            )
+            self._emit(WarningIssued("other scorers", message))

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -15,29 +14,31 @@ from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
-from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
-from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names, hash_tensors
-from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate
+from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
+from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
+from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import (
     Module,
-    Optimizer,
     changing_names,
     describe,
     forgotten_names,
     load_arrays,
+    local_names,
     to_arrays,
     weights_hash,
 )
-from p2pfl_torrent.learning.weight_copies import copy_in_state, trains_copies
-from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, without_opacus
+from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
 from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.round.optimizer_checks import optimizer_warnings, state_warnings
+from p2pfl_torrent.peer.round.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.swarm_member import FinalWeights
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.spilled_arrays import copy_arrays
@@ -46,10 +47,6 @@ from p2pfl_torrent.wording import some_of
 Evaluate = Callable[[Module], Mapping[str, float]]
 """Scores a model. Reports show each score from before and after each merge."""
 
-COPY_BACK = (
-    "If it writes its own copies into the model, its next step undoes each average, and this site "
-    "trains alone. After each exchange, copy the model's weights into them."
-)
 CHANGED = (
     "The model was changed after the last exchange, so it differs from the swarm's. To end with "
     "the swarm's model, leave the loop right after exchange, and train further outside the block."
@@ -85,7 +82,7 @@ class LocalModel:
         model: Module,
         *,
         evaluate: Evaluate | None,
-        optimizer: Optimizer | None,
+        optimizer: Optimizers | None,
         calibration: Iterable[Any] | None,
         controls: Scaffold | None = None,
         emit: Callable[[WarningIssued], object] = log_event,
@@ -108,11 +105,16 @@ class LocalModel:
             warn_user(warning)
         self.model = model
         self._exchanged = _exchanged_module(config, model)
-        self._frozen: list[str] = []  # names of the frozen tensors that are left out
-        self.spec, self.architecture = self._describe(config.chunk)
-        self._add_compared(config.chunk)
+        self._tasks = frozen_tasks(self._exchanged)
+        with _explained(self._exchanged):
+            self._unshared = UnsharedPart(config, self._trained, self._exchanged, self._run)
+            spec, self.architecture = self._describe(config.chunk)
+            self.spec = msgspec.structs.replace(spec, compared=self._unshared.watch())
+        self._check_left_out(config.chunk)
         if optimizer is not None:
-            self._check_optimizer(optimizer)
+            for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
+                warn_user(warning)
+        self._has_secure_sums = config.federate.secure_sums
         self._state_dir = config.storage.state_dir
         self._emit = emit
         self._evaluate = evaluate
@@ -123,69 +125,63 @@ class LocalModel:
         self._given = b""  # hash of the weights that the user last got from the peer
         self._loaded: tuple[Arrays, Arrays | None] | None = None  # the arguments of that `load`
 
+    @property
+    def _trained(self) -> Module:
+        """The module that the user trains, with the names of ``_exchanged``."""
+        return self._exchanged
+
+    def _run(self, task: str, names: Sequence[str]) -> Any:
+        """As ``RunTask``. A single process has nothing to gather."""
+        return None if task == "gather" else self._tasks[task](names)
+
     def _describe(self, chunk: ChunkSection) -> tuple[ModelSpec, Architecture]:
         """Describe the model's exchanged tensors and its architecture.
 
         Raises:
             ConfigError: the model cannot be exchanged.
         """
-        model = self._exchanged
-        if not isinstance(model, Module):
-            raise ConfigError(f"The model is {quoted(model)}: it must be a torch.nn.Module.")
-        try:
-            self._frozen = frozen_names(model) if chunk.frozen in ("compare", "local") else []
-            spec = describe(
-                model,
-                include=chunk.include,
-                exclude=chunk.exclude,
-                norm_policy=chunk.norm_policy,
-                frozen=self._frozen,
-            )
-            return spec, architecture_of(model, spec)
-        except P2PFLError:
-            raise
-        except Exception as error:  # a module's state_dict() may return anything
-            raise ConfigError(
-                f"This {type(model).__name__} cannot be exchanged ({type(error).__name__}: "
-                f"{shorten(str(error))}): give the module inside that holds the weights."
-            ) from error
+        model, earlier = self._exchanged, self._unshared.earlier_names
+        spec = describe(
+            model,
+            include=chunk.include,
+            exclude=chunk.exclude,
+            norm_policy=chunk.norm_policy,
+            frozen=self._unshared.frozen,
+            despite_policy=earlier or (),
+        )
+        return spec, architecture_of(model, spec, is_earlier_run=earlier is not None)
 
-    def _add_compared(self, chunk: ChunkSection) -> None:
-        """Add to the spec what peers compare of the rest, and warn if some of that is trained."""
-        model = self._exchanged
-        if names := forgotten_names(
-            model, self.spec, chunk.include, chunk.exclude, chunk.norm_policy
-        ):
+    def _check_left_out(self, chunk: ChunkSection) -> None:
+        """Warn if the settings leave out other tensors than the user will expect."""
+        model, policy = self._exchanged, chunk.norm_policy
+        if names := forgotten_names(model, self.spec, chunk.include, chunk.exclude, policy):
             warn_user(
                 f"chunk.include leaves out {some_of(names)}, which this site trains, so the sites' "
                 "models will differ. Use chunk.frozen: compare instead, or confirm this in "
                 "chunk.exclude."
             )
-        compared = adapter_settings(model) if self._frozen else {}
-        self._frozen = [
-            n for n in self._frozen if not any(fnmatchcase(n, p) for p in chunk.exclude)
-        ]
-        if self._frozen and chunk.frozen == "compare":
-            compared[FROZEN_HASH] = self._hash_frozen(self._frozen)
-        self.spec = msgspec.structs.replace(self.spec, compared=tuple(compared.items()))
-
-    def _hash_frozen(self, names: Sequence[str]) -> str:
-        return hash_tensors(self._exchanged, names)
-
-    def _check_optimizer(self, optimizer: Optimizer) -> None:
-        if trains_copies(optimizer, self._exchanged, self.spec):
-            warn_user(f"The optimizer's parameters are not the model's. {COPY_BACK}")
+        local = local_names(model, policy)
+        if sent := [tensor.name for tensor in self.spec.tensors if tensor.name in local]:
+            warn_user(
+                f"This run has exchanged {some_of(sent)} from its start, and goes on doing so "
+                f"despite chunk.norm_policy: {policy}. To keep them at the sites, start a new run."
+            )
+        if policy == "local" and not local:
+            warn_user(
+                "chunk.norm_policy is local, but no layer with tensors is known as a norm layer, "
+                "so all are exchanged. List those that must stay here in chunk.exclude."
+            )
 
     def arrays(self) -> dict[str, Array]:
         """Return the exchanged tensors. CPU tensors are views of the model, not copies."""
-        if self._frozen and (names := set(self._frozen) - set(frozen_names(self._exchanged))):
-            message = (
-                f"This site now trains {some_of(sorted(names))}, but what was frozen at the start "
-                "is not exchanged, so the sites' models will differ. Set chunk.frozen: send."
-            )
-            self._emit(WarningIssued("unfrozen", message))
         arrays = to_arrays(self._exchanged, self.spec)
-        return arrays if self._controls is None else {**arrays, **self._controls.controls()}
+        for warning in self._unshared.check(self.spec):
+            self._emit(warning)
+        if self._controls is None:
+            return arrays
+        if problem := self._controls.problem():
+            self._emit(WarningIssued("scaffold", problem))
+        return {**arrays, **self._controls.controls()}
 
     def copy(self) -> dict[str, Array]:
         """Return a copy of the exchanged tensors."""
@@ -199,10 +195,12 @@ class LocalModel:
             own_controls: this peer's control variates; None for zeros.
         """
         self.load(arrays, own_controls)
+        self._unshared.record(self.spec)
         if round == 1:
+            self._check_ranges()
             return
         self._recalibrate()
-        local = changing_names(self._exchanged, self.spec)
+        local = changing_names(self._trained, self.spec)
         if self._calibration is not None:
             local = [name for name in local if name.rpartition(".")[2] not in RUNNING_STATISTICS]
         if local:
@@ -212,6 +210,17 @@ class LocalModel:
                 "Unless your program loads it from a file of its own, it has its initial values."
             )
             self._emit(WarningIssued("not restored", message))
+
+    def _check_ranges(self) -> None:
+        """Raise ConfigError now if secure sums would refuse the first update."""
+        paths = unset_ranges(self._exchanged) if self._has_secure_sums else []
+        names = map(name_unwrapper(self._exchanged), paths)
+        if unset := [name for name in names if name in self.spec.buffers]:
+            raise ConfigError(
+                f"The observers' buffers {some_of(unset)} begin at infinity, from which a secure "
+                "sum cannot carry a change: run the model once on made-up inputs before you create "
+                "the peer, or list them in chunk.exclude, at every site."
+            )
 
     def restore(self, start: Arrays, own_controls: Arrays | None) -> bool:
         """Write the weights that the user last got again; return whether the model had others.
@@ -309,13 +318,13 @@ class LocalModel:
 
     def _prepare_optimizer(self) -> None:
         """Clear the optimizer's state, or warn if that state would undo the average."""
-        if self._optimizer is None:
-            return
         if self._resets_optimizer:
-            self._optimizer.state.clear()
-        elif (key := copy_in_state(self._optimizer)) is not None:
-            message = f"The optimizer's state has a copy of the weights, {key!r}. {COPY_BACK}"
-            self._emit(WarningIssued("copies of the weights", message))
+            self._reset_optimizer()
+        for warning in state_warnings(self._optimizer):
+            self._emit(warning)
+
+    def _reset_optimizer(self) -> None:
+        reset_optimizers(self._optimizer)
 
     def _score_aggregate(self, result: ExchangeResult, report: RoundReport) -> RoundReport:
         """Score the round's aggregate, if the model gets other weights than that."""
@@ -333,6 +342,22 @@ class LocalModel:
             accuracy_after=after.get("accuracy"),
             scores_after=after,
         )
+
+
+@contextmanager
+def _explained(model: object) -> Iterator[None]:
+    """Raise ConfigError if this is no model, or if the block fails to read it."""
+    if not isinstance(model, Module):
+        raise ConfigError(f"The model is {quoted(model)}: it must be a torch.nn.Module.")
+    try:
+        yield
+    except P2PFLError:
+        raise
+    except Exception as error:  # a module's state_dict() may return anything
+        raise ConfigError(
+            f"This {type(model).__name__} cannot be exchanged ({type(error).__name__}: "
+            f"{shorten(str(error))}): give the module inside that holds the weights."
+        ) from error
 
 
 def _exchanged_module(config: PeerConfig, model: Module) -> Module:

@@ -9,6 +9,7 @@ from torch import nn
 
 from p2pfl_torrent import ConfigError, GenesisMismatchError, PeerConfig
 from p2pfl_torrent.cli.command_line import main
+from p2pfl_torrent.core.shared_metrics import with_metrics, without_scorers
 from tests.peer.sites import (
     NOISE,
     OVERLAP,
@@ -127,3 +128,41 @@ async def test_a_metric_that_nobody_passes_and_other_settings_are_named(tmp_path
 def test_settings_that_cannot_work_are_refused(settings, reason):
     with pytest.raises(ConfigError, match=reason):
         PeerConfig.from_mapping(merged(STOPPING, settings))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"federate": {"mode": "auto"}},
+        {"federate": {"aggregator": "fedmedian"}},
+        merged(SECURE, {"federate": {"secure_absent": 1}}),
+    ],
+    ids=["auto", "median", "secure sums"],
+)
+async def test_a_round_without_the_hardest_site_is_not_compared(settings, tmp_path):
+    def count(number, round):
+        return 0 if (number, round) == (3, 2) else 100 * number + round
+
+    run = Sites(tmp_path, 4, STOPPING, settings, {"federate": {"total_round_num": 4}})
+    train = passing(lambda number, round: {"loss": 1 + 2 * number - 0.01 * round})
+    for site in await run.run(nn.Linear(8, 8), train, samples=count):
+        assert [report.best_round for report in site.reports.values()] == [0, 0, 2, 3]
+    assert len(run.warned("In round 2, other sites shared 'loss' than for the best round")) == 4
+    assert len(run.warned("lacks this site's, because num_samples is 0")) == 1
+
+
+async def test_a_run_of_an_earlier_version_goes_on_and_an_infinite_value_is_named(
+    tmp_path, monkeypatch
+):
+    train = passing(lambda number, round: {"loss": math.inf if number and round > 2 else -round})
+    run = Sites(tmp_path, 2, STOPPING, {"federate": {"total_round_num": 3}})
+    with monkeypatch.context() as earlier:
+        earlier.setattr(
+            "p2pfl_torrent.peer.node.with_metrics", lambda *a: without_scorers(with_metrics(*a))
+        )
+        await run.run(
+            nn.Linear(8, 8), train, changes=lambda _: {"federate": {"total_round_num": 2}}
+        )
+    for site in await run.run(nn.Linear(8, 8), train):
+        assert site.reports[3].best_round == 2
+    assert len(run.warned("the mean of 'loss' lacks this site's, because it is inf")) == 1

@@ -1,0 +1,100 @@
+"""Reaches into the user's optimizers: their state, and the gradients that a step will use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from typing import Any
+
+import torch
+from torch import optim
+
+from p2pfl_torrent.learning.wrappers import unwrap_optimizer
+
+Optimizers = optim.Optimizer | Sequence[optim.Optimizer]
+"""One optimizer, or all of a model that has several."""
+
+
+def all_optimizers(given: object) -> list[Any]:
+    """Return the given optimizers, and those inside them, as in ``ZeroRedundancyOptimizer``."""
+    found: dict[int, Any] = {}
+
+    def visit(optimizer: object) -> None:
+        if id(optimizer) not in found:
+            found[id(optimizer)] = optimizer
+            for value in getattr(optimizer, "__dict__", {}).values():
+                for inner in filter(_is_optimizer, _members(value)):
+                    visit(inner)
+
+    for each in () if given is None else _members(given):
+        visit(each)
+    return list(found.values())
+
+
+def _members(value: object) -> Iterator[object]:
+    if isinstance(value, dict):
+        return iter(value.values())
+    return iter(value if isinstance(value, (list, tuple)) else [value])
+
+
+def _is_optimizer(value: object) -> bool:
+    has_parameters = hasattr(value, "param_groups") or hasattr(value, "param_group")
+    return has_parameters and callable(getattr(value, "step", None))
+
+
+def has_state(optimizer: object) -> bool:
+    """Whether an optimizer keeps its state as torch's optimizers do."""
+    return isinstance(getattr(optimizer, "state", None), MutableMapping)
+
+
+def reset_optimizers(given: object) -> None:
+    """Give all optimizers the state that they had when they were created."""
+    for optimizer in filter(has_state, all_optimizers(given)):
+        if isinstance(optimizer, optim.Adagrad):  # its steps expect the state to exist
+            for state in optimizer.state.values():
+                state["step"].zero_()
+                state["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
+        else:
+            optimizer.state.clear()
+
+
+def call_before_updates(optimizer: Any, function: Callable[[Any], object]) -> None:
+    """Call ``function(optimizer)`` in each step, when the gradients exist and are not used yet.
+
+    A step with a closure, as in Lightning, computes the gradients itself. The function then
+    follows the closure's first call.
+    """
+
+    def hook(inner: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        is_positional = len(args) > 1  # args[0] is the optimizer
+        closure = args[1] if is_positional else kwargs.get("closure")
+        if not callable(closure):
+            function(inner)
+            return None
+        is_first = True
+
+        def followed() -> object:
+            nonlocal is_first
+            loss = closure()
+            if is_first:
+                is_first = False
+                function(inner)
+            return loss
+
+        if is_positional:
+            return (args[0], followed, *args[2:]), kwargs
+        return args, {**kwargs, "closure": followed}
+
+    unwrap_optimizer(optimizer).register_step_pre_hook(hook)
+
+
+def gradient_scale(optimizer: object) -> torch.Tensor | None:
+    """Return the factor that the gradients still have in this step; None if they are unscaled.
+
+    A ``GradScaler`` leaves it to a fused optimizer to unscale them, and to skip the step.
+    """
+    return getattr(optimizer, "grad_scale", None)
+
+
+def skips_step(optimizer: object) -> bool:
+    """Whether a fused optimizer will skip this step, because a scaled gradient has overflowed."""
+    return bool(getattr(optimizer, "found_inf", False))

@@ -1,0 +1,29 @@
+"""Averages the losses of a round's batches, without waiting for the device in each of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+
+class RunningLoss:
+    """The losses since the last call of ``take_mean``."""
+
+    def __init__(self) -> None:
+        self._sum: torch.Tensor | float = 0.0
+        self._count = 0
+
+    def add(self, loss: torch.Tensor | float) -> None:
+        """Add the loss of one batch."""
+        self._sum += loss.detach().float().mean() if isinstance(loss, torch.Tensor) else loss
+        self._count += 1
+
+    def take_mean(
+        self, device: torch.device, sum_ranks: Callable[[torch.Tensor], torch.Tensor]
+    ) -> float | None:
+        """Return the mean over all ranks, which must all call this; None without a loss."""
+        own = torch.tensor([float(self._sum), self._count], dtype=torch.float32, device=device)
+        self._sum, self._count = 0.0, 0
+        total, count = sum_ranks(own).tolist()
+        return total / count if count else None

@@ -1,0 +1,109 @@
+"""Reads the bytes of any tensor, also of a quantised, sharded or offloaded one, and sums them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from p2pfl_torrent.learning.wrappers import name_unwrapper
+
+ROW = 1021  # words of 8 bytes that give one sum; odd, so that flipping every sign changes the sum
+ROWS_AT_A_TIME = 8192  # on an accelerator, which needs 67 MB for their products
+DIGITS = 16
+
+
+def is_sharded(tensor: torch.Tensor) -> bool:
+    """Whether a tensor is a DTensor."""
+    return hasattr(tensor, "device_mesh")
+
+
+def whole_tensor(tensor: Any) -> torch.Tensor:
+    """Return all values of a tensor. If it is sharded, every rank must call this."""
+    if is_sharded(tensor):
+        if tensor.device.type != tensor.device_mesh.device_type:  # offloaded; NCCL refuses it
+            tensor = tensor.to(tensor.device_mesh.device_type)
+        tensor = tensor.full_tensor()
+    whole: torch.Tensor = tensor
+    return whole
+
+
+def byte_parts(tensor: Any) -> Iterator[torch.Tensor]:
+    """Yield the bytes that this process has of a tensor, as vectors on the tensor's device."""
+    if is_sharded(tensor):
+        yield from byte_parts(tensor.to_local())
+    elif hasattr(tensor, "__tensor_flatten__"):  # made of other tensors, as in torchao
+        for name in tensor.__tensor_flatten__()[0]:
+            yield from byte_parts(getattr(tensor, name))
+    elif tensor.is_nested:
+        for part in tensor.unbind():
+            yield from byte_parts(part)
+    elif tensor.layout != torch.strided:
+        yield from byte_parts(tensor.to_dense())
+    elif tensor.is_quantized:
+        yield from byte_parts(tensor.dequantize())
+    elif tensor.numel():
+        flat = tensor.detach().resolve_conj().resolve_neg().contiguous().reshape(-1)
+        yield flat.as_strided(flat.shape, (1,)).view(torch.uint8)  # one value may have any stride
+
+
+def has_values(tensor: torch.Tensor) -> bool:
+    """Whether a tensor's values can be read: it is neither lazy nor on the meta device."""
+    return not (nn.parameter.is_lazy(tensor) or tensor.is_meta)
+
+
+def checksum(tensor: torch.Tensor) -> str:
+    """Return a hex checksum of ``byte_parts``, which is the same on every device.
+
+    It finds mistakes, not forgeries. Each row of words is reduced on the tensor's device to a sum
+    with odd factors, which is several times faster than a hash, and changes with any single word.
+    """
+    hasher = hashlib.sha256()
+    for part in byte_parts(tensor):
+        end = len(part) - len(part) % (8 * ROW)
+        if end:
+            body = part[:end].clone() if part.storage_offset() % 8 else part[:end]
+            hasher.update(_row_sums(body.view(torch.int64).view(-1, ROW)))
+        hasher.update(part[end:].cpu().numpy().data)
+    return hasher.hexdigest()[:DIGITS]
+
+
+def _row_sums(rows: torch.Tensor) -> bytes:
+    if rows.device.type == "cpu":  # without the products in memory
+        return bytes(np.einsum("ij,j->i", rows.numpy(), _factors()).data)
+    factors = torch.from_numpy(_factors()).to(rows.device)
+    sums = [(some * factors).sum(1) for some in rows.split(ROWS_AT_A_TIME)]
+    return torch.cat(sums).cpu().numpy().tobytes()
+
+
+@cache
+def _factors() -> np.ndarray[Any, np.dtype[np.int64]]:
+    return np.frombuffer(hashlib.shake_128(b"factors").digest(8 * ROW), "<i8") | 1
+
+
+class OffloadedTensors:
+    """The values that Accelerate keeps outside a model, as ``device_map`` asks for."""
+
+    def __init__(self, model: nn.Module) -> None:
+        unwrapped = name_unwrapper(model)
+        self._maps: dict[str, Any] = {}
+        for path, module in model.named_modules(remove_duplicate=False):
+            hook = vars(module).get("_hf_hook")
+            for each in getattr(hook, "hooks", [hook]):
+                if getattr(each, "weights_map", None) is not None:
+                    self._maps[unwrapped(f"{path}.") if path else ""] = each.weights_map
+
+    def load(self, name: str, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a tensor with its values; itself if it has them, or if they are not known."""
+        if tensor.is_meta:
+            for prefix in sorted(filter(name.startswith, self._maps), key=len, reverse=True):
+                with suppress(KeyError):
+                    found: torch.Tensor = self._maps[prefix][name.removeprefix(prefix)]
+                    return found.to(tensor.dtype)
+        return tensor

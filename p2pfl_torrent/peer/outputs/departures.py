@@ -1,0 +1,67 @@
+"""Tells the user at once which members have left a run, and why."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import trio
+
+from p2pfl_torrent.core.errors import ConfigError, UpdateError
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
+
+_FAILURES = {
+    Farewell.UPDATE: "has left, because it could not share its update",
+    Farewell.SETTINGS: "has left, because its model does not fit the settings",
+    Farewell.ERROR: "has left, because its program raised an error",
+}
+_OTHERS = {
+    Farewell.STOPPED: "was stopped",
+    Farewell.BUDGET: "has left, because its privacy.max_epsilon is used up",
+    Farewell.ENDED: "has left, because its program ended its loop",
+}
+
+
+def farewell_after(error: BaseException) -> Farewell:
+    """Return what the others learn of an error. Its text stays here: it may reveal data."""
+    if isinstance(error, UpdateError):
+        return Farewell.UPDATE
+    if isinstance(error, ConfigError):
+        return Farewell.SETTINGS
+    is_stop = isinstance(error, trio.Cancelled) or not isinstance(error, Exception)
+    return Farewell.STOPPED if is_stop else Farewell.ERROR
+
+
+class Departures:
+    """The members that have gone before the end of the run, and have not returned."""
+
+    def __init__(self, life: Lifecycle) -> None:
+        self._life = life
+        self._gone: dict[PeerId, Farewell | None] = {}
+
+    def note(self, event: MemberChanged) -> None:
+        """Take note of a change of a member's status."""
+        record = self._life.membership.member_table.get(event.member)
+        farewell = read_farewell(record.addrs) if record and event.change == "left" else None
+        if farewell is not None or event.change == "dead":
+            self._gone[event.member] = farewell
+        elif event.change != "suspected":
+            self._gone.pop(event.member, None)
+
+    def warnings(self, *, is_exchanging: bool) -> Iterator[WarningIssued]:
+        """Yield a warning for each that has failed, or that this peer now has to wait for."""
+        life = self._life
+        needed = life.terms.min_members
+        waits = is_exchanging and len(life.membership.roster()) < needed
+        for member, farewell in self._gone.items():
+            if life.round > life.total or not (waits or farewell in _FAILURES):
+                continue
+            what = "does not answer" if farewell is None else (_FAILURES | _OTHERS)[farewell]
+            effect = f" Nothing is averaged until {needed} members run." if waits else ""
+            message = (
+                f"In round {life.round}, {member} {what}.{effect} That site's output has the "
+                "details; start it again."
+            )
+            yield WarningIssued(f"{member} {what}", message)

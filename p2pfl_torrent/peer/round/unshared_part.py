@@ -1,0 +1,164 @@
+"""Watches the tensors of the user's model that are not exchanged, and records them for export."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, ModelSpec
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names, packed_names
+from p2pfl_torrent.learning.peft_adapters import AdapterFile, adapter_files
+from p2pfl_torrent.learning.state import (
+    DTYPES,
+    Module,
+    named_tensors,
+    tensor_to_array,
+    trainable_names,
+)
+from p2pfl_torrent.learning.tensor_bytes import has_values
+from p2pfl_torrent.store import StoreError
+from p2pfl_torrent.store.checkpoints import checkpoint_files
+from p2pfl_torrent.store.stored_model import load_spec
+from p2pfl_torrent.store.unshared_tensors import (
+    StoredAdapter,
+    Unshared,
+    UnsharedTensor,
+    load_unshared,
+    save_unshared,
+)
+from p2pfl_torrent.wording import some_of
+
+RunTask = Callable[[str, Sequence[str]], Any]
+"""Runs one of ``frozen_tasks``, or "gather", at every rank; the list names tensors."""
+
+
+class UnsharedPart:
+    """The frozen and private tensors of a model.
+
+    Args:
+        model: the model that is trained.
+        whole: ``model`` or, if that is sharded, ``SpreadModel.whole``.
+
+    Attributes:
+        frozen: names of the frozen tensors that are left out.
+        earlier_names: if an earlier version has begun the run in the state directory, the tensors
+            that it has exchanged. That run keeps the rules of that version. Otherwise None.
+    """
+
+    def __init__(self, config: PeerConfig, model: Module, whole: Module, run: RunTask) -> None:
+        self._chunk, self._model, self._whole, self._run = config.chunk, model, whole, run
+        self._state_dir = Path(config.storage.state_dir) if config.storage.state_dir else None
+        self.earlier_names = _earlier_names(self._state_dir)
+        self.frozen: list[str] = []
+        if config.chunk.frozen in ("compare", "local"):
+            self.frozen = frozen_names(model)
+            if self.earlier_names is None:
+                self.frozen += packed_names(model)
+        self._watched = [name for name in self.frozen if not self._is_excluded(name)]
+        self._checksums: dict[str, str] = {}
+        self._trained = trainable_names(model)
+        self._known = set(self._trained)
+
+    def _is_excluded(self, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in self._chunk.exclude)
+
+    def watch(self) -> tuple[tuple[str, str], ...]:
+        """Note the values of the frozen tensors, and return ``ModelSpec.compared``."""
+        compared = adapter_settings(self._model) if self.frozen else {}
+        if self._watched and self._chunk.frozen == "compare":
+            task = "hash" if self.earlier_names is None else "earlier hash"
+            compared[FROZEN_HASH] = self._run(task, self._watched)
+        if self._watched:
+            self._checksums = self._run("watch", self._watched)
+        return tuple(compared.items())
+
+    def check(self, spec: ModelSpec) -> Iterator[WarningIssued]:
+        """Yield warnings of tensors that change, though they were left out as constant."""
+        trained = trainable_names(self._model)
+        changed = set(self._run("changed", self._watched)) if self._watched else set()
+        if unfrozen := trained.intersection(self._watched):
+            message = (
+                f"This site now trains {some_of(sorted(unfrozen))}, but what was frozen at the "
+                "start is not exchanged, so the sites' models will differ. Set chunk.frozen: send."
+            )
+            yield WarningIssued("unfrozen", message)
+        if names := sorted(changed - unfrozen):
+            message = (
+                f"The frozen tensors {some_of(names)} have changed at this site, as a moving "
+                "average does. They are not exchanged, so the sites' models differ. Set "
+                "chunk.frozen: send, or list them in chunk.exclude if they are private."
+            )
+            yield WarningIssued(f"changed {names[0]}", message)
+        added = trained - self._known - _names_in(spec) - set(self.frozen)
+        if names := sorted(name for name in added if not self._is_excluded(name)):
+            message = (
+                f"This site now trains {some_of(names)}, which the swarm does not exchange, so the "
+                "sites' models will differ. Add all layers and adapters before you create the peer."
+            )
+            yield WarningIssued("added", message)
+        if changed or trained != self._trained:
+            self._trained = trained
+            self._checksums |= dict.fromkeys(changed, "")
+            self.record(spec)
+
+    def record(self, spec: ModelSpec) -> None:
+        """Save what ``export`` needs in the state directory, which this peer must have locked."""
+        if self._state_dir is None:
+            return
+        shared = _names_in(spec)
+        tensors = tuple(
+            UnsharedTensor(
+                name,
+                DTYPES.get(tensor.dtype, ""),
+                tuple(tensor.shape) if has_values(tensor) or tensor.is_meta else (),
+                self._checksums.get(name, ""),
+            )
+            for name, tensor in named_tensors(self._model).items()
+            if name not in shared
+        )
+        constants: dict[str, Array] = {}
+        adapters = tuple(
+            self._store_adapter(file, shared, constants) for file in adapter_files(self._whole)
+        )
+        is_earlier = self.earlier_names is not None
+        save_unshared(self._state_dir, Unshared(1, tensors, adapters, is_earlier), constants)
+
+    def _store_adapter(
+        self, file: AdapterFile, shared: set[str], constants: dict[str, Array]
+    ) -> StoredAdapter:
+        """Describe an adapter's file, and add its tensors that do not travel to ``constants``."""
+        kept = [name for name in dict.fromkeys(file.names.values()) if name not in shared]
+        changing = [n for n in kept if n in self._trained or self._checksums.get(n) == ""]
+        changing += [name for name in kept if name.endswith(("running_mean", "running_var"))]
+        if changing:
+            problem = f"the site changes {some_of(changing)}, which the swarm does not exchange"
+            return StoredAdapter(file.path, {}, problem)
+        self._run("gather", kept)
+        state = named_tensors(self._whole)
+        further = {key: f"{file.path}:{key}" for key in file.constants}
+        tensors = {name: state[name] for name in kept}
+        tensors |= {further[key]: tensor for key, tensor in file.constants.items()}
+        arrays = {name: tensor_to_array(tensor) for name, tensor in tensors.items()}
+        if unfit := [name for name, array in arrays.items() if array is None]:
+            return StoredAdapter(file.path, {}, f"{some_of(unfit)} cannot be stored")
+        constants |= {name: array for name, array in arrays.items() if array is not None}
+        return StoredAdapter(file.path, {**file.names, **further}, file.problem)
+
+
+def _names_in(spec: ModelSpec) -> set[str]:
+    return {tensor.name for tensor in spec.tensors} | {alias for alias, _ in spec.aliases}
+
+
+def _earlier_names(state_dir: Path | None) -> set[str] | None:
+    with suppress(StoreError):  # a damaged file is written again, or reported when the peer starts
+        if state_dir is not None and any(checkpoint_files(state_dir)):
+            unshared = load_unshared(state_dir)
+            if unshared is None or unshared.is_earlier_run:
+                spec = load_spec(state_dir)
+                return set() if spec is None else _names_in(spec)
+    return None

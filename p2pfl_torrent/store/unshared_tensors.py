@@ -1,0 +1,94 @@
+"""``<state>/unshared.json``: what ``export`` must know of the model beyond its checkpoints."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.model.chunking import safetensors_header
+from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, Arrays, array_bytes
+from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.store.checkpoints import read_checkpoint
+from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.store.stored_model import spec_of_file
+
+CONSTANTS = "adapter-constants.safetensors"
+
+
+class UnsharedTensor(msgspec.Struct, frozen=True, array_like=True):
+    """A tensor of the model that is not exchanged.
+
+    Attributes:
+        dtype: as safetensors names it; empty if it cannot be exported.
+        checksum: of its values if it is frozen and has not changed; otherwise empty.
+    """
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    checksum: str
+
+
+class StoredAdapter(msgspec.Struct, frozen=True):
+    """The file of a PEFT adapter.
+
+    Attributes:
+        path: of the module that has the adapter, with a final dot; empty for the whole model.
+        names: for each name in the file, a name in the checkpoints or in ``CONSTANTS``.
+        problem: why the file cannot be written; empty if it can.
+    """
+
+    path: str
+    names: dict[str, str]
+    problem: str
+
+
+class Unshared(msgspec.Struct, frozen=True):
+    """The contents of the file.
+
+    Attributes:
+        is_earlier_run: whether a version without this file has begun the run.
+    """
+
+    version: int
+    tensors: tuple[UnsharedTensor, ...]
+    adapters: tuple[StoredAdapter, ...]
+    is_earlier_run: bool
+
+
+def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> None:
+    """Save the file, and the adapters' tensors that are not exchanged; StoreError if that fails."""
+    if constants:
+        shapes = {name: (DTYPE_NAMES[a.dtype], a.shape) for name, a in constants.items()}
+        header, order = safetensors_header(shapes)
+        replace_file(state_dir / CONSTANTS, [header, *(array_bytes(constants[n]) for n in order)])
+    replace_file(_path(state_dir), [msgspec.json.encode(unshared)])
+
+
+def load_unshared(state_dir: Path) -> Unshared | None:
+    """Load the file; None if a version without it has written the directory.
+
+    Raises:
+        StoreError: the file is damaged.
+    """
+    path = _path(state_dir)
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=prepared(Unshared))  # type: ignore[no-any-return]
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise StoreError(
+            f"{path} cannot be read ({error}): start the peer once, and it writes the file again."
+        ) from error
+
+
+def load_constants(state_dir: Path) -> Arrays:
+    """Load the adapters' tensors that are not exchanged; StoreError if that fails."""
+    path = state_dir / CONSTANTS
+    return read_checkpoint(path, spec_of_file(path), None)
+
+
+def _path(state_dir: Path) -> Path:
+    return state_dir / "unshared.json"

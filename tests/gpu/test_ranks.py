@@ -1,0 +1,235 @@
+"""Ways to spread a model over ranks with the pretended GPU: each is exchanged, or refused truly."""
+
+import threading
+import time
+import warnings
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import CPUOffloadPolicy, FullyShardedDataParallel, fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
+
+from p2pfl_torrent import ConfigError, DistributedPeer, Peer, PeerConfig
+from p2pfl_torrent.learning import gloo_group
+from tests.gpu.processes import alone, gpu, in_ranks, needs_the_device
+from tests.peer.sites import mean, weights
+
+pytestmark = [needs_the_device, pytest.mark.slow]
+
+
+def network(seed=0):
+    torch.manual_seed(0)
+    frozen = nn.Linear(8, 8).requires_grad_(False)
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(8, 8), nn.ReLU(), nn.Linear(8, 8), nn.LayerNorm(8), frozen)
+    nn.init.normal_(model[3].weight)
+    model.register_buffer("mask", torch.ones(3))
+    return model
+
+
+def mesh(*shape):
+    return init_device_mesh(gpu().type, shape, mesh_dim_names=("data", "tensor")[: len(shape)])
+
+
+def split(model, over):
+    return parallelize_module(model, over, {"0": ColwiseParallel(), "2": RowwiseParallel()})
+
+
+def in_two_dimensions(model):
+    """The plan does not name the norm, so its mesh lacks rank 0 at half of the ranks."""
+    both = mesh(2, 2)
+    return fully_shard(split(model, both["tensor"]), mesh=both["data"])
+
+
+def offloaded(model):
+    return fully_shard(model, mesh=mesh(2), offload_policy=CPUOffloadPolicy(pin_memory=False))
+
+
+LAYOUTS = {  # the number of ranks, and how the model is spread
+    "replicas": (2, lambda model: model),
+    "ddp": (2, DistributedDataParallel),
+    "fsdp2": (2, lambda model: fully_shard(model, mesh=mesh(2))),
+    "fsdp2 with offload": (2, offloaded),
+    "hsdp": (4, lambda model: fully_shard(model, mesh=mesh(2, 2))),
+    "tensor parallel": (2, lambda model: split(model, mesh(2))),
+    "tensor parallel twice": (4, lambda model: split(model, mesh(2, 2)["tensor"])),
+    "fsdp2 and tensor parallel": (4, in_two_dimensions),
+}
+
+
+def whole(model):
+    tensors = {name.removeprefix("module."): t.to(gpu()) for name, t in model.state_dict().items()}
+    return {
+        n: (t.full_tensor() if hasattr(t, "placements") else t).cpu() for n, t in tensors.items()
+    }
+
+
+def other_site(config, trained):
+    """Start a swarm with a site on the CPU, and return the configuration to join it."""
+    model, addresses, listens = network(seed=1), [], threading.Event()
+
+    def run():
+        with Peer(config, model, on_address=lambda a: (addresses.append(a), listens.set())) as peer:
+            for _ in peer.rounds():
+                model.load_state_dict(trained)
+                peer.exchange(1)
+
+    threading.Thread(target=run, daemon=True).start()
+    listens.wait()
+    return config.with_values(network__bootstrap=addresses[:1])
+
+
+def train_beside_a_plain_site(layout):
+    theirs = weights(network(seed=2))
+    config = PeerConfig().with_values(
+        federate__mode="auto",
+        federate__client_num=2,
+        federate__total_round_num=1,
+        chunk__compression="none",
+    )
+    config = config if dist.get_rank() else other_site(config, theirs)
+    model = LAYOUTS[layout][1](network().to(gpu()))
+    with DistributedPeer(config, model) as peer:
+        torch.testing.assert_close(whole(model), weights(network(seed=1)), rtol=0, atol=0)
+        model(torch.eye(8).to(gpu())).square().mean().backward()
+        with torch.no_grad():
+            for parameter in (each for each in model.parameters() if each.requires_grad):
+                parameter -= parameter.grad
+        expected = mean([whole(model), theirs], [3, 1])
+        peer.exchange(3)
+        torch.testing.assert_close(whole(model), expected, check_dtype=False, rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_every_rank_gets_the_start_weights_and_the_average(layout):
+    in_ranks(LAYOUTS[layout][0], train_beside_a_plain_site, layout)
+
+
+def own_experts():
+    model = network().to(gpu())
+    nn.init.constant_(model[2].weight, dist.get_rank())
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["2.weight"])
+    model = DistributedDataParallel(model)
+    with pytest.raises(ConfigError, match=r"different values in 2\.weight, and"):
+        DistributedPeer(alone(), model)
+    with DistributedPeer(alone(chunk__exclude=["2.weight"]), model) as peer:
+        peer.exchange(1)
+    assert (model.module[2].weight.cpu() == dist.get_rank()).all()
+
+
+def test_experts_of_a_rank_are_refused_by_name_or_kept():
+    in_ranks(2, own_experts)
+
+
+def drifting_apart(layout):
+    model = LAYOUTS[layout][1](network().to(gpu()))
+    values = model[2].weight.detach()
+    values = values.to_local() if hasattr(values, "placements") else values
+    with DistributedPeer(alone(), model) as peer:
+        values *= 1 + 2e-7 * dist.get_rank()
+        peer.exchange(1)  # rounding is no difference
+        values += dist.get_rank()
+        with pytest.raises(ConfigError, match=r"different values in 2\.weight, and"):
+            peer.exchange(1)
+
+
+@pytest.mark.parametrize("layout", ["replicas", "hsdp", "tensor parallel twice"])
+def test_copies_that_come_to_differ_are_refused_before_the_update_leaves(layout):
+    in_ranks(LAYOUTS[layout][0], drifting_apart, layout)
+
+
+def changes_at_one_rank():
+    model = network().append(nn.BatchNorm1d(8)).to(gpu())
+    model = fully_shard(model, mesh=mesh(2))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        with DistributedPeer(alone(federate__mode="auto"), model) as peer:
+            model[4].bias.requires_grad_(True)
+            if dist.get_rank():
+                model[4].weight.data.to_local().mul_(0.99)
+                model.mask.add_(1)
+                model[5].running_mean.add_(1)
+            peer.exchange(1)
+    return " ".join(str(each.message) for each in caught)
+
+
+def test_what_changes_at_any_rank_is_read_from_the_real_model():
+    warned = in_ranks(2, changes_at_one_rank)[0]
+    assert "now trains 4.bias" in warned
+    assert "frozen tensors 4.weight have changed" in warned
+    assert "different values in the buffers mask, and" in warned
+
+
+def momentum_after_a_reset():
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    config = PeerConfig().with_values(
+        federate__client_num=2, federate__total_round_num=1, federate__on_merge="keep"
+    )
+    model = DistributedDataParallel(network())
+    trained = [each for each in model.parameters() if each.requires_grad]
+    optimizer = ZeroRedundancyOptimizer(trained, torch.optim.SGD, lr=0.1, momentum=0.9)
+    config = config if dist.get_rank() else other_site(config, weights(network()))
+
+    def step(factor):
+        before = weights(model)
+        optimizer.zero_grad()
+        (factor * model(torch.eye(8)).square().sum()).backward()
+        optimizer.step()
+        return max((before[name] - now).abs().max().item() for name, now in weights(model).items())
+
+    resetting = config.with_values(federate__on_merge="reset")
+    with DistributedPeer(resetting, model, optimizer=optimizer) as peer:
+        assert step(1) > 0
+        peer.exchange(1)
+        return step(0)
+
+
+def test_reset_reaches_the_optimizer_inside_zero():
+    assert in_ranks(2, momentum_after_a_reset, backend="gloo") == [0, 0]
+
+
+def fsdp1():
+    for keeps_names in (False, True):
+        inner = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+        wrapper = FullyShardedDataParallel(
+            inner, device_id=torch.device("cpu"), use_orig_params=keeps_names
+        )
+        for model in (wrapper, inner):  # Lightning gives its callbacks the inner one
+            with pytest.raises(ConfigError, match="sharded by FSDP1"):
+                DistributedPeer(alone(), model)
+
+
+def test_fsdp1_is_refused_by_its_name():
+    in_ranks(2, fsdp1, backend="gloo")
+
+
+def after_a_restart():
+    """The job's store still has the keys of an attempt that died while its ranks connected."""
+    store = dist.PrefixStore("p2pfl-torrent", dist.distributed_c10d._get_default_store())
+    gloo_group.CONNECT_TIMEOUT = 2
+    for late in (0, 1):
+        if dist.get_rank():
+            store.set("hello/1", "dead")
+        dist.barrier()
+        time.sleep(0.3 * (dist.get_rank() == late))
+        with DistributedPeer(alone(), network()) as peer:
+            time.sleep(2.5 * (dist.get_rank() and late))  # longer than they may take to connect
+            peer.exchange(1)
+
+
+def test_ranks_connect_despite_old_keys_and_then_wait_without_a_limit():
+    in_ranks(2, after_a_restart)
+
+
+def pipeline_stages():
+    with pytest.raises(ConfigError, match="Pipeline stages"):
+        DistributedPeer(alone(), nn.Linear(8, 8 + dist.get_rank()))
+
+
+def test_pipeline_stages_are_refused():
+    in_ranks(2, pipeline_stages)

@@ -1,0 +1,56 @@
+"""``doctor --gpu`` finds out whether a device trains and exchanges as the CPU does."""
+
+import json
+
+import pytest
+import torch
+
+from p2pfl_torrent.cli import main
+from p2pfl_torrent.learning import state
+from tests.gpu.processes import in_process, needs_the_device
+
+
+def findings(file, *options):
+    code = main(["doctor", "--json", str(file), *options])
+    found = json.loads(file.read_text())["findings"]
+    return code, {f["name"]: (f["state"], f["text"]) for f in found if f["name"].startswith("GPU ")}
+
+
+def rehearsal(file, fault):
+    from tests.gpu import pretended
+
+    pretended.missing_dtypes.add(torch.float64)
+    if fault == "reads":
+        read = state._on_cpu
+        state._on_cpu = lambda t: read(t) if t.is_cpu else read(t).clone().zero_()
+    elif fault == "computes":
+        tanh = torch.tanh
+        torch.tanh = lambda x: tanh(x) if x.is_cpu else 0.9 * tanh(x)
+    elif fault == "raises":
+        pretended.missing_dtypes.add(torch.int64)
+    return findings(file, "--gpu")
+
+
+@needs_the_device
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "states"),
+    [
+        (None, ["works", "works", "works"]),
+        ("reads", ["works", "broken", "broken"]),
+        ("computes", ["works", "works", "broken"]),
+        ("raises", ["broken"]),
+    ],
+)
+def test_the_rehearsal_passes_a_good_device_and_names_a_fault(fault, states, tmp_path):
+    code, found = in_process(rehearsal, tmp_path / "found.json", fault)
+    assert [state for state, _ in found.values()] == states, found
+    assert code == bool(fault)
+    assert ("does not support torch.int64" if fault == "raises" else "pretended") in str(found)
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
+def test_a_missing_device_is_named(tmp_path):
+    code, found = findings(tmp_path / "found.json", "--gpu", "cuda:3")
+    assert code == 1
+    assert "'cuda:3' cannot be used here" in found["GPU rounds"][1]
