@@ -20,6 +20,7 @@ from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
 _T = TypeVar("_T")
+_Item = TypeVar("_Item")
 
 Fetch = Callable[[bytes, Collection[PeerId], bool], Awaitable[Arrays | None]]
 """Does what ``Storage.fetch_start`` does."""
@@ -109,6 +110,9 @@ class SimulatedStorage:
 
     async def write(self, function: Callable[[], _T]) -> _T:
         return function()
+
+    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+        return list(map(function, chunks))
 
     def random_bytes(self, count: int) -> bytes:
         return self._rng.randbytes(count)

@@ -111,6 +111,28 @@ def test_fast_links_get_the_same_bits_as_without_compression():
     assert shares(layered, 2) == [1.0] * 4
 
 
+def offered(run, round):
+    contributions = run.world.nodes["0"].closed[round].contributions
+    return {tuple(each.manifest.offered_depths(0)) for each in contributions}
+
+
+def test_after_a_quick_exact_round_no_layers_are_coded():
+    run = federation([FAST] * 4, REDUCE | PROGRESSIVE)
+
+    assert offered(run, 2) == {(EXACT,)}
+
+
+def test_layers_return_when_a_link_becomes_slow():
+    links = [Link(FAST, FAST)] * 4
+    run = unstarted(links, REDUCE | PROGRESSIVE, rounds=4)
+    run.world.at(2.0, lambda: run.world.links.links.update({"3": Link(SLOW, FAST)}))
+
+    run.run()
+
+    assert offered(run, 2) == {(EXACT,)}
+    assert offered(run, 3) == {(*range(1, USUAL_DEPTH + 1), EXACT)}
+
+
 def test_slow_links_send_a_tenth_and_end_much_sooner():
     plain = federation([SLOW] * 4, REDUCE)
 

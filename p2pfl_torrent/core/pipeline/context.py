@@ -18,6 +18,7 @@ from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.user_events import PeerEvent
 
 _T = TypeVar("_T")
+_Item = TypeVar("_Item")
 
 FETCH_SHARE = 0.05  # of the exchange window, for bases that are not here: 30 s by default
 
@@ -26,6 +27,14 @@ FileParts = list[File]
 
 LastDelivered = Callable[[int], Sequence[Array]]
 """Returns a chunk's slices, given its index, as the others last received them from this peer."""
+
+
+class MapChunks(Protocol):
+    """Calls a function for each of some chunks, perhaps in several threads at once."""
+
+    def __call__(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+        """Return the results in the order of the chunks."""
+        ...
 
 
 class KeptArrays(Protocol):
@@ -53,6 +62,10 @@ class Storage(Protocol):
 
     async def write(self, function: Callable[[], _T]) -> _T:
         """Run a function that writes to the disk, again and again while that is full."""
+        ...
+
+    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+        """As `MapChunks`. It blocks, so call it within ``compute`` or ``write``."""
         ...
 
     def random_bytes(self, count: int) -> bytes:

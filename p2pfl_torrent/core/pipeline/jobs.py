@@ -17,6 +17,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.pipeline.check_sums import RandomSums
+from p2pfl_torrent.core.pipeline.context import MapChunks
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, UpdateId
@@ -48,7 +49,12 @@ def files_read_by(job: ev.AverageChunks) -> dict[tuple[UpdateId, int], int]:
 
 
 def average_chunks(
-    job: ev.AverageChunks, layout: Layout, terms: Terms, read: ChunkReader, start: Arrays
+    job: ev.AverageChunks,
+    layout: Layout,
+    terms: Terms,
+    read: ChunkReader,
+    start: Arrays,
+    map_chunks: MapChunks,
 ) -> JobResult:
     """Compute or check the averages of a job.
 
@@ -84,21 +90,34 @@ def average_chunks(
         if task.check is not None and passes(task, task.check):
             file = read(task.check.average, task.chunk)
             result.averages[task.chunk] = AveragedChunk(file, tuple(updates_of(task)))
-    computed = [task for task in job.tasks if task.check is None]
-    sources = {task.chunk: task.sources for task in computed}
     rule = make_aggregator(terms.aggregator, terms.aggregation)
-    plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
-    combiner = Combiner(plan, read, start, lambda _: start)
-    for chunk, listed, _, depths, file_depth in computed:
-        slices = combiner.merge(chunk)
-        left_out = {each.owner for each in combiner.refused() if each.chunk == chunk}
-        counted = tuple(u for owner, u, _ in listed if u is not None and owner not in left_out)
-        depths = {update: depths[update] for update in counted if update in depths}
-        result.averages[chunk] = averaged_chunk(
-            layout, chunk, slices, start, counted, 0.0, depths, file_depth if depths else EXACT
-        )
-    result.refused = combiner.refused()
+
+    def compute(tasks: Sequence[ev.ChunkTask]) -> JobResult:
+        sources = {task.chunk: task.sources for task in tasks}
+        plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
+        combiner = Combiner(plan, read, start, lambda _: start)
+        averages = {task.chunk: _average(task, combiner, layout, start) for task in tasks}
+        return JobResult(averages, combiner.refused())
+
+    # Exact values are averaged as fast as memory delivers them, so they share buffers instead.
+    computed = [task for task in job.tasks if task.check is None]
+    exact = compute([task for task in computed if not task.depths])
+    for part in exact, *map_chunks(compute, [[task] for task in computed if task.depths]):
+        result.averages |= part.averages
+        result.refused += part.refused
     return result
+
+
+def _average(
+    task: ev.ChunkTask, combiner: Combiner, layout: Layout, start: Arrays
+) -> AveragedChunk:
+    """Compute and encode the average of a task's valid sources."""
+    slices = combiner.merge(task.chunk)
+    left_out = {each.owner for each in combiner.refused() if each.chunk == task.chunk}
+    counted = tuple(u for owner, u, _ in task.sources if u is not None and owner not in left_out)
+    depths = {update: task.depths[update] for update in counted if update in task.depths}
+    file_depth = task.file_depth if depths else EXACT
+    return averaged_chunk(layout, task.chunk, slices, start, counted, 0.0, depths, file_depth)
 
 
 def averaged_chunk(

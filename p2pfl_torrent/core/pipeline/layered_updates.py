@@ -13,7 +13,7 @@ from p2pfl_torrent.core.model.chunk_values import replace_non_finite
 from p2pfl_torrent.core.model.chunking import Layout, encode_plain_chunk_parts, write_tensors
 from p2pfl_torrent.core.model.robust_rules import squared_distance
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec
-from p2pfl_torrent.core.pipeline.context import Context, FileParts
+from p2pfl_torrent.core.pipeline.context import Context, FileParts, MapChunks
 from p2pfl_torrent.core.rounds.depths import Offer
 
 JUMP = 5.0  # times the usual change; from there on, layers would lose more than a usual change has
@@ -22,18 +22,19 @@ _RECENT = ModelSpec((TensorSpec("norms", "F64", (RECENT_ROUNDS,)),))
 
 
 def encode_update(
-    layout: Layout, arrays: Arrays, start: Arrays, offer: Offer
+    layout: Layout, arrays: Arrays, start: Arrays, offer: Offer, map_chunks: MapChunks
 ) -> Callable[[int], FileParts]:
     """Code an update, and return a function that makes each of its files. It takes long.
 
     Raises:
         CompressionError: a change is too large.
     """
+
+    def encode(chunk: int) -> list[bytes]:
+        return encode_layer_files(layout, chunk, layout.slices(arrays, chunk), start, offer.layers)
+
     count = len(layout.chunks)
-    layers = [
-        encode_layer_files(layout, chunk, layout.slices(arrays, chunk), start, offer.layers)
-        for chunk in range(count if offer.layers else 0)
-    ]
+    layers = map_chunks(encode, range(count)) if offer.layers else [[]] * count
 
     def make_file(index: int) -> FileParts:
         layer, chunk = divmod(index, count)

@@ -205,7 +205,7 @@ class RoundMerger:
         start_hash, start = await self._start(job.round, base_hash, deciding)
         if sums is None:
             compute = partial(average_chunks, job, self._layout, self._plan.terms, read, start)
-            result = await self._storage.compute(compute)
+            result = await self._storage.compute(partial(compute, self._storage.map_chunks))
         else:
             result = await average_masked_chunks(job, self._layout, sums, read, start)
         self._report_refused(result.refused, job.round)

@@ -210,7 +210,9 @@ class UpdatePublisher:
         return list(encode_chunk_file(self._layout, index, arrays, start, unsent, keep))
 
     async def _encode_layers(self, arrays: Arrays, start: Arrays, offer: Offer) -> _Encode:
-        encode = partial(encode_update, self._layout, arrays, start, offer)
+        encode = partial(
+            encode_update, self._layout, arrays, start, offer, self._storage.map_chunks
+        )
         make_file = await self._write_encoded(encode)
         return lambda index, _: make_file(index)
 

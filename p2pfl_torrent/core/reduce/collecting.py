@@ -3,7 +3,8 @@
 A lead first fetches the layers of all updates. It stops waiting for those of a member that is far
 slower than the others, once it has the first. Then it goes on with the exact files in two cases:
 
-- All layers came quickly. It fetches exact files for as long as the round can spare.
+- All layers came quickly. It fetches exact files for as long as the round can spare. If all
+  arrive, the owners leave out the layers from the next round on.
 - Layers would lose what no later round brings back: in the last round, after a jump, and if members
   have trained from different weights. It fetches the exact files of the members that offer all
   layers, for a quarter of the time until the deadline at most.
@@ -17,10 +18,10 @@ from collections.abc import Collection, Iterable
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH
 from p2pfl_torrent.core.reduce.round_state import RoundState
-from p2pfl_torrent.core.rounds.depths import FAR_SLOWER, spare_seconds, usual_seconds
+from p2pfl_torrent.core.rounds.depths import FAR_SLOWER, exact_seconds, spare_seconds, usual_seconds
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
-QUICK_SHARE = 0.2  # of the spare time, for an update's layers; its exact file is 10 times as large
+QUICK_SHARE = 0.2  # of the time for exact files, for an update's layers, which are a tenth of them
 EXACT_SHARE = 0.25  # of the time until the deadline; checking and spreading take as long again each
 SLOW_DOWNLOAD = (
     3.0  # times the seconds of collecting, in which every member should get the averages
@@ -59,7 +60,7 @@ class LayerCollector:
         layers = {update: self._offered_layers(update) for update in updates}
         for update in updates:
             self._began.setdefault(update, now)
-            if update not in self._first and state.holds(update, chunk, 1):
+            if update not in self._first and state.held_depths(update, chunk):
                 self._first[update] = now
             if update not in self._ended and state.holds(update, chunk, layers[update]):
                 self._ended[update] = now
@@ -99,10 +100,12 @@ class LayerCollector:
     # --- layers ------------------------------------------------------------------------------
 
     def _offered_layers(self, update: UpdateId) -> int:
-        return max(d for d in self._manifest(update).offered_depths(self._chunk) if d != EXACT)
+        """Return the depth of an update's last layer; exact if it has no layers."""
+        offered = self._manifest(update).offered_depths(self._chunk)
+        return max(set(offered) - {EXACT}, default=EXACT)
 
     def _has_all_layers(self, update: UpdateId) -> bool:
-        return update in self._ended and self._offered_layers(update) == self._layout.num_layers
+        return update in self._ended and self._offered_layers(update) >= self._layout.num_layers
 
     def _usual_seconds(self, updates: Iterable[UpdateId]) -> float:
         """Return the time in which half of the other members have delivered all layers."""
@@ -135,7 +138,7 @@ class LayerCollector:
         full = [
             update
             for update in others
-            if self._offered_layers(update) == self._layout.num_layers
+            if self._offered_layers(update) >= self._layout.num_layers
             and state.offers(update, self._chunk, EXACT)
         ]
         seconds = EXACT_SHARE * (state.collect_end + state.spread_seconds - now)
@@ -150,11 +153,15 @@ class LayerCollector:
             is_cheap = (
                 self._asked_depth is None and full == others and all(map(self._is_quick, full))
             )
-            self._exact, self._exact_until = full if is_cheap else [], now + self._spare
+            self._exact, self._exact_until = full if is_cheap else [], now + self._exact_seconds
+
+    @property
+    def _exact_seconds(self) -> float:
+        return exact_seconds(self._spare, self._layout.spec.nbytes)
 
     def _is_quick(self, update: UpdateId) -> bool:
         seconds = self._ended.get(update, math.inf) - self._first[update]
-        return seconds <= QUICK_SHARE * self._spare
+        return seconds <= QUICK_SHARE * self._exact_seconds
 
     def _would_layers_lose_work(self, updates: Collection[UpdateId]) -> bool:
         manifests = [self._manifest(update) for update in updates]

@@ -328,7 +328,10 @@ class Duties:
         if duty.collector is None:
             duty.collector = LayerCollector(self._state, chunk, self._layout)
         depths, is_enough = duty.collector.review(awaited, now, has_all=has_all)
-        duty.depths = {**dict.fromkeys(duty.needs, 1), **depths}
+        registry = self._state.registry
+        duty.depths = {
+            u: registry[u].manifest.offered_depths(chunk)[0] for u in duty.needs
+        } | depths
         return is_enough
 
     def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:

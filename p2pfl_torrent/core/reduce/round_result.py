@@ -69,6 +69,11 @@ class RoundResult:
         """Whether the averages of all chunks are here, and final."""
         return len(self._final) == len(self._layout.chunks)
 
+    def was_exact_by(self, time: float) -> bool:
+        """Whether the averages of all chunks were here by a time, and have only exact values."""
+        is_exact = not any(average.depths for average, _ in self._here.values())
+        return is_exact and self.is_complete and self._reviewed_at <= time
+
     def measure_downlink(self) -> int:
         """Return ``OwnerNeeds.downlink``, from the time in which this peer waited for averages."""
         seconds = self._fetch_seconds - MIN_SPARE_SECONDS  # delays do not grow with the depth

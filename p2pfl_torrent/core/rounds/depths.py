@@ -17,6 +17,7 @@ from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
 
 MIN_SPARE_SECONDS = 1.0
 SPARE_SHARE = 0.05  # of the training time; with the way back, an exchange gets a tenth
+CODING_RATE = 40e6  # bytes of a model for each second that a round's coding and decoding take
 FAR_SLOWER = 1.5  # times the seconds that the median member needs
 
 
@@ -40,6 +41,11 @@ class Offer(NamedTuple):
 def spare_seconds(training_seconds: float) -> float:
     """Return for how long updates may be sent without making a round noticeably longer."""
     return max(MIN_SPARE_SECONDS, SPARE_SHARE * training_seconds)
+
+
+def exact_seconds(spare: float, model_bytes: int) -> float:
+    """Return how long exact files may take one way, for layers not to be worth their coding."""
+    return spare + model_bytes / CODING_RATE
 
 
 def usual_seconds(seconds: Collection[float]) -> float:

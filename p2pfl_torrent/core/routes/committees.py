@@ -25,7 +25,7 @@ from p2pfl_torrent.core.reduce.round_result import RoundResult
 from p2pfl_torrent.core.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
 from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.rounds.chunk_sources import importance_factor
-from p2pfl_torrent.core.rounds.depths import Offer, layers_to_offer
+from p2pfl_torrent.core.rounds.depths import Offer, exact_seconds, layers_to_offer, spare_seconds
 from p2pfl_torrent.core.rounds.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
 from p2pfl_torrent.core.rounds.round_closing import RoundProgress, should_extend
@@ -99,6 +99,7 @@ class CommitteeRoute(Route):
         self._to_pass_on: list[tuple[Iterable[PeerId], Manifest, tuple[int, ...]]] = []
         self._pass_on_at, self._last_update_at = math.inf, -math.inf
         self._restored_round = 0  # the latest of which manifests were stored before a restart
+        self._quick_round = 0  # the last one whose averages were exact, and came quickly
         self._downlink = 0  # as in ``OwnerNeeds``
         self._num_summed: Counter[PeerId] = Counter()
         self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
@@ -140,6 +141,7 @@ class CommitteeRoute(Route):
         self._wanted: dict[int, set[tuple[UpdateId, int]]] = {}  # files, by chunk
         self._to_review: set[int] = set()
         self._are_committees_stale = False
+        self._published_at = exchange.opened_at  # of the latest update of this round
 
     def _weight(self, update: Manifest, chunk: int) -> float:
         weight = float(update.header.num_samples)
@@ -325,7 +327,8 @@ class CommitteeRoute(Route):
         last, layers = self.registry.find(self.local, last_round), layout.num_layers
         if last is not None and layout.compression.asked_depth is None:
             counted = counted_depths(self.registry, last_round).get(last.manifest.update, {})
-            layers = layers_to_offer(layers, counted.values())
+            is_quick = self._quick_round == last_round and len(counted) == len(layout.chunks)
+            layers = 0 if is_quick else layers_to_offer(layers, counted.values())
         return Offer(layers, has_exact=True, needs=OwnerNeeds(is_jump, self._downlink))
 
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
@@ -335,7 +338,8 @@ class CommitteeRoute(Route):
         if manifest.has_averages:
             led = self._committees.led_by(manifest.owner)
             return [chunk for chunk in led if manifest.sources.get(chunk)]
-        chunks, depth = self._committees.led_by(peer), manifest.num_layers
+        depth = manifest.num_layers if manifest.entries[0].size else EXACT
+        chunks = self._committees.led_by(peer)
         return sorted([file for chunk in chunks for file in manifest.files(chunk, depth)])
 
     def chunks_delivered(self, known: KnownUpdate, files: Sequence[int]) -> list[TransferEffect]:
@@ -364,6 +368,8 @@ class CommitteeRoute(Route):
             return []
         if not manifest.has_averages:
             self._last_update_at = now
+            if manifest.round == self.exchange.round:
+                self._published_at = now
             if self.registry.find(manifest.owner, manifest.round):  # so the owner equivocates
                 self._review_all()
             return None
@@ -542,6 +548,7 @@ class CommitteeRoute(Route):
     # --- closing a round ---------------------------------------------------------------------
 
     def begin_exchange(self, now: float) -> bool:
+        self._published_at = now
         for state in self.levels if self._restored_round < self.exchange.round else ():
             state.watch_members(now)
         self._review_all()
@@ -568,6 +575,10 @@ class CommitteeRoute(Route):
 
     def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
         result = self._result
+        spare = spare_seconds(self._published_at - self.state.opened_at)
+        one_way = exact_seconds(spare, self.exchange.layout.spec.nbytes)
+        if result.was_exact_by(self._published_at + 2 * one_way):
+            self._quick_round = close.round
         self._downlink = result.measure_downlink()
         close = replace(
             close,

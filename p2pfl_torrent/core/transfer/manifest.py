@@ -493,13 +493,13 @@ def _check_chunks(entries: tuple[ChunkEntry, ...], layout: Layout) -> None:
 
 
 def _check_layers(table: _LayerTable, layout: Layout) -> None:
-    """Check that each chunk has a first layer, no gap between layers, and a possible size."""
+    """Check that each chunk has a file, no gap between layers, and a possible size."""
     count = len(layout.chunks)
     if len(table.ranks) != count or len(table.files) != layout.num_files:
         raise RemoteProtocolError("a table of layers with other chunks or layers than agreed")
     for chunk in range(count):
         *layers, exact = (size for size, _ in table.files[chunk::count])
-        if not layers[0] or layers != sorted(layers, key=lambda size: size == 0):
+        if not (layers[0] or exact) or layers != sorted(layers, key=lambda size: size == 0):
             raise RemoteProtocolError(f"chunk {chunk} lacks a layer")
         if min(*layers, exact) < 0 or max(sum(layers), exact) > layout.file_bounds(chunk)[1]:
             raise RemoteProtocolError(f"chunk {chunk} claims {sum(layers) + exact} bytes")

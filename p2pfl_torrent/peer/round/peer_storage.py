@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -28,13 +29,17 @@ from p2pfl_torrent.peer.round.base_models import BaseModels
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays
 from p2pfl_torrent.store.old_remainder import delete_remainder
+from p2pfl_torrent.system.processes import usable_cores
 
 _T = TypeVar("_T")
+_Item = TypeVar("_Item")
 
 # Bytes of an update between two pauses for other tasks: some milliseconds. On a peer that is busy
 # receiving, each pause is long, and all members wait for this update.
 WRITTEN_AT_A_TIME = 4 << 20
 ENCODED_AT_A_TIME = 256 << 10  # bytes; for less, passing the work to a thread takes longer
+MIN_PARALLEL_BYTES = 512 << 10  # of a chunk; with less, threads mostly wait for Python's lock
+MAX_PARALLEL_BYTES = 128 << 20  # of the chunks in work; coding needs some ten times as much memory
 
 
 class PeerStorage:
@@ -66,6 +71,14 @@ class PeerStorage:
 
     async def write(self, function: Callable[[], _T]) -> _T:
         return await self._disk_writer.run_in_thread(function)
+
+    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+        largest = max(chunk.payload_bytes for chunk in self._plan.layout.chunks)
+        threads = min(usable_cores(), len(chunks), MAX_PARALLEL_BYTES // max(1, largest))
+        if threads < 2 or largest < MIN_PARALLEL_BYTES:
+            return list(map(function, chunks))
+        with ThreadPoolExecutor(threads, "p2pfl-torrent coding") as pool:
+            return list(pool.map(function, chunks))
 
     def random_bytes(self, count: int) -> bytes:
         return os.urandom(count)

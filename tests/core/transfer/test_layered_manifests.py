@@ -57,7 +57,7 @@ def test_an_update_says_which_files_hold_each_depth():
 @pytest.mark.parametrize(
     ("sizes", "reason"),
     [
-        ([0, 0, 0, 0, 0, 0, 0, 200_100], "lacks a layer"),
+        ([0, 10, 0, 0, 0, 0, 0, 200_100], "lacks a layer"),
         ([10, 0, 30, 0, 0, 0, 0, 0], "lacks a layer"),
         ([100_000] * 7 + [0], "claims"),
         ([10, 0, 0, 0, 0, 0, 0, 300_000], "claims"),
