@@ -20,6 +20,7 @@ from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.codec import narrow
+from p2pfl_torrent.core.model.codecs.layered_codec import LayeredCodec
 from p2pfl_torrent.core.model.compression import (
     Compression,
     decode_slice,
@@ -34,6 +35,7 @@ from p2pfl_torrent.core.secure_sums.masks import apply_mask
 
 DTYPES = ("F32", "F64", "F16", "BF16")
 SHAPE = (7, 149)  # long enough for vector instructions, with a rest for the others
+DEPTH = 7  # layers
 SIZE = SHAPE[0] * SHAPE[1]
 
 
@@ -56,7 +58,12 @@ def check_arithmetic() -> None:
 def compute_hashes() -> dict[str, str]:
     """Return a hash of the results of each kind of arithmetic."""
     parts: dict[str, Callable[[str], Iterable[Array]]] = {
-        **{name: partial(_coded, name) for name, codec in CODECS.items() if not codec.is_layered},
+        **{
+            name: partial(_layers, codec)
+            if isinstance(codec, LayeredCodec)
+            else partial(_coded, name)
+            for name, codec in CODECS.items()
+        },
         "averages": _averages,
         "robust rules": _robust_rules,
         "server optimizers": _server_optimizers,
@@ -93,6 +100,19 @@ def _coded(codec: str, dtype: str) -> Iterator[Array]:
     fields = encode_slice(form, _values(dtype, 1), base) or []
     yield from fields
     yield decode_slice(form, fields, base)
+
+
+def _layers(codec: LayeredCodec, dtype: str) -> Iterator[Array]:
+    if dtype != "F32":  # changes of all types are coded as float32
+        return
+    rows = np.asarray(_values(dtype, 1), np.float32).reshape(-1)
+    scales = np.arange(1, 41, dtype=np.float32)[:, None]  # more values than 15 bits can count
+    changes = [(scales * rows).reshape(-1), rows[:37] * np.float32(1e-20), rows[3:4]]
+    for encode in (codec.encode, codec.encode_average):
+        coded = memoryview(b"".join(encode(changes, DEPTH)))
+        yield np.frombuffer(coded, np.uint8)
+        for prefix in codec.decode(coded, [change.size for change in changes]):
+            yield from (prefix.values, np.array(prefix.factor))
 
 
 def _averages(dtype: str) -> Iterator[Array]:

@@ -15,7 +15,7 @@ EXTRAS = {
     "ray": ("ray>=2.52",),
     "tensorboard": ("tensorboard>=2.16.2",),
     "vision": ("torchvision>=0.18.1",),
-    "zstd": ("zstandard>=0.22",),
+    "zstd": ("zstandard>=0.24",),
 }
 """The extras in pyproject.toml that messages to users mention."""
 

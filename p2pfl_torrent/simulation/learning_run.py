@@ -18,6 +18,7 @@ from functools import partial
 
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
 from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
+from p2pfl_torrent.core.model.server_optimizers import first_state
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.pipeline.carry_over import carry_over
@@ -120,7 +121,7 @@ class LearningRun:
         self._uplinks = dict(uplinks or {})
         self._plan = plan = self.world.plan
         check_learners(self.learners, plan)
-        first = plan.aggregator.first_state(plan.layout.spec, start)
+        first = first_state(plan.state, start)
         initial = model_hash(plan.state, first), first
         self._disks = {peer: StoredWeights({0: initial}) for peer in self.learners}
         self._states: dict[PeerId, tuple[bytes, Arrays]] = dict.fromkeys(self.learners, initial)

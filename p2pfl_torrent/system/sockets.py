@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import socket
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Protocol
 
 if sys.platform == "win32":
     import ctypes
+
+    from p2pfl_torrent.system import win32
 
 _FIRST_WINSOCK_ERROR = 10_000
 _LINUX_TCP_NOTSENT_LOWAT = 25  # conda-forge's Python is built with headers that lack the name
@@ -31,30 +31,15 @@ def receive_into(descriptor: int, buffer: memoryview) -> int:
         OSError: the connection broke, or the socket is closed.
     """
     if sys.platform == "win32":
-        with _borrowed(descriptor) as borrowed:
-            return borrowed.recv_into(buffer)
+        return win32.receive_into(descriptor, buffer)
     return os.readv(descriptor, (buffer,))
 
 
 def send(descriptor: int, data: memoryview) -> int:
-    """Write to a non-blocking socket; return the number of bytes. Raises as ``receive_into``."""
+    """Send from a writable buffer, as ``receive_into`` receives; return the number of bytes."""
     if sys.platform == "win32":
-        with _borrowed(descriptor) as borrowed:
-            return borrowed.send(data)
+        return win32.send(descriptor, data)
     return os.write(descriptor, data)
-
-
-@contextmanager
-def _borrowed(descriptor: int) -> Iterator[socket.socket]:
-    """Yield a socket for a descriptor, and leave it open. On Windows, sockets are not files."""
-    if descriptor < 0:
-        raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-    borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
-    try:
-        borrowed.setblocking(False)  # a program may have called socket.setdefaulttimeout
-        yield borrowed
-    finally:
-        borrowed.detach()
 
 
 def wake_at_bytes(sock: Configurable, count: int) -> None:

@@ -29,6 +29,7 @@ _OTHER_USERS = frozenset({"WD", "AU", "BU", "IU", "BG", "DU"})
 # Instances of our own, since the types of results set here would apply to other libraries, too.
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
 _security = ctypes.WinDLL("advapi32", use_last_error=True)
+_winsock = ctypes.WinDLL("ws2_32", use_last_error=True)
 _kernel.CreateFileW.restype = wintypes.HANDLE
 _kernel.ReOpenFile.restype = wintypes.HANDLE
 _kernel.GetCurrentProcess.restype = wintypes.HANDLE
@@ -172,6 +173,25 @@ def _take_text(text: wintypes.LPWSTR) -> str:
     value = text.value or ""
     _kernel.LocalFree(text)
     return value
+
+
+def receive_into(socket: int, buffer: memoryview) -> int:
+    """Receive from the socket with this number, which ``os.read`` does not take."""
+    count: int = _winsock.recv(wintypes.HANDLE(socket), _pointer(buffer), len(buffer), 0)
+    _check(count >= 0)
+    return count
+
+
+def send(socket: int, data: memoryview) -> int:
+    """Send to the socket with this number."""
+    count: int = _winsock.send(wintypes.HANDLE(socket), _pointer(data), len(data), 0)
+    _check(count >= 0)
+    return count
+
+
+def _pointer(buffer: memoryview) -> object:
+    """Return a pointer to the first byte of a buffer that is writable and not empty."""
+    return ctypes.byref(ctypes.c_char.from_buffer(buffer))
 
 
 def is_pipe_readable(descriptor: int) -> bool:

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
-from tests.environments.building import BUILT_VARIABLE, BuildError, environment
+from tests.environments.building import BUILT_VARIABLE, BuildError, build, environment
 from tests.environments.selection import SELECTED
 
 PYTEST = ("-m", "pytest", "-q", "-rfEs", "-p", "no:cacheprovider", "--timeout", "1200")
@@ -33,11 +33,11 @@ class Outcome:
 def run_tests(name: str, arguments: Sequence[str] = ()) -> Outcome:
     began = time.monotonic()
     try:
-        built = environment(name)
+        build(name)
     except BuildError as error:
         return Outcome(name, "not built", str(error))
     seconds = time.monotonic() - began
-    with built.start(*PYTEST, *(arguments or SELECTED[name])) as process:
+    with environment(name).start(*PYTEST, *(arguments or SELECTED[name])) as process:
         output, _ = process.communicate()
     print(f"--- {name} ---\n{output}", flush=True)
     counts = [line for line in output.splitlines() if " in " in line][-1:] or ["no result"]

@@ -6,7 +6,6 @@ import json
 import os
 import re
 from contextlib import ExitStack
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,7 +18,6 @@ PATIENCE = 600  # seconds; on a busy machine, Wine takes minutes to import torch
 pytestmark = pytest.mark.timeout(2 * PATIENCE)
 
 
-@cache
 def built(name: str) -> Environment:
     if name != "newest" and name not in os.environ.get(BUILT_VARIABLE, "").split():
         pytest.skip(f"the environment {name} was not built")

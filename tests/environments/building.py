@@ -74,14 +74,20 @@ class Environment:
 
 
 def environment(name: str) -> Environment:
-    """Return an environment, after building it if that was not done before.
+    """Return an environment that ``build`` has made."""
+    if name == "newest":
+        return Environment(name, (sys.executable,))
+    return _RECIPES[name][1](FOLDER / name)
+
+
+def build(name: str) -> None:
+    """Build an environment, unless that was done before.
 
     Raises:
         BuildError: a tool is missing or fails, or the environment's Python does not start.
     """
     if name == "newest":
-        return Environment(name, (sys.executable,))
-    build, describe = _RECIPES[name]
+        return
     folder = FOLDER / name
     fingerprint = hashlib.sha256(b"".join(path.read_bytes() for path in INPUTS)).hexdigest()
     try:
@@ -89,15 +95,14 @@ def environment(name: str) -> Environment:
         with (FOLDER / f"{name}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             stamp = folder / "built-from"
-            if not stamp.exists() or stamp.read_text() != fingerprint:
+            is_installed = shutil.which(environment(name).python[0]) is not None
+            if not is_installed or not stamp.exists() or stamp.read_text() != fingerprint:
                 shutil.rmtree(folder, ignore_errors=True)
-                build(folder)
+                _RECIPES[name][0](folder)
+                _check_libraries(environment(name))
                 stamp.write_text(fingerprint)
     except OSError as error:
         raise BuildError(str(error)) from error
-    built = describe(folder)
-    _check_libraries(built)
-    return built
 
 
 def _check_libraries(built: Environment) -> None:

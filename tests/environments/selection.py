@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-SAME_BITS = (
-    "tests/system/test_same_bits.py",
-    "tests/core/test_vectors.py",
-    "tests/core/membership/test_overlay_vectors.py",
-    "tests/core/privacy/test_secure_sum_vectors.py",
-)
-OTHER_VECTORS = (
-    "tests/core/model/test_progressive.py",
-    "tests/core/transfer/test_average_manifest.py",
-    "tests/core/membership/test_credentials.py",
-    "tests/core/membership/test_member_table.py",
-    "tests/core/privacy/test_accounting.py",
-    "tests/protocols/test_admission_protocol.py",
-    "tests/protocols/test_state_protocol.py",
-)
-"""Files that check test vectors among other things."""
+import ast
+import re
+from collections.abc import Iterator
+
+from tests.environments.lower_bounds import ROOT
+
+
+def vector_tests() -> Iterator[str]:
+    """Yield the tests of the specifications' vectors: whole files, or the tests that name them."""
+    for folder in ("core", "protocols"):
+        for path in sorted((ROOT / "tests" / folder).rglob("test_*.py")):
+            name, source = path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8")
+            if "vectors" in path.name:
+                yield name
+            elif re.search(r'"vectors["/]|vectors\(', source):
+                for node in ast.parse(source).body:
+                    is_test = getattr(node, "name", "").startswith("test_")
+                    if is_test and re.search("VECTORS|CASES|vector", ast.unparse(node)):
+                        yield f"{name}::{node.name}"
+
+
+SAME_BITS = ("tests/system/test_same_bits.py", *vector_tests())
 
 SYSTEM = (
     "tests/system/test_files.py",
@@ -41,7 +47,7 @@ LIBRARIES = (
     "tests/integrations/test_trainers.py",  # transformers, accelerate, lightning
     "tests/progress/test_display.py",  # rich
     "tests/progress/test_frame.py",
-    "tests/report/test_html_page.py",  # matplotlib
+    "tests/report/test_html_page.py::test_the_page_is_valid_and_needs_no_other_files",  # matplotlib
     "tests/cli/test_completion_command.py",  # argcomplete
     "tests/config/test_yaml_file.py",  # PyYAML
     "tests/testnet/test_engine.py",  # docker
@@ -54,12 +60,11 @@ OLD_CALLS = ("-W", "ignore::DeprecationWarning")  # old libraries call their new
 FAST = ("-m", "not slow")
 
 SELECTED = {
-    "windows": (*SAME_BITS, *OTHER_VECTORS, *SYSTEM, *FAST),
-    "arm": (*SAME_BITS, *OTHER_VECTORS, *FAST),
-    "oldest": (*SAME_BITS, *OTHER_VECTORS, *SYSTEM, *LIBRARIES, *OLD_CALLS),
+    "windows": (*SAME_BITS, *SYSTEM, *FAST),
+    "arm": (*SAME_BITS, *FAST),
+    "oldest": (*SAME_BITS, *SYSTEM, *LIBRARIES, *OLD_CALLS),
     "conda": (
         *SAME_BITS,
-        *OTHER_VECTORS,
         *SYSTEM,
         "tests/testnet/processes/test_process_tags.py",
         *FAST,

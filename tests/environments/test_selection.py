@@ -11,7 +11,7 @@ import pytest
 from tests.environments import __main__ as runner
 from tests.environments import building
 from tests.environments.lower_bounds import ROOT
-from tests.environments.selection import OTHER_VECTORS, SAME_BITS, SELECTED
+from tests.environments.selection import SAME_BITS, SELECTED
 
 
 def test_the_selected_tests_exist() -> None:
@@ -21,7 +21,7 @@ def test_the_selected_tests_exist() -> None:
 
 
 def test_every_test_vector_is_checked_in_every_environment() -> None:
-    files = (*SAME_BITS, *OTHER_VECTORS, "tests/system/whole_runs.py")
+    files = {test.partition("::")[0] for test in SAME_BITS} | {"tests/system/whole_runs.py"}
     text = "".join((ROOT / file).read_text(encoding="utf-8") for file in files)
     for path in (ROOT / "tests" / "vectors").iterdir():
         assert re.search(rf"[\"/]{path.stem}(\.json)?\"", text), f"add its tests: {path.name}"

@@ -10,9 +10,10 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl_torrent import JoinError, Peer, PeerConfig
+from p2pfl_torrent import ConfigError, JoinError, Peer, PeerConfig
 from p2pfl_torrent.core.arithmetic_check import check_arithmetic
 from p2pfl_torrent.core.model.codecs.int8 import Int8
+from p2pfl_torrent.learning import sharding
 from tests.system.stdlib_names import missing_names
 
 ROOT = Path(__file__).parents[2]
@@ -80,3 +81,10 @@ def test_a_process_that_rounds_small_numbers_to_zero_is_refused() -> None:
     finally:
         torch.set_flush_denormal(False)
     check_arithmetic()
+
+
+def test_fsdp2_is_refused_with_a_torch_that_is_too_old(monkeypatch) -> None:
+    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.4.1"))
+    monkeypatch.setattr(sharding, "is_sharded", lambda tensor: True)
+    with pytest.raises(ConfigError, match=r"install torch 2\.5 or later"):
+        sharding.SpreadModel(torch.nn.Linear(2, 2), group=None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -98,3 +99,10 @@ def test_a_private_file_is_created_once_and_needs_no_command(tmp_path: Path) -> 
     assert files.command_to_make_private(tmp_path / "key") is None
     with pytest.raises(FileExistsError):
         files.open_descriptor(tmp_path / "key", flags, files.PRIVATE)
+
+
+@pytest.mark.skipif(os.name != "nt", reason="only Windows has access lists")
+def test_a_file_that_all_users_can_read_needs_a_command(tmp_path: Path) -> None:
+    (tmp_path / "key").touch()
+    subprocess.run(["icacls", tmp_path / "key", "/grant", "*S-1-1-0:R"], check=True)
+    assert "icacls" in files.command_to_make_private(tmp_path / "key")

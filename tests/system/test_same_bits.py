@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 
 import pytest
+from blake3 import blake3
 
 from p2pfl_torrent.core import arithmetic_check
 from p2pfl_torrent.core.arithmetic_hashes import HASHES
+from p2pfl_torrent.core.model import zstd_frames
 from tests.system.whole_runs import RECORD, RUNS, hash_of_run
 
 ADVICE = "if the arithmetic was changed on purpose, run python scripts/record_hashes.py"
@@ -20,3 +22,9 @@ def test_the_start_up_check_has_the_recorded_hashes() -> None:
 @pytest.mark.parametrize("name", RUNS)
 def test_a_whole_run_has_the_recorded_hash(name: str) -> None:
     assert hash_of_run(name) == json.loads(RECORD.read_bytes()).get(name), ADVICE
+
+
+def test_zstd_packs_the_same_bytes() -> None:
+    """The members that average a chunk in the mode ``reduce`` compare their packed files."""
+    content = bytes(byte & 0x1F for byte in blake3().digest(150_000)) + bytes(range(256)) * 600
+    assert blake3(zstd_frames.pack(content, 3)).hexdigest(8) == "c69addf8eb568959"

@@ -46,6 +46,14 @@ RUNS = {
         for name in _PLAIN_CODECS
         for mode in ("swarm", "reduce")
     },
+    **{
+        f"layers with {share}, {name}": {
+            "federate__mode": "auto",
+            "federate__aggregator": name,
+            "chunk__progressive_share": share,
+        }
+        for share, name in ((0.01, "fedavg"), (0.1, "fedavg"), (0.1, "nesterov"), (0.3, "fedadam"))
+    },
     "int8 of changes": {"chunk__compression": "int8", "chunk__delta": True},
     "changes with zstd": {"chunk__delta": True, "chunk__zstd_level": 3},
     "clipping": {"federate__clip_norm": 1.0},
