@@ -178,9 +178,10 @@ def _skip(trainer: Trainer, batches: int) -> None:
     loop.automatic_optimization.optim_progress.optimizer.step.total.completed += steps
     loop.manual_optimization.optim_step_progress.total.completed += steps * len(trainer.optimizers)
     loop._batches_that_stepped += steps  # the step in logs
-    progress = trainer.fit_loop.epoch_progress.current
+    progress, total = trainer.fit_loop.epoch_progress.current, loop.batch_progress.total
     for counter in ("ready", "started", "processed", "completed"):
         setattr(progress, counter, getattr(progress, counter) + epochs)
+        setattr(total, counter, getattr(total, counter) + batches)
     for config in trainer.lr_scheduler_configs:
         count = steps if config.interval == "step" else epochs
         advance_scheduler(config.scheduler, count // config.frequency)

@@ -48,13 +48,16 @@ def has_state(optimizer: object) -> bool:
 
 def reset_optimizers(given: object) -> None:
     """Give all optimizers the state that they had when they were created."""
-    for optimizer in filter(has_state, all_optimizers(given)):
-        if isinstance(optimizer, optim.Adagrad):  # its steps expect the state to exist
-            for state in optimizer.state.values():
-                state["step"].zero_()
-                state["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
-        else:
+    optimizers = list(filter(has_state, all_optimizers(given)))
+    # Adagrad's steps expect its state to exist. A wrapper may offer that state as its own.
+    adagrads = {id(each.state): each for each in optimizers if isinstance(each, optim.Adagrad)}
+    for optimizer in optimizers:
+        if (adagrad := adagrads.get(id(optimizer.state))) is None:
             optimizer.state.clear()
+            continue
+        for state in adagrad.state.values():
+            state["step"].zero_()
+            state["sum"].fill_(adagrad.defaults["initial_accumulator_value"])
 
 
 def call_before_updates(optimizer: Any, function: Callable[[Any], object]) -> None:

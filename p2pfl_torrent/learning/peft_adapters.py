@@ -75,8 +75,9 @@ def _adapter_file(module: Any, path: str) -> AdapterFile:
         module, dict(state), adapter, save_embedding_layers=False
     )
     names, constants = {}, {}
+    by_memory = {_memory(tensor): name for name, tensor in reversed(state.items())}
     for key, tensor in saved.items():
-        if (name := _name_of(tensor, state)) is not None:
+        if (name := by_memory.get(_memory(tensor)) or _prompt_with(tensor, state)) is not None:
             names[key] = name
         else:
             constants[key] = tensor.detach()
@@ -143,13 +144,10 @@ def _config_file(source: str) -> Path | None:
     return Path(cached) if isinstance(cached, str) else None
 
 
-def _name_of(tensor: torch.Tensor, state: Mapping[str, torch.Tensor]) -> str | None:
-    """Return the name of a saved tensor in the model. A prompt is saved as a copy."""
-    memory = _memory(tensor)
-    same = (name for name, each in state.items() if each is tensor or _memory(each) == memory)
+def _prompt_with(values: torch.Tensor, state: Mapping[str, torch.Tensor]) -> str | None:
+    """Return the name of the prompt that has these values: PEFT saves a copy of it."""
     prompts = (name for name in state if name.startswith("prompt_encoder."))
-    copies = (name for name in prompts if torch.equal(state[name].cpu(), tensor.cpu()))
-    return next(same, None) or next(copies, None)
+    return next((name for name in prompts if torch.equal(state[name].cpu(), values.cpu())), None)
 
 
 def _memory(tensor: torch.Tensor) -> object:

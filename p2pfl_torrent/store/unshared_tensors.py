@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -63,8 +64,17 @@ def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> Non
     if constants:
         shapes = {name: (DTYPE_NAMES[a.dtype], a.shape) for name, a in constants.items()}
         header, order = safetensors_header(shapes)
-        replace_file(state_dir / CONSTANTS, [header, *(array_bytes(constants[n]) for n in order)])
-    replace_file(_path(state_dir), [msgspec.json.encode(unshared)])
+        values = (array_bytes(constants[name]) for name in order)
+        _save_if_changed(state_dir / CONSTANTS, b"".join([header, *values]))
+    _save_if_changed(_path(state_dir), msgspec.json.encode(unshared))
+
+
+def _save_if_changed(path: Path, data: bytes) -> None:
+    """Write a file unless it has these bytes, so that a restart needs no room on the disk."""
+    with suppress(OSError):
+        if path.read_bytes() == data:
+            return
+    replace_file(path, [data])
 
 
 def load_unshared(state_dir: Path) -> Unshared | None:

@@ -1,5 +1,6 @@
 """Ways to spread a model over ranks with the pretended GPU: each is exchanged, or refused truly."""
 
+import queue
 import threading
 import time
 import warnings
@@ -68,19 +69,18 @@ def whole(model):
     }
 
 
-def other_site(config, trained):
+def other_site(config, trained, model=None, **options):
     """Start a swarm with a site on the CPU, and return the configuration to join it."""
-    model, addresses, listens = network(seed=1), [], threading.Event()
+    model, addresses = model or network(seed=1), queue.Queue()
 
     def run():
-        with Peer(config, model, on_address=lambda a: (addresses.append(a), listens.set())) as peer:
+        with Peer(config, model, on_address=addresses.put, **options) as peer:
             for _ in peer.rounds():
                 model.load_state_dict(trained)
                 peer.exchange(1)
 
     threading.Thread(target=run, daemon=True).start()
-    listens.wait()
-    return config.with_values(network__bootstrap=addresses[:1])
+    return config.with_values(network__bootstrap=[addresses.get()])
 
 
 def train_beside_a_plain_site(layout):
@@ -107,6 +107,38 @@ def train_beside_a_plain_site(layout):
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_rank_gets_the_start_weights_and_the_average(layout):
     in_ranks(LAYOUTS[layout][0], train_beside_a_plain_site, layout)
+
+
+def with_every_option():
+    from tests.gpu.pretended import missing_dtypes
+
+    missing_dtypes.add(torch.float64)
+    model = fully_shard(network().append(nn.BatchNorm1d(8)).to(gpu()), mesh=mesh(2))
+    optimizer, x = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), torch.eye(8)
+    config = PeerConfig().with_values(
+        federate__client_num=2, federate__total_round_num=1, chunk__norm_policy="recalibrate"
+    )
+    theirs = network().append(nn.BatchNorm1d(8))
+    if not dist.get_rank():
+        config = other_site(config, weights(theirs), theirs, calibration=[x])
+
+    @torch.no_grad()
+    def evaluate(model):
+        return {"loss": model.eval()(x.to(gpu())).square().mean()}
+
+    options = {"optimizer": optimizer, "calibration": [x], "evaluate": evaluate}
+    with DistributedPeer(config.with_values(federate__on_merge="reset"), model, **options) as peer:
+        model(x.to(gpu()))[0].sum().backward()
+        optimizer.step()
+        report = peer.exchange(1)
+    assert not optimizer.state
+    assert model[5].num_batches_tracked.item() == 1
+    assert report.loss_after == pytest.approx(evaluate(model)["loss"].item())
+    assert report.loss_after != report.loss_before
+
+
+def test_evaluate_recalibrate_and_reset_reach_every_rank_without_float64():
+    in_ranks(2, with_every_option)
 
 
 def own_experts():
