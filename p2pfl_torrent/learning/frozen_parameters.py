@@ -29,8 +29,13 @@ _UNUSED = ".original_module."  # PEFT's frozen copy of a module that it trains, 
 _LORA_FACTOR = re.compile(r"(\.lora(?:_embedding)?_)([AB])(?=\.)")
 
 
-def frozen_names(model: nn.Module) -> list[str]:
-    """Return the names of the parameters that need no gradient, with their quantisation state."""
+def frozen_names(model: nn.Module, *, is_earlier_run: bool = False) -> list[str]:
+    """Return the names of the parameters that need no gradient, and of quantised layers' tensors.
+
+    Args:
+        is_earlier_run: take only those layers' parameters, as earlier versions did.
+    """
+    layers = set() if is_earlier_run else _packed_layers(model)
     unwrapped = name_unwrapper(model)
     frozen = {
         unwrapped(name)
@@ -41,11 +46,11 @@ def frozen_names(model: nn.Module) -> list[str]:
     def is_frozen(name: str) -> bool:  # bitsandbytes adds entries such as `weight.absmax`
         return name in frozen or ("." in name and is_frozen(name.rpartition(".")[0]))
 
-    return list(filter(is_frozen, named_tensors(model)))
+    return [n for n in named_tensors(model) if is_frozen(n) or n.rpartition(".")[0] in layers]
 
 
-def packed_names(model: nn.Module) -> list[str]:
-    """Return the names of the tensors in frozen, quantised layers that are not parameters.
+def _packed_layers(model: nn.Module) -> set[str]:
+    """Return the names of the layers that are frozen and quantised.
 
     GPTQ and AWQ keep weights in buffers, and bitsandbytes adds scales to the state_dict.
     """
@@ -56,9 +61,7 @@ def packed_names(model: nn.Module) -> list[str]:
         is_trained = any(tensor.requires_grad for tensor in tensors.values())
         if not is_trained and any(_is_packed(*each) for each in tensors.items()):
             layers.add(unwrapped(f"{path}.").removesuffix("."))
-    found = [name for name in named_tensors(model) if name.rpartition(".")[0] in layers]
-    parameters = set(frozen_names(model))
-    return [name for name in found if name not in parameters]
+    return layers
 
 
 def _is_packed(name: str, tensor: torch.Tensor) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names, packed_names
+from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names
 from p2pfl_torrent.learning.peft_adapters import AdapterFile, adapter_files
 from p2pfl_torrent.learning.state import (
     DTYPES,
@@ -56,9 +56,7 @@ class UnsharedPart:
         self.earlier_names = _earlier_names(self._state_dir)
         self.frozen: list[str] = []
         if config.chunk.frozen in ("compare", "local"):
-            self.frozen = frozen_names(model)
-            if self.earlier_names is None:
-                self.frozen += packed_names(model)
+            self.frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
         self._watched = [name for name in self.frozen if not self._is_excluded(name)]
         self._checksums: dict[str, str] = {}
         self._trained = trainable_names(model)

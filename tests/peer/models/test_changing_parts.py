@@ -224,7 +224,7 @@ def test_a_run_of_an_earlier_version_keeps_its_tensors(tmp_path, monkeypatch):
 
     with monkeypatch.context() as earlier, warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        earlier.setattr("p2pfl_torrent.peer.round.unshared_part.packed_names", lambda _: [])
+        earlier.setattr("p2pfl_torrent.learning.frozen_parameters._packed_layers", lambda _: set())
         earlier.setattr("p2pfl_torrent.learning.state.local_names", lambda *_: set())
         start()
     (tmp_path / "unshared.json").unlink()
