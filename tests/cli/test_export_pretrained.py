@@ -184,9 +184,10 @@ def test_every_kind_of_adapter_gives_the_sites_outputs_or_is_refused(kind, tmp_p
         for folder in config.adapters.values():
             peft.get_peft_model(llama(), lora(init_lora_weights=False)).save_pretrained(folder)
     model = peft.get_peft_model(make(), config)
-    if kind.value in COMPUTED:
+    if kind.value in (*COMPUTED, "XLORA"):
         train(model, tmp_path)
-        assert "PEFT saves what it computes from" in export(ADAPTER)[1]
+        reason = "PEFT saves what it computes" if kind.value in COMPUTED else "cannot be exported"
+        assert reason in export(ADAPTER)[1]
         assert not (tmp_path / ADAPTER).exists()
     else:
         check_adapter(make(), model, tmp_path, export)
