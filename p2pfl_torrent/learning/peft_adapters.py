@@ -45,7 +45,8 @@ class _UnfitError(Exception):
 
 def adapter_files(model: nn.Module) -> Iterator[AdapterFile]:
     """Yield a file for each module that has adapters of PEFT."""
-    unwrapped, outer = name_unwrapper(model), []
+    unwrapped = name_unwrapper(model)
+    outer: list[str] = []
     for path, module in model.named_modules() if "peft" in sys.modules else ():
         prefix = f"{path}." if path else ""
         if not _has_adapters(module) or any(map(prefix.startswith, outer)):
