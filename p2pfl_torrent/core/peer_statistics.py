@@ -96,7 +96,7 @@ class PeerStatistics:
         progress: updates of the current round and late ones, in canonical order of the owners.
         completeness: verified bytes over announced bytes of the others' updates, 0-1.
         bytes_down, bytes_up: payload so far, over all connections.
-        bytes_duplicate: payload that had already been received.
+        bytes_duplicate: payload that had already been received, or was no longer needed.
         bytes_control_down, bytes_control_up: all other bytes on chunk streams.
         requests_sent: blocks requested.
         blocks_refused: blocks that did not match their owner's hash.

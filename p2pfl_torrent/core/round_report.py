@@ -101,7 +101,7 @@ class RoundReport:
         completeness: verified bytes over announced bytes of the others' updates, 0-1; 0 if none of
             them was merged.
         bytes_payload: verified block bytes received for this round.
-        bytes_duplicate: block bytes received more than once.
+        bytes_duplicate: block bytes received more than once, or when they were no longer needed.
         bytes_uploaded: block bytes sent during this round.
         seconds: from the call of ``exchange`` to the aggregate.
         exchange_seconds: the part of ``seconds`` until the round closed.

@@ -94,7 +94,8 @@ class PeerProgress:
             return "computes the next model"
         done, total = snapshot.bytes_verified, snapshot.bytes_announced
         if snapshot.bytes_to_collect:
-            done = round(snapshot.exchange_share * total)
+            before = self._verified[-1][1] if self._verified else 0
+            done = max(before, round(snapshot.exchange_share * total))  # it may want more later
         self._verified.append((seconds, done))
         while self._verified[0][0] < seconds - WINDOW:
             self._verified.popleft()

@@ -29,6 +29,8 @@ class PeerState(PeerHistory):
         phase: one of ``PeerStatistics.phase``, or "starting", "left", "failed", "killed" or "gone".
         batches: number of batches done, and in total, in this round.
         links: the neighbours that it was connected to when it last had any.
+        exchange_share: the highest ``PeerStatistics.exchange_share`` of the current round. That
+            falls when a peer decides to fetch more, and a bar must not.
         problem: the error, if the phase is "failed".
     """
 
@@ -37,6 +39,7 @@ class PeerState(PeerHistory):
     loss: float | None = None
     snapshot: PeerStatistics | None = None
     links: frozenset[str] = frozenset()
+    exchange_share: float = 0.0
     problem: str = ""
 
     @property
@@ -106,6 +109,10 @@ class PeerState(PeerHistory):
 
     def update_statistics(self, snapshot: PeerStatistics) -> None:
         """Process new statistics."""
+        last = self.snapshot
+        has_collected = last is not None and last.round == snapshot.round and last.bytes_to_collect
+        before = self.exchange_share if has_collected else 0.0
+        self.exchange_share = max(before, snapshot.exchange_share)
         self.snapshot = snapshot
         self.peer = snapshot.peer
         self.links = frozenset(n.peer for n in snapshot.neighbours if n.connected) or self.links

@@ -205,7 +205,7 @@ def _mean_progress(peers: Sequence[PeerState]) -> float | None:
         elif shown.round > shown.total_rounds:
             shares.append(1.0)
         elif peer.other_updates or shown.bytes_announced or peer.phase in AFTER_EXCHANGE:
-            shares.append(shown.exchange_share)
+            shares.append(peer.exchange_share)
     return mean(shares)
 
 

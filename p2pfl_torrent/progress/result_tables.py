@@ -31,7 +31,16 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
     is_lossy = any(report.is_exact is False for _, reports in rounds for report in reports)
     average = ("average",) if is_lossy else ()
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
-    for name in ("round", "to merge", *counted, "complete", *viable, *average, "received", "twice"):
+    for name in (
+        "round",
+        "to merge",
+        *counted,
+        "complete",
+        *viable,
+        *average,
+        "received",
+        "unused",
+    ):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("accuracy", no_wrap=True)
     table.add_column("model", overflow="fold")

@@ -65,7 +65,7 @@ def headline(run: RunSummary) -> str:
     complete = _completeness(run)
     parts = [f"{which} by {peers}", *([] if lacking and complete == ALL_COMPLETE else [complete])]
     if lossy := _lossy_rounds(run):
-        parts.append(f"{len(lossy)} with a lossy average")
+        parts.append(f"with a lossy average in {counted(len(lossy), 'round')}")
     return f"{', '.join(parts)}{lacking and f': {lacking}'}."
 
 

@@ -126,7 +126,7 @@ def _rounds(run: RunSummary, attended: Sequence[Attendance]) -> Iterator[str]:
         return
     heads = (
         "round", "peers", "counted", "seconds", "to merge", "complete", "average", "received",
-        "twice", "before", "after", "models", "closed by",
+        "unused", "before", "after", "models", "closed by",
     )  # fmt: skip
     counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
     rows = [

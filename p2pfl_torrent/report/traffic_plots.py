@@ -68,9 +68,7 @@ def plot_traffic(run: RunSummary) -> Plot | None:
         rows = range(len(traffic))
         fresh = [-(flow.received - flow.duplicate) for flow in traffic]
         axes.barh(rows, fresh, 0.7, color=MERGED, label="received")
-        axes.barh(
-            rows, [-f.duplicate for f in traffic], 0.7, fresh, color=WRONG, label="received twice"
-        )
+        axes.barh(rows, [-f.duplicate for f in traffic], 0.7, fresh, color=WRONG, label="unused")
         axes.barh(rows, [flow.sent for flow in traffic], 0.7, color=OWN, label="sent")
         axes.axvline(0, color=QUIET, lw=0.8)
         axes.xaxis.set_major_formatter(format_bytes)
@@ -82,7 +80,7 @@ def plot_traffic(run: RunSummary) -> Plot | None:
         "traffic",
         "Traffic by peer",
         f"The peers received {format_bytes(total)} of chunks, {twice / max(total, 1):.1%} of it "
-        "twice.",
+        "twice or when it was no longer needed.",
         draw,
         plot_height(len(traffic)),
     )

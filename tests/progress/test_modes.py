@@ -85,7 +85,12 @@ def test_the_view_shows_how_deep_each_progressive_update_has_counted():
 
 def test_collecting_is_the_first_half_of_the_bar():
     collecting = {"completeness": 0.0, "bytes_collected": 600, "bytes_to_collect": 1000}
-    assert "  30%" in view(swarm_in("reduce", "--#+----", **collecting))[4]
+    swarm = swarm_in("reduce", "--#+----", **collecting)
+    assert "  30%" in view(swarm)[4]
+    swarm.update_statistics(
+        "peer-1", replace(swarm.peers["peer-1"].snapshot, bytes_to_collect=9000)
+    )
+    assert "  30%" in view(swarm)[4]
     assert (
         "  80%"
         in view(

@@ -65,6 +65,6 @@ def test_the_report_says_which_averages_were_exact(tmp_path):
     layered = tuple(replace(own, depth=0.09) for own in whole)
     rounds = report(1, owners=whole, is_exact=True), report(2, owners=layered, is_exact=False)
     page = html_page(run_of_north(tmp_path, *rounds), [])
-    assert "all complete, 1 with a lossy average." in page
+    assert "all complete, with a lossy average in 1 round." in page
     assert "The average was lossy in round 2, and exact in round 1." in page
     assert page.index("<td>exact</td><td>1.2") < page.index("<td>lossy, 9.0%</td>")
