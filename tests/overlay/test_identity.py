@@ -66,7 +66,9 @@ def test_damaged_key_is_refused_and_not_overwritten(tmp_path: Path, content: byt
 
 
 def test_directory_instead_of_key_file_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(IdentityError, match=r"cannot be used \(Is a directory\)"):
+    with pytest.raises(
+        IdentityError, match=r"cannot be used \((Is a directory|Permission denied)\)"
+    ):
         Identity.load_or_create(tmp_path)
 
 
@@ -93,6 +95,7 @@ def test_key_file_is_compatible_with_py_libp2p(tmp_path: Path) -> None:
     assert str(ID.from_pubkey(load_identity(ours).public_key)) == identity.peer_id
     theirs = tmp_path / "theirs.key"
     keys = create_new_key_pair()
+    Identity.load_or_create(theirs)  # py-libp2p does not make a new file private on Windows
     save_identity(keys, theirs)
     assert Identity.load_or_create(theirs).peer_id == str(ID.from_pubkey(keys.public_key))
 
