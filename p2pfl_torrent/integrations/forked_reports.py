@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.system.files import PRIVATE, open_descriptor
 
 
 class ForkedReports:
@@ -28,7 +29,7 @@ class ForkedReports:
         if os.getpid() != self._owner:
             self._path.unlink(missing_ok=True)
             with open(
-                self._path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)
+                self._path, "xb", opener=lambda path, flags: open_descriptor(path, flags, PRIVATE)
             ) as f:
                 f.write(msgspec.msgpack.encode(reports))
 
