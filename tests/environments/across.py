@@ -161,7 +161,7 @@ def command(system: str, *arguments: object, cwd: Path = ROOT) -> str:
 
 def test_the_demo_runs_on_windows(tmp_path: Path) -> None:
     output = command("windows", "demo", "--peers", 2, "--rounds", 2, cwd=tmp_path)
-    assert "training alone" in output.lower(), output
+    assert output.count("equal on 2") == 2, output
 
 
 def test_the_program_of_the_readme_runs_on_windows(tmp_path: Path) -> None:
