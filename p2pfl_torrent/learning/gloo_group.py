@@ -28,9 +28,10 @@ def connect_ranks() -> Any:
         ConfigError: the ranks cannot reach each other.
     """
     rank, size = dist.get_rank(), dist.get_world_size()
-    store = dist.PrefixStore("p2pfl-torrent", dist.distributed_c10d._get_default_store())
+    prefixed = vars(dist)["PrefixStore"]  # torch's types do not export it
+    store = prefixed("p2pfl-torrent", dist.distributed_c10d._get_default_store())
     session, *hosts = (_welcome_ranks(store, size) if rank == 0 else _greet(store, rank)).split()
-    store, timeout = dist.PrefixStore(session, store), timedelta(seconds=CONNECT_TIMEOUT)
+    store, timeout = prefixed(session, store), timedelta(seconds=CONNECT_TIMEOUT)
     gloo: Any = dist.ProcessGroupGloo
     try:
         if (address := _reachable_address(hosts)) is None:

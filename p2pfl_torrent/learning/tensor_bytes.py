@@ -78,7 +78,7 @@ def _row_sums(rows: torch.Tensor) -> bytes:
     if rows.device.type == "cpu":  # without the products in memory
         return bytes(np.einsum("ij,j->i", rows.numpy(), _factors()).data)
     factors = torch.from_numpy(_factors()).to(rows.device)
-    sums = [(some * factors).sum(1) for some in rows.split(ROWS_AT_A_TIME)]
+    sums = [(some * factors).sum(1) for some in torch.split(rows, ROWS_AT_A_TIME)]
     return torch.cat(sums).cpu().numpy().tobytes()
 
 

@@ -65,7 +65,9 @@ def tensors_of_base(base: BaseFiles, missing: Sequence[UnsharedTensor]) -> Tenso
     Raises:
         ExportError: the base lacks one.
     """
-    found, lacking, other = {}, [], []
+    found: dict[str, ExportedTensor] = {}
+    lacking: list[str] = []
+    other: list[str] = []
     for tensor in missing:
         source = base.find(tensor.name, tensor.dtype, tensor.shape, tensor.checksum)
         if source is not None:

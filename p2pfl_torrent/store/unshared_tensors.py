@@ -85,7 +85,8 @@ def load_unshared(state_dir: Path) -> Unshared | None:
     """
     path = _path(state_dir)
     try:
-        return msgspec.json.decode(path.read_bytes(), type=prepared(Unshared))  # type: ignore[no-any-return]
+        unshared: Unshared = msgspec.json.decode(path.read_bytes(), type=prepared(Unshared))
+        return unshared
     except FileNotFoundError:
         return None
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
