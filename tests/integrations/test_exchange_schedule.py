@@ -92,7 +92,7 @@ def test_a_model_that_got_an_adapter_after_joining_is_refused_before_training(pe
 
 def test_wrong_arguments_are_refused(peer):
     with pytest.raises(ConfigError, match="give it a PeerConfig or a Peer"):
-        ExchangeSchedule("swarm.yaml", 1, 1)
+        ExchangeSchedule(42, 1, 1)
     with pytest.raises(ConfigError, match="takes no on_address"):
         ExchangeSchedule(peer, 1, 1, {"on_address": print})
 

@@ -42,6 +42,7 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
     assert logged == [
         ("INFO", "Joined"),
         ("INFO", "WaitingForMembers"),
+        ("WARNING", "JoinRefused"),
         ("INFO", "MemberChanged"),
         ("INFO", "ReachabilityChanged"),
         ("INFO", "StateProgress"),
