@@ -286,7 +286,7 @@ def test_names_and_paths_mean_the_same_in_an_ascii_locale(tmp_path: Path) -> Non
     done = subprocess.run(command, cwd=folder, env={**os.environ, **locale}, capture_output=True)
     assert done.returncode == 0, done.stderr
     assert rb"Wrote schw\xe4rm.yaml" in done.stdout
-    assert 'name: "S\\xFCd"' in (folder / "schwärm.yaml").read_text(encoding="utf-8")
+    assert "name: Süd\n" in (folder / "schwärm.yaml").read_text(encoding="utf-8")
     assert (folder / "zustand ä" / "identity.key").exists()
     assert "zustand ä" in (folder / "doctor.json").read_text(encoding="utf-8")
     assert "zustand ä is in use" in (folder / "läuft/events.jsonl").read_text(encoding="utf-8")
