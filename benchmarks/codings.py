@@ -24,7 +24,7 @@ from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.reports import owner_reports
+from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.simulation import LastDelivered, LearningRun, SimulatedNetwork
 from p2pfl_torrent.simulation.run_settings import configure
 from p2pfl_torrent.simulation.simulated_links import UnevenLinks

@@ -64,7 +64,7 @@ def may_import(packages: str = "", third_party: str = "", *, pure: bool = False)
 
 
 TRIO = "trio outcome exceptiongroup"
-BELOW_PEER = "config core exchange learning metrics overlay protocols runlog statistics store"
+BELOW_PEER = "config core drivers learning metrics overlay protocols runlog statistics store"
 
 RULES = {
     "core": may_import(
@@ -72,10 +72,10 @@ RULES = {
     ),
     "system": may_import("", "psutil"),
     "store": may_import("core system", "blake3 numpy safetensors msgspec"),
-    "exchange": may_import("core", f"{TRIO} numpy msgspec"),
-    "protocols": may_import("core exchange", f"{TRIO} libp2p multiaddr msgspec numpy"),
+    "drivers": may_import("core", f"{TRIO} numpy msgspec"),
+    "protocols": may_import("core drivers", f"{TRIO} libp2p multiaddr msgspec numpy"),
     "overlay": may_import(
-        "core exchange system",
+        "core drivers system",
         f"{TRIO} libp2p multiaddr dns psutil base58 nacl cryptography noise google msgspec "
         "h11 wsproto zeroconf miniupnpc",
     ),  # libp2p uses those from base58 to google for keys, handshakes and messages
@@ -110,11 +110,10 @@ CORE_LAYERS = (
     "secure_sums",
     "transfer",
     "membership",
-    "rounds",
-    "reduce",
+    "exchange",
     "routes",
     "lifecycle",
-    "pipeline",
+    "round",
 )
 """The packages in core, the lowest first. Each may import those below it.
 

@@ -38,7 +38,7 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import SIGNING_CONTEXT as MANIFEST_CONTEXT
 from p2pfl_torrent.core.transfer.manifest import VERSION, ManifestHeader, claimed_update
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity

@@ -19,7 +19,7 @@ from statistics import fmean, median
 from benchmarks.faults.kills import config, merged_reports, newest_common, running_swarm
 from benchmarks.harness.peer_process import KEEP, PeerProcess, wait_until, working_directory
 from benchmarks.harness.results_output import PEERS, create_parser, format_table, write
-from p2pfl_torrent.core.rounds.round_clock import EXTENSION_SHARE
+from p2pfl_torrent.core.exchange.round_clock import EXTENSION_SHARE
 from p2pfl_torrent.core.user_events import Joined, PeerEvent, RoundFinished, RoundStarted
 
 ROUND_PATIENCE = 120.0  # seconds for one round, far longer than its deadline

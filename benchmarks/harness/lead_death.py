@@ -6,8 +6,8 @@ import os
 import signal
 from collections.abc import Callable
 
-from p2pfl_torrent.core.rounds.exchange_events import ExchangeEvent
-from p2pfl_torrent.core.routes.committees import CommitteeRoute
+from p2pfl_torrent.core.exchange.exchange_events import ExchangeEvent
+from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.peer.node import Node
 
 

@@ -106,8 +106,8 @@ async def run_peer(spec: PeerProcessSpec, folder: Path) -> None:
 
 def _log_received_files(path: Path) -> None:
     """Log each file that arrives. Events do not tell a chunk's layers and averages apart."""
-    from p2pfl_torrent.core.rounds.exchange_events import StoreComplete
-    from p2pfl_torrent.exchange.disk_writer import DiskWriter
+    from p2pfl_torrent.core.exchange.exchange_events import StoreComplete
+    from p2pfl_torrent.drivers.disk_writer import DiskWriter
 
     write, log = DiskWriter.write, path.open("ab", buffering=0)
 

@@ -36,7 +36,7 @@ from benchmarks.swarm_member import next_line
 from benchmarks.systems.child import cpu_seconds, print_json
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.messages import Piece, Pong
-from p2pfl_torrent.exchange.interfaces import MessageStream
+from p2pfl_torrent.drivers.interfaces import MessageStream
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.adapters import HostDialer, StreamAdapter

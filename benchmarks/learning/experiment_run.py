@@ -17,15 +17,15 @@ from benchmarks.learning.tasks import TASKS, LearningTask, Score
 from benchmarks.learning.uneven_links import LINKS, ChangingLinks
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import with_settings
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.control_variates import without_controls
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.reports import owner_reports
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
+from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.learning.sgd import SGD
 from p2pfl_torrent.simulation import (

@@ -18,7 +18,7 @@ from p2pfl_torrent.learning.proximal import proximal_term
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.sgd import SGD
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
-from p2pfl_torrent.peer.round.importance_scorer import ImportanceScorer, choose_method
+from p2pfl_torrent.peer.local.importance_scorer import ImportanceScorer, choose_method
 from p2pfl_torrent.simulation import LastDelivered
 
 ROTATIONS = ("rotation", "rotation in step")

@@ -22,11 +22,11 @@ from benchmarks.harness.results_output import MEGABYTES, PEERS, create_parser, f
 from benchmarks.speed.links import Device, devices_of
 from benchmarks.swarm_member import MemberSpec, noise_model, noise_weights
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.model.chunking import Layout, encode_plain_chunk
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId
 from p2pfl_torrent.core.transfer.messages import Message, encode_message
 from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases

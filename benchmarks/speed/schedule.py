@@ -23,11 +23,11 @@ from benchmarks.harness.links_bound import Goodput, bound
 from benchmarks.harness.results_output import create_parser, format_table, medians, write
 from benchmarks.speed.links import SCENARIOS, Device
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout, cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.manifest import block_hashes, make_manifest
 from p2pfl_torrent.core.transfer.messages import Piece
 from p2pfl_torrent.core.transfer.uploader import Upload

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.core.rounds.exchange_time import exchange_seconds, least_timeout
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.runlog import RunLogError, read_events, read_samples
 from p2pfl_torrent.statistics import ManifestSeen

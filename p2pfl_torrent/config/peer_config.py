@@ -74,8 +74,8 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
-from p2pfl_torrent.core.reduce.committees import chunks_to_share_out, most_chunks
 from p2pfl_torrent.core.routes import MODES
+from p2pfl_torrent.core.routes.reduce.committees import chunks_to_share_out, most_chunks
 
 OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
 """Names a YAML file whose keys replace those of every configuration; ``p2pfl-torrent run`` sets it

@@ -19,7 +19,7 @@ from typing import Any
 import psutil
 
 from p2pfl_torrent.core.peers import CIRCUIT, PeerId
-from p2pfl_torrent.overlay.route import Endpoint
+from p2pfl_torrent.overlay.connection_path import Endpoint
 
 IpAddress = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface

@@ -30,9 +30,9 @@ from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector
 from p2pfl_torrent.overlay.connection.tcp_transport import BoundedTcp, ExactTcpStream
 from p2pfl_torrent.overlay.connection.websocket_transport import unwrap_websocket
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.limits import HostLimits, TokenBuckets
-from p2pfl_torrent.overlay.route import Route
 
 if TYPE_CHECKING:
     from libp2p.abc import IMuxedConn, INetConn
@@ -46,9 +46,9 @@ DISCONNECT_TIMEOUT = 1.0
 """Seconds for telling a peer that its connection closes. It may be frozen and not read this."""
 
 
-def route_of(conn: INetConn) -> Route:
+def path_of(conn: INetConn) -> ConnectionPath:
     """Return the way that a connection takes."""
-    return cast(YamuxConn, conn.muxed_conn).secured_conn.route
+    return cast(YamuxConn, conn.muxed_conn).secured_conn.path
 
 
 class BoundedSwarm(Swarm):
@@ -109,9 +109,9 @@ class BoundedSwarm(Swarm):
         usable = [
             conn
             for conn in reversed(self.open_connections(peer_id))
-            if or_limited or not route_of(conn).is_limited
+            if or_limited or not path_of(conn).is_limited
         ]
-        return min(usable, key=lambda conn: bool(route_of(conn).relay), default=None)
+        return min(usable, key=lambda conn: bool(path_of(conn).relay), default=None)
 
     def is_full(self) -> bool:
         """Whether the limit of connections is reached."""
@@ -123,10 +123,10 @@ class BoundedSwarm(Swarm):
             stream.close_now()
 
     async def upgrade_socket(
-        self, socket: trio.SocketStream, peer_id: ID, route: Route | None
+        self, socket: trio.SocketStream, peer_id: ID, path: ConnectionPath | None
     ) -> SwarmConn:
         """Do the handshake as the side that has dialled. If it fails, the socket is closed."""
-        stream = ExactTcpStream(socket, self._tcp.open_sockets, route)
+        stream = ExactTcpStream(socket, self._tcp.open_sockets, path)
         try:
             return await self.upgrade_outbound_raw_conn(RawConnection(stream, True), peer_id)
         except BaseException:
@@ -134,11 +134,11 @@ class BoundedSwarm(Swarm):
             raise
 
     async def handle_socket(
-        self, socket: trio.SocketStream, maddr: Multiaddr, route: Route | None = None
+        self, socket: trio.SocketStream, maddr: Multiaddr, path: ConnectionPath | None = None
     ) -> None:
         """Handle one accepted socket until it closes. Never raises."""
-        stream = ExactTcpStream(socket, self._tcp.open_sockets, route)
-        ip = stream.route.origin
+        stream = ExactTcpStream(socket, self._tcp.open_sockets, path)
+        ip = stream.path.origin
         if not self._is_address_allowed(ip):
             log.debug("refused a connection from %s", ip)
             await stream.close()

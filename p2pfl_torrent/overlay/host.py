@@ -27,7 +27,7 @@ from libp2p.tools.anyio_service import background_trio_service
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.access_policy import AccessPolicy, AllowAll
-from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm, route_of
+from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm, path_of
 from p2pfl_torrent.overlay.connection.connector import Connector
 from p2pfl_torrent.overlay.connection.dialing import (
     Dialer,
@@ -41,11 +41,11 @@ from p2pfl_torrent.overlay.connection.negotiation import (
 )
 from p2pfl_torrent.overlay.connection.socket_bridge import bridge, socket_pair
 from p2pfl_torrent.overlay.connection_listener import ConnectionListener, PeerCallback
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.identify import answer_identify
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id
 from p2pfl_torrent.overlay.isolation import isolate_library
 from p2pfl_torrent.overlay.limits import HostLimits
-from p2pfl_torrent.overlay.route import Route
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken, StreamPipe
 
 if TYPE_CHECKING:
@@ -107,19 +107,19 @@ class Host:
             str(peer) for peer in self.network.connections if self.network.best_connection(peer)
         }
 
-    def route_to(self, peer_id: str) -> Route | None:
-        """The route that a new stream to a peer would take; None if it is not connected."""
+    def path_to(self, peer_id: str) -> ConnectionPath | None:
+        """The path that a new stream to a peer would take; None if it is not connected."""
         conn = self.network.best_connection(ID.from_base58(peer_id))
-        return None if conn is None else route_of(conn)
+        return None if conn is None else path_of(conn)
 
     def relay_of(self, peer_id: str) -> str:
         """The relay that would carry a new stream to a peer; empty if there is none."""
-        route = self.route_to(peer_id)
-        return route.relay if route else ""
+        path = self.path_to(peer_id)
+        return path.relay if path else ""
 
     def relays_in_use(self) -> set[str]:
         """The relays that carry connections of this host."""
-        return {route_of(conn).relay for conn in self.network.get_connections()} - {""}
+        return {path_of(conn).relay for conn in self.network.get_connections()} - {""}
 
     def on_connect(self, callback: PeerCallback) -> None:
         """Call ``callback(peer_id)`` when the first connection to a peer opens."""
@@ -146,7 +146,7 @@ class Host:
             )
         if peer_id == self.peer_id:
             raise DialError(f"{peer_id} is this peer itself")
-        if self.route_to(peer_id) is None:
+        if self.path_to(peer_id) is None:
             await self._dialer.connect(self._open_nursery(), peer_id, addrs, timeout)
 
     def _open_nursery(self) -> trio.Nursery:
@@ -155,35 +155,37 @@ class Host:
         return self._nursery
 
     def _on_connection(self, conn: SwarmConn) -> None:
-        if not route_of(conn).is_limited:
+        if not path_of(conn).is_limited:
             self._dialer.peer_connected(str(conn.muxed_conn.peer_id))
 
     async def connect_over(
-        self, stream: trio.abc.Stream, peer_id: str, route: Route | None = None
+        self, stream: trio.abc.Stream, peer_id: str, path: ConnectionPath | None = None
     ) -> SwarmConn:
         """Open a connection to a peer over a byte stream, which is closed with the connection.
 
         Args:
-            route: where the stream leads; None for a TCP socket that leads to the peer itself.
+            path: where the stream leads; None for a TCP socket that leads to the peer itself.
 
         Raises:
             DialError: the handshake failed, or another peer answered.
         """
         socket = self._as_socket(stream)
-        return await self.connector.connect_socket(socket, ID.from_base58(peer_id), route)
+        return await self.connector.connect_socket(socket, ID.from_base58(peer_id), path)
 
-    async def accept_over(self, stream: trio.abc.Stream, route: Route | None = None) -> None:
+    async def accept_over(
+        self, stream: trio.abc.Stream, path: ConnectionPath | None = None
+    ) -> None:
         """Serve a connection that a peer opens over a byte stream, until it ends. Never raises.
 
         Args:
-            route: where the stream comes from; None for a TCP socket.
+            path: where the stream comes from; None for a TCP socket.
         """
         try:
             socket = self._as_socket(stream)
         except DialError:
             await trio.aclose_forcefully(stream)
         else:
-            await self.network.handle_socket(socket, Multiaddr(""), route)
+            await self.network.handle_socket(socket, Multiaddr(""), path)
 
     def _as_socket(self, stream: trio.abc.Stream) -> trio.SocketStream:
         if isinstance(stream, trio.SocketStream):

@@ -14,7 +14,7 @@ from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.connection.receive_buffer import BodySizeFunction
 from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
 from p2pfl_torrent.overlay.limits import STALL_TIMEOUT
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from libp2p.network.stream.net_stream import NetStream
 
     from p2pfl_torrent.overlay.connection.yamux import YamuxConn
-    from p2pfl_torrent.overlay.route import Route
+    from p2pfl_torrent.overlay.connection_path import ConnectionPath
 
 CLOSE_TIMEOUT = 5.0
 LIBP2P_ERRORS = (
@@ -91,9 +91,9 @@ class Stream:
         return self._muxed.conn
 
     @property
-    def route(self) -> Route:
+    def path(self) -> ConnectionPath:
         """The way that the stream's connection takes."""
-        return self._muxed.conn.secured_conn.route
+        return self._muxed.conn.secured_conn.path
 
     def fix_window(self, size: int) -> None:
         """Let the other side send ``size`` bytes ahead, however much the stream carries."""

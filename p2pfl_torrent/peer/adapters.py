@@ -1,11 +1,11 @@
-"""Adapts the overlay's host and streams to the interfaces in `exchange.interfaces`."""
+"""Adapts the overlay's host and streams to the interfaces in `drivers.interfaces`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
 from p2pfl_torrent.core.peers import PeerId, is_hidden
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError, MessageStream
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError, MessageStream
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken
@@ -29,7 +29,7 @@ class StreamAdapter:
     @property
     def relay(self) -> str:
         """The relay that carries the stream; empty if it is direct."""
-        return self._stream.route.relay
+        return self._stream.path.relay
 
     async def read_exactly(self, count: int, timeout: float | None = None) -> bytearray:
         """Read ``count`` bytes; EdgeClosedError if the stream ends or ``timeout`` passes first."""

@@ -34,7 +34,7 @@ from p2pfl_torrent.core.membership.credentials import (
     prove_listed,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError, NotAdmittedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError, NotAdmittedError
 from p2pfl_torrent.overlay.host import Host, StreamHandler
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip

@@ -25,7 +25,7 @@ from p2pfl_torrent.core.membership.credentials import (
 )
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_input import normalize_name
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id

@@ -22,10 +22,10 @@ from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
+from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.node_runner import open_node
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
-from p2pfl_torrent.peer.round.local_model import Evaluate, LocalModel
 
 T = TypeVar("T")
 

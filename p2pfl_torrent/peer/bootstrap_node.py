@@ -14,7 +14,7 @@ import trio
 from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError, quoted
 from p2pfl_torrent.core.membership.admission import EMPTY_REVOCATIONS_DIGEST, ShareRevocations
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.addresses import is_loopback, with_peer_id
 from p2pfl_torrent.overlay.connection.dialing import is_dialable
 from p2pfl_torrent.overlay.connection.websocket_transport import with_tls

@@ -13,15 +13,15 @@ import msgspec
 import trio
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.routes import MODES, route_of
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -29,20 +29,20 @@ from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy
 from p2pfl_torrent.core.user_events import StorageChanged
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
-from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.peer_runtime import PeerRuntime
-from p2pfl_torrent.peer.round.importance_scorer import (
+from p2pfl_torrent.peer.local.importance_scorer import (
     GradientHistory,
     GradientSource,
     ImportanceScorer,
 )
+from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.peer_runtime import PeerRuntime
 from p2pfl_torrent.store import (
     Checkpoints,
     DamagedError,

@@ -19,7 +19,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
 from p2pfl_torrent.peer.first_rank import FirstRankPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.inputs import read_config
-from p2pfl_torrent.peer.round.local_model import Evaluate
+from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.site_ranks import SiteRanks
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from p2pfl_torrent.learning.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.inputs import scores
-from p2pfl_torrent.peer.round.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.site_ranks import SiteRanks, Task
 from p2pfl_torrent.peer.swarm_member import FinalWeights
 from p2pfl_torrent.wording import some_of

@@ -13,12 +13,12 @@ from p2pfl_torrent.core.errors import JoinError, PeerStoppedError
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
-from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
+from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import with_metrics
 from p2pfl_torrent.core.user_events import Left, TrainingProgress, WarningIssued
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
-from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.pubsub.gossip import GossipCounters
@@ -27,10 +27,10 @@ from p2pfl_torrent.peer.joining.start_weights import continue_previous_run
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
+from p2pfl_torrent.peer.local.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.connectivity import describe_unreachable
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
-from p2pfl_torrent.peer.round.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
 
 NO_EXCHANGE = (
@@ -209,7 +209,7 @@ class Node:
     async def exchange(
         self, arrays: dict[str, Array], num_samples: int, metrics: Mapping[str, float]
     ) -> ExchangeResult:
-        """Share an update and merge those of all members; see ``RoundExchange.exchange``."""
+        """Share an update and merge those of all members; see ``RoundRunner.run``."""
         self._exchanges += 1
         return await self.member.exchange(arrays, num_samples, metrics)
 

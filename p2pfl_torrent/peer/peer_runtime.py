@@ -9,13 +9,13 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.state_votes import Claim, Derivation
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import TAKEN
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.state_votes import Claim, Derivation
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
 from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher

@@ -12,6 +12,8 @@ import trio
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.membership.member_messages import Welcome
@@ -19,13 +21,11 @@ from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.context import FETCH_SHARE, Context
-from p2pfl_torrent.core.pipeline.overlapped_rounds import choose_rounds
-from p2pfl_torrent.core.pipeline.plan import make_plan
-from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RoundExchange
+from p2pfl_torrent.core.round.context import FETCH_SHARE, Context
+from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds
+from p2pfl_torrent.core.round.plan import make_plan
+from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.state_votes import Derivation
 from p2pfl_torrent.core.user_events import (
     Joined,
     MemberChanged,
@@ -46,18 +46,18 @@ from p2pfl_torrent.peer.joining.start_weights import warn_of_start_weights
 from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
+from p2pfl_torrent.peer.local.base_models import BaseModels
+from p2pfl_torrent.peer.local.importance_scorer import GradientSource
+from p2pfl_torrent.peer.local.joint_decisions import JointDecisions
+from p2pfl_torrent.peer.local.peer_storage import PeerStorage
+from p2pfl_torrent.peer.local.privacy_accountant import PrivacyAccountant
+from p2pfl_torrent.peer.local.secure_sums import SecureSums
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.outputs.departures import Departures, farewell_after
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
-from p2pfl_torrent.peer.round.base_models import BaseModels
-from p2pfl_torrent.peer.round.importance_scorer import GradientSource
-from p2pfl_torrent.peer.round.joint_decisions import JointDecisions
-from p2pfl_torrent.peer.round.peer_storage import PeerStorage
-from p2pfl_torrent.peer.round.privacy_accountant import PrivacyAccountant
-from p2pfl_torrent.peer.round.secure_sums import SecureSums
 from p2pfl_torrent.store import Checkpoints, StoreError, delete_swarm
 from p2pfl_torrent.store.old_remainder import add_remainder
 from p2pfl_torrent.system.files import open_file
@@ -162,7 +162,10 @@ class SwarmMember:
             self._reviews.append(secure_sums.review)
             sums = secure_sums.rounds
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
-        initial, timeout = bytes.fromhex(genesis.initial_hash), self.life.terms.exchange_timeout
+        initial, timeout = (
+            bytes.fromhex(genesis.initial_hash),
+            self.life.round_terms.exchange_timeout,
+        )
         bases = BaseModels(
             self.store, self.checkpoints, state_fetcher, initial, FETCH_SHARE * timeout
         )
@@ -180,7 +183,7 @@ class SwarmMember:
             sums=sums,
             count_update=self._accountant.count_update,
         )
-        self.rounds = RoundExchange(context, self.life, storage.record_round)
+        self.rounds = RoundRunner(context, self.life, storage.record_round)
         self._user_rounds = choose_rounds(
             self.rounds,
             partial(_start_task, nursery),
@@ -358,7 +361,7 @@ class SwarmMember:
     async def exchange(
         self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float]
     ) -> ExchangeResult:
-        """Share an update and merge those of all members; see ``RoundExchange.exchange``."""
+        """Share an update and merge those of all members; see ``RoundRunner.run``."""
         started_at = trio.current_time()
         self._resumed = None
         if self._decisions is not None:
@@ -366,7 +369,7 @@ class SwarmMember:
         self._is_exchanging = True
         try:
             self._warn_of_departures()
-            result = await self._user_rounds.exchange(arrays, num_samples, metrics, started_at)
+            result = await self._user_rounds.run(arrays, num_samples, metrics, started_at)
         finally:
             self._is_exchanging = False
         return replace(result, report=self._review(result.report))
@@ -477,7 +480,7 @@ class CheckpointSource:
         bytes_sent: total of all checkpoints.
     """
 
-    def __init__(self, rounds: RoundExchange, checkpoints: Checkpoints, bases: BaseModels) -> None:
+    def __init__(self, rounds: RoundRunner, checkpoints: Checkpoints, bases: BaseModels) -> None:
         self._rounds = rounds
         self._bases = bases
         self._checkpoints = checkpoints

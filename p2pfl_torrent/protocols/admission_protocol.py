@@ -18,7 +18,7 @@ from p2pfl_torrent.core.membership.admission import MAX_REVOCATION_BYTES
 from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES, SwarmName
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Hash
-from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 
 PROTOCOL_ID = "/p2pfl-torrent/admission/1.0.0"
 MAX_REASON = 1024  # characters: a sentence with two peer ids and the swarm's name

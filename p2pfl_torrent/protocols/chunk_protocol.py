@@ -15,7 +15,7 @@ from p2pfl_torrent.core.transfer.messages import (
     parse_frame_header,
 )
 from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
-from p2pfl_torrent.exchange.interfaces import FrameStream
+from p2pfl_torrent.drivers.interfaces import FrameStream
 
 MAX_JOINED_BYTES = 16 << 10  # of small messages in one write; copying more costs more than a frame
 

@@ -25,7 +25,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     encode_member_message,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 
 __all__ = [
     "PROTOCOL_ID",

@@ -18,11 +18,11 @@ import trio
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.state_votes import Derivation
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_registry import MAX_CONTAINED, SHORT_ID_BYTES
-from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 
 PROTOCOL_ID = "/p2pfl-torrent/state/1.0.0"
 MAX_FRAME = 4096

@@ -18,7 +18,7 @@ from p2pfl_torrent.core.secure_sums.sum_messages import (
     decode_sum_response,
     encode_sum_message,
 )
-from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.protocols.member_protocol import IDLE_SECONDS, LENGTH, RequestLimit
 
 MESSAGE_SECONDS = 60.0  # for one message, which shares a slow link with chunks

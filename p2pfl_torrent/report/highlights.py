@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 
-from p2pfl_torrent.core.rounds.exchange_time import least_timeout
+from p2pfl_torrent.core.exchange.exchange_time import least_timeout
 from p2pfl_torrent.report.plotting import format_bit_rate
 from p2pfl_torrent.report.round_attendance import (
     describe_attendance,

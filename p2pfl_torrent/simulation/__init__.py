@@ -16,7 +16,7 @@ A peer of the second program consists of two objects:
   run, trains, exchanges and averages, as its ``Lifecycle`` decides.
 """
 
-from p2pfl_torrent.core.pipeline.context import LastDelivered
+from p2pfl_torrent.core.round.context import LastDelivered
 from p2pfl_torrent.simulation.learning_run import LearningRun, Outcome
 from p2pfl_torrent.simulation.simulated_learner import CorrectedLearner, Learner
 from p2pfl_torrent.simulation.simulated_links import EqualLinks, Link, Links, SharedLinks

@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, split_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
@@ -24,10 +25,9 @@ from p2pfl_torrent.core.model.codecs.layered_codec import Prefix
 from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.plan import Plan
-from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
-from p2pfl_torrent.core.pipeline.round_merger import MergedRound
-from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.round.plan import Plan
+from p2pfl_torrent.core.round.round_merger import MergedRound
+from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights

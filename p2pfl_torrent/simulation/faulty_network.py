@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.simulation.simulated_network import (
     SimulatedNetwork,

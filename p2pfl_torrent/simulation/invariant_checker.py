@@ -9,12 +9,12 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.round_clock import EXTENSION_SHARE
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult
-from p2pfl_torrent.core.pipeline.round_merger import MergedRound
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.round_clock import EXTENSION_SHARE
+from p2pfl_torrent.core.round.round_merger import MergedRound
+from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet

@@ -16,16 +16,16 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
 from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
 from p2pfl_torrent.core.model.server_optimizers import first_state
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.carry_over import carry_over
-from p2pfl_torrent.core.pipeline.context import Context
-from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
-from p2pfl_torrent.core.pipeline.update_publisher import UpdatePublisher
-from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.round.carry_over import carry_over
+from p2pfl_torrent.core.round.context import Context
+from p2pfl_torrent.core.round.round_merger import RoundMerger
+from p2pfl_torrent.core.round.update_maker import UpdateMaker
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.simulation.coroutines import run_now
 from p2pfl_torrent.simulation.simulated_learner import Learner, check_learners, train
@@ -226,7 +226,7 @@ class LearningRun:
         peer = node.name
         if node.killed or not self._is_current(node) or self.rounds[peer] != round:
             return
-        publisher, learner = UpdatePublisher(self._contexts[peer]), self.learners[peer]
+        publisher, learner = UpdateMaker(self._contexts[peer]), self.learners[peer]
         base_hash, state = self._states[peer]
         start = self._carried.pop(peer, None) or self._exchanged(state)
         controls = publisher.controls.load_before(round)
@@ -243,7 +243,7 @@ class LearningRun:
         if background is not None:
             trained = apply_delayed_average(self._plan.model, start, background.start, trained)
         offer = partial(node.machine.route.choose_offer, self.world.now)
-        manifest = run_now(publisher.publish(round, base_hash, trained, num_samples, offer))
+        manifest = run_now(publisher.make(round, base_hash, trained, num_samples, offer))
         assert manifest is not None  # nothing is masked
         self._on_published(peer, round)
         self._train_in_background(node, round, trained)

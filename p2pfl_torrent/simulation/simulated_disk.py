@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
-from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId, block_hashes
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode

@@ -9,11 +9,11 @@ import numpy as np
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
-from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode

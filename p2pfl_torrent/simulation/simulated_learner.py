@@ -9,8 +9,8 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.context import LastDelivered
-from p2pfl_torrent.core.pipeline.plan import Plan
+from p2pfl_torrent.core.round.context import LastDelivered
+from p2pfl_torrent.core.round.plan import Plan
 
 
 class Learner(Protocol):

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.exchange.update_retention import expired
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.round_merger import RoundMerger
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.update_retention import expired
+from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent
 

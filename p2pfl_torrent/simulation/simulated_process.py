@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_effects import (
     DuplicateIdentity,
@@ -26,7 +27,6 @@ from p2pfl_torrent.core.membership.membership_effects import (
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, Neighbours
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.simulation.coroutines import Wake, suspend
 from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk, restore_updates
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode

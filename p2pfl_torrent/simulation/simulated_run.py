@@ -12,6 +12,7 @@ import numpy as np
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import AUTO
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.membership_machine import Membership
@@ -19,7 +20,6 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.secure_sums.sum_group import (
     MAX_SUM_MEMBERS,
     MIN_SUM_MEMBERS,

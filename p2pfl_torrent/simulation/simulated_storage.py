@@ -14,8 +14,8 @@ from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.context import FileParts, LastDelivered
-from p2pfl_torrent.core.pipeline.plan import Plan
+from p2pfl_torrent.core.round.context import FileParts, LastDelivered
+from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
@@ -83,7 +83,7 @@ class StoredWeights:
 
 
 class SimulatedStorage:
-    """Implements ``core.pipeline.context.Storage``, where the methods are described.
+    """Implements ``core.round.context.Storage``, where the methods are described.
 
     Args:
         pause: awaited before a checkpoint is written, for the time that averaging takes.

@@ -16,6 +16,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import JoinError
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Claim, Derivation
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
@@ -23,13 +25,11 @@ from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.context import FETCH_SHARE, Context
-from p2pfl_torrent.core.pipeline.overlapped_rounds import choose_rounds
-from p2pfl_torrent.core.pipeline.round_exchange import ExchangeResult, RecordRound, RoundExchange
-from p2pfl_torrent.core.pipeline.round_merger import MergedRound
+from p2pfl_torrent.core.round.context import FETCH_SHARE, Context
+from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds
+from p2pfl_torrent.core.round.round_merger import MergedRound
+from p2pfl_torrent.core.round.round_runner import ExchangeResult, RecordRound, RoundRunner
 from p2pfl_torrent.core.round_report import TAKEN, RoundReport
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Claim, Derivation
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -124,7 +124,7 @@ class VirtualPeer:
             checker.model_trained(process, trained)
             self._called_at = self.now()
             weight = 10 + process.number
-            result = await user_rounds.exchange(trained, weight, {}, self._called_at)
+            result = await user_rounds.run(trained, weight, {}, self._called_at)
             model = result.weights or trained
             checker.model_given(process, model)
         await FinalHandover(life).run(is_restart=was_finished)
@@ -164,7 +164,7 @@ class VirtualPeer:
             for name, target in self._target.items()
         }
 
-    def _make_rounds(self) -> RoundExchange:
+    def _make_rounds(self) -> RoundRunner:
         """Create the stages of the round."""
         process, layout = self._process, self._plan.layout
         self._storage = SimulatedStorage(
@@ -284,7 +284,7 @@ class VirtualPeer:
     async def _fetch_start(
         self, base_hash: bytes, owners: Collection[PeerId], is_patient: bool
     ) -> Arrays | None:
-        seconds = self.life.terms.exchange_timeout * (1 if is_patient else FETCH_SHARE)
+        seconds = self.life.round_terms.exchange_timeout * (1 if is_patient else FETCH_SHARE)
         others = [owner for owner in owners if owner != self._process.name]
         return await self.fetch_state(lambda: others, base_hash, self.now() + seconds)
 
@@ -320,7 +320,7 @@ class VirtualPeer:
     async def _record_round(
         self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
     ) -> None:
-        """See ``round_exchange.RecordRound``."""
+        """See ``round_runner.RecordRound``."""
         checker, disk = self._checker, self.disk
         if close is None or merged is None:
             checker.finishes_alone(self._process, self.now() - self._called_at)
@@ -377,7 +377,7 @@ class VirtualPeer:
         return await self._process.wait_for_outcome()
 
 
-class _CheckedRounds(RoundExchange):
+class _CheckedRounds(RoundRunner):
     """The rounds of real peers, which show the checker what goes in and what comes out."""
 
     def __init__(

@@ -14,9 +14,9 @@ from pathlib import Path
 from types import TracebackType
 
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
+from p2pfl_torrent.core.exchange.update_retention import averaged, expired
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.update_retention import averaged, expired
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.store.database import QUARANTINED_NAME, Database

@@ -12,7 +12,7 @@ from benchmarks.swarm_member import noise_model
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen
-from p2pfl_torrent.peer.round.local_model import LocalModel
+from p2pfl_torrent.peer.local.local_model import LocalModel
 
 HERE, THERE = PeerId("here"), PeerId("there")
 

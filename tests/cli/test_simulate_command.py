@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.core.rounds.round_clock import RoundClock
+from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.simulation.scenarios import SCENARIOS
 
 SMALL = ["--peers", "3", "--rounds", "2", "--jobs", "1"]

@@ -10,7 +10,7 @@ from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.config import explain_differences, privacy_warnings
 from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.core.reduce.duties import is_linear
+from p2pfl_torrent.core.routes.reduce.duties import is_linear
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (100,)),))
 PEERS = [f"12D3KooW{'a' * (n % 40)}{'bc'[n // 40] * (44 - n % 40)}" for n in range(49)]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
+from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState
 from p2pfl_torrent.core.genesis import RoundTerms, Terms
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.core.rounds.exchange_state import ExchangePolicy, ExchangeState
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.routes.neighbours import PartialRoute
 

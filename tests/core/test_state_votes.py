@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from p2pfl_torrent.core.exchange.state_votes import Claim, quorum_round, rank_states
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.state_votes import Claim, quorum_round, rank_states
 
 MEMBERS = [PeerId(f"member {number:02}") for number in range(20)]
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.overlay.limits import LARGE_WINDOW
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken, StreamTimeout
 from tests.overlay.hosts import PATIENCE, a_pair, ask_echo, until

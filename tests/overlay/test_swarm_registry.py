@@ -30,7 +30,7 @@ from p2pfl_torrent.core.membership.statements import ACTIVE, LEFT, encode_batch,
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.swarm_registry import CONTACT_TIMEOUT, SwarmRegistry
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
-from tests.exchange.member_drivers import genesis
+from tests.drivers.member_drivers import genesis
 
 A, B = PeerId("a"), PeerId("b")
 

@@ -16,7 +16,7 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, Peer, PeerConfig
-from p2pfl_torrent.core.rounds.exchange_events import CloseRound, MissedRound
+from p2pfl_torrent.core.exchange.exchange_events import CloseRound, MissedRound
 from p2pfl_torrent.core.user_events import Joined
 
 FOREVER = 3600.0

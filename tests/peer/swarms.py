@@ -14,7 +14,7 @@ from torch import nn
 from p2pfl_torrent import AsyncPeer, PeerConfig, RoundReport
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.swarm_member import SwarmMember

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from p2pfl_torrent.peer.local.local_model import LocalModel
 from p2pfl_torrent.peer.node_runner import open_node
-from p2pfl_torrent.peer.round.local_model import LocalModel
 from p2pfl_torrent.store import Checkpoints, Store
 from tests.peer.faults.test_restart import one_round, restarted
 

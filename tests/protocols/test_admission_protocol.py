@@ -12,7 +12,7 @@ import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.protocols import admission_protocol as protocol
 from p2pfl_torrent.protocols.admission_protocol import (
     MAX_NON_MEMBER_BYTES,

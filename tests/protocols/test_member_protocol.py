@@ -30,7 +30,7 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.stream import Stream
@@ -46,7 +46,7 @@ from p2pfl_torrent.protocols.member_protocol import (
     request_members,
     serve_members,
 )
-from tests.exchange.member_drivers import genesis
+from tests.drivers.member_drivers import genesis
 from tests.overlay.hosts import LOOPBACK, PATIENCE
 
 REQUEST = Probe(bytes(32), b"")

@@ -12,9 +12,9 @@ import trio
 import trio.testing
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.state_votes import Derivation
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.protocols.state_protocol import (
     PART_BYTES,
     GetState,

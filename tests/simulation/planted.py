@@ -13,6 +13,11 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.exchange.inbox import Inbox
+from p2pfl_torrent.core.exchange.round_clock import RoundClock
+from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.gathering import Gatherer
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -23,14 +28,10 @@ from p2pfl_torrent.core.model import aggregation, averaging, layered_mean
 from p2pfl_torrent.core.model.codecs.int8 import Int8
 from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer
-from p2pfl_torrent.core.pipeline import carry_over, jobs, overlapped_rounds
-from p2pfl_torrent.core.pipeline.unsent import Unsent
 from p2pfl_torrent.core.privacy import private_change
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.inbox import Inbox
-from p2pfl_torrent.core.rounds.round_clock import RoundClock
-from p2pfl_torrent.core.rounds.round_closing import DeadlineWindow
+from p2pfl_torrent.core.round import carry_over, overlapped_rounds
+from p2pfl_torrent.core.round.unsent import Unsent
+from p2pfl_torrent.core.routes.reduce import jobs
 from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
@@ -165,7 +166,7 @@ BUGS = (
     Bug("waiting: a run begins without waiting for members", "partition", 0,
         (Lifecycle, "gatherer"),
         lambda right: lambda self, seconds: Gatherer(
-            self.runtime, self.membership, self.terms, needed=1, seconds=seconds)),
+            self.runtime, self.membership, self.round_terms, needed=1, seconds=seconds)),
     Bug("waiting: a peer that is alone does not wait for others", "farewell", 34,
         (Lifecycle, "_needs_members"), lambda right: property(lambda self: False)),
     Bug("closing: a second update is signed after a restart", "farewell", 1,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.groups import Groups
-from p2pfl_torrent.core.reduce.totals import SectionCommittees
-from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.routes.reduce.totals import SectionCommittees
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import ManifestData
 from p2pfl_torrent.simulation import simulated_network

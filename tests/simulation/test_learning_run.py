@@ -9,6 +9,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -16,7 +17,6 @@ from p2pfl_torrent.core.model.chunking import Layout, cut_model
 from p2pfl_torrent.core.model.compression import PLAIN, Compression
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.simulation import (
     LastDelivered,
     Learner,

@@ -8,7 +8,7 @@ import pytest
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
-from p2pfl_torrent.core.pipeline.reports import owner_reports
+from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.user_events import ChunkReceived
 from p2pfl_torrent.simulation import LearningRun, Link, SharedLinks, SimulatedNetwork
 from p2pfl_torrent.simulation.fault_injector import parse_fault

@@ -14,8 +14,8 @@ import pytest
 
 from p2pfl_torrent.cli.commands import simulate_command
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.round_clock import RoundClock
 from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.simulation.fault_injector import KINDS, Fault, parse_fault
 from p2pfl_torrent.simulation.scenarios import SCENARIOS, Scenario

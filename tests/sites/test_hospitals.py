@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli.child_processes import ProcessFailedError
 from testnet.laboratory import Laboratory, laboratory
 from tests.page_reader import blocks
@@ -17,6 +16,7 @@ from tests.sites.programs import NEEDS_LABORATORY, PATIENCE, ROOT, Programs, lin
 pytestmark = NEEDS_LABORATORY
 
 SITES = {"a": "only443", "b": "only443", "c": "only443tls", "d": "only443tls"}
+ROUNDS = 10  # as in the program
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,10 @@ def printed(programs: Programs, tmp_path: Path) -> dict[str, list[str]]:
 def program(tmp_path: Path) -> Path:
     readme = blocks((ROOT / "README.md").read_text("utf-8"))
     [text] = [block.text for block in readme if block.marked("file") == "mine.py"]
-    (tmp_path / "mine.py").write_text(text)
+    with_weights = (
+        text + '        print(f"model {round}: {model.weight.detach().numpy().tobytes().hex()}")\n'
+    )
+    (tmp_path / "mine.py").write_text(with_weights)
     return tmp_path / "mine.py"
 
 
@@ -48,14 +51,11 @@ def program(tmp_path: Path) -> Path:
 def test_two_hospitals_train_through_the_bootstrap_node(
     programs: Programs, printed: dict[str, list[str]], program: Path, hosts: str, key: str
 ) -> None:
-    peers = [
-        programs.start(host, program, part, *printed[key])
-        for part, host in enumerate(hosts.split())
-    ]
-    rounds = range(1, PeerConfig().federate.total_round_num + 1)
-    ours, theirs = ([line_with(peer, f"round {n}:").split()[-1] for n in rounds] for peer in peers)
+    peers = [programs.start(host, program, *printed[key]) for host in hosts.split()]
+    rounds = range(1, ROUNDS + 1)
+    ours, theirs = ([line_with(peer, f"model {n}:").split()[-1] for n in rounds] for peer in peers)
     assert ours == theirs
-    assert len(set(ours)) == len(rounds) >= 3
+    assert len(set(ours)) == ROUNDS
     assert all(peer.wait(PATIENCE) and peer.check() for peer in peers)
 
 

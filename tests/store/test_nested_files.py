@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.peer.round.importance_scorer import GradientHistory
+from p2pfl_torrent.peer.local.importance_scorer import GradientHistory
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.addresses import load_addresses
 from p2pfl_torrent.store.dealt_round import load_dealt_round

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable
 
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
 from p2pfl_torrent.core.membership.statements import result_entry
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE, MAX_ASKED
 from p2pfl_torrent.core.user_events import WarningIssued
 
 FIRST_PAUSE, MAX_PAUSE = 0.1, 2.0  # seconds between two checks; the pause doubles each time
@@ -99,7 +99,9 @@ class FinalHandover:
         """How many members the swarm has had, but at least as many as it was configured for."""
         life, revoked = self._life, self._life.membership.revoked()
         members = {each.peer for each in life.membership.member_table if each.joined_round}
-        return max(len(members - revoked), life.terms.client_num - len(revoked), life.most_members)
+        return max(
+            len(members - revoked), life.round_terms.client_num - len(revoked), life.most_members
+        )
 
     def _is_done(self, others: Collection[PeerId], *, is_restart: bool) -> bool:
         """Whether no other member needs this peer any more."""
@@ -135,7 +137,7 @@ class FinalHandover:
             return None
         holders = [peer for peer, theirs in self._final.items() if theirs == final]
         contained = self._life.contained_at(holders)
-        until = self._runtime.now() + self._life.terms.exchange_timeout
+        until = self._runtime.now() + self._life.round_terms.exchange_timeout
         arrays = await self._runtime.fetch_state(holders.copy, final, until)
         if arrays is None:
             return None

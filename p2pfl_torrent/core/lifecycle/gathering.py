@@ -11,15 +11,15 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from p2pfl_torrent.core.genesis import RoundTerms
-from p2pfl_torrent.core.lifecycle.runtime import Runtime
-from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.rounds.state_votes import (
+from p2pfl_torrent.core.exchange.state_votes import (
     ASK_PATIENCE,
     MAX_ASKED,
     MAX_EXTENSIONS,
     quorum_round,
 )
+from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.lifecycle.runtime import Runtime
+from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.user_events import WaitingForMembers
 
 PAUSE = 0.2  # seconds between two checks of the members
@@ -44,7 +44,7 @@ class Step(Enum):
     GIVE_UP = auto()  # too few members came in time to begin a new run
 
 
-def members_needed(terms: RoundTerms, recent: Collection[int]) -> int:
+def members_needed(round_terms: RoundTerms, recent: Collection[int]) -> int:
     """How many members a run waits for before it begins, or continues after all have stopped.
 
     A run that continues does not wait for members that left long ago, but for at least half of
@@ -56,8 +56,11 @@ def members_needed(terms: RoundTerms, recent: Collection[int]) -> int:
             a new run.
     """
     if not recent:
-        return terms.client_num
-    return min(terms.client_num, max(*recent, math.ceil(terms.client_num / 2), terms.min_members))
+        return round_terms.client_num
+    return min(
+        round_terms.client_num,
+        max(*recent, math.ceil(round_terms.client_num / 2), round_terms.min_members),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +104,7 @@ class Gathering:
 
 
 def next_step(
-    gathering: Gathering, furthest: int, needed: int, terms: RoundTerms, *, late: bool
+    gathering: Gathering, furthest: int, needed: int, round_terms: RoundTerms, *, late: bool
 ) -> Step:
     """Decide what a peer does next that is not in a round yet.
 
@@ -110,7 +113,7 @@ def next_step(
         needed: number of members to wait for, see ``members_needed``.
         late: whether the time to wait for them is over.
     """
-    own, total = gathering.own, terms.total
+    own, total = gathering.own, round_terms.total
     if furthest:
         return Step.RESUME if own >= furthest else Step.TAKE_OVER
     # A peer that is behind the others waits until they have begun, then downloads their weights.
@@ -123,7 +126,7 @@ def next_step(
     if not late:
         return Step.WAIT
     # After a restart, a peer continues even alone. Members that start later can join it.
-    is_enough = gathering.here >= min(terms.min_members, terms.client_num) or own > 1
+    is_enough = gathering.here >= min(round_terms.min_members, round_terms.client_num) or own > 1
     return Step.BEGIN if own and is_enough else Step.GIVE_UP
 
 
@@ -145,14 +148,14 @@ class Gatherer:
         self,
         runtime: Runtime,
         membership: Membership,
-        terms: RoundTerms,
+        round_terms: RoundTerms,
         *,
         needed: int,
         seconds: float,
     ) -> None:
         self._runtime = runtime
         self._membership = membership
-        self._terms = terms
+        self._terms = round_terms
         self.needed = needed
         self._seconds = seconds
         self.until = runtime.now() + seconds

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
-from p2pfl_torrent.core.rounds.state_votes import ASK_PATIENCE
 
 
 class JoinProcedure:
@@ -45,7 +45,7 @@ class JoinProcedure:
             return await self._begin_alone()
         if self._own is not None and self._own.round > life.total:
             return self._resume(self._own)
-        gatherer = life.gatherer(life.terms.join_timeout)
+        gatherer = life.gatherer(life.round_terms.join_timeout)
         while True:
             own_round = 0 if self._own is None else self._own.round
             step = await gatherer.next_step(own_round)
@@ -115,7 +115,7 @@ class JoinProcedure:
             is_expected: whether the others wait for this peer's update already in that round.
                 Otherwise they do from the next one on.
         """
-        patience = self._life.terms.join_timeout
+        patience = self._life.round_terms.join_timeout
         if is_expected:
             self._runtime.set_ready(furthest)
         taken = await self._life.take(1, patience)
@@ -130,7 +130,7 @@ class JoinProcedure:
 
     def _too_few(self, gatherer: Gatherer) -> str:
         """The message of the JoinError when too few members came in time."""
-        within = f"within {self._life.terms.join_timeout:g} s (federate.join_timeout)"
+        within = f"within {self._life.round_terms.join_timeout:g} s (federate.join_timeout)"
         if self._own is None:
             return (
                 f"Nobody gave the weights that the swarm begins with {within}: see that another "

@@ -21,19 +21,19 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
-from p2pfl_torrent.core.genesis import Genesis
-from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
-from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
-from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.rounds.state_votes import (
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.exchange.state_votes import (
     ASK_PATIENCE,
     Derivation,
     quorum_round,
     rank_states,
 )
+from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
+from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
+from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import WaitingForMembers
@@ -66,7 +66,7 @@ class Lifecycle:
         recent_members: returns the number of live members in each of the last finished rounds.
 
     Attributes:
-        terms: of the rounds, with the schedule that is configured now.
+        round_terms: with the schedule that is configured now.
         total: number of rounds in the run.
         round: number of the current round; 0 before the first, ``total`` + 1 after the last.
         base_hash: hash of the weights that the round starts from.
@@ -94,9 +94,9 @@ class Lifecycle:
         self.runtime = runtime
         self.machine = machine
         self.membership = membership
-        self.terms = machine.terms
+        self.round_terms = machine.round_terms
         self.patience = patience
-        self.total = machine.terms.total
+        self.total = machine.round_terms.total
         self.sums = sums
         self.is_networked = is_networked
         self.round = 0
@@ -154,7 +154,7 @@ class Lifecycle:
             )  # so that all peers choose the same of two equal states
             claims = await runtime.ask_claims(asked, min(ASK_PATIENCE, left))
             for round, base_hash, attested in rank_states(
-                claims, at_least, asked, self.terms.quorum
+                claims, at_least, asked, self.round_terms.quorum
             ):
                 holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
                 arrays, contained = None, self.contained_at(holders)
@@ -183,8 +183,10 @@ class Lifecycle:
         """Create the object that waits for members; after these seconds, fewer are enough."""
         recent = self._recent_members()
         self.most_members = max([self.most_members, *recent])
-        needed = members_needed(self.terms, recent)
-        return Gatherer(self.runtime, self.membership, self.terms, needed=needed, seconds=seconds)
+        needed = members_needed(self.round_terms, recent)
+        return Gatherer(
+            self.runtime, self.membership, self.round_terms, needed=needed, seconds=seconds
+        )
 
     async def prepare_exchange(self, *, has_data: bool) -> None:
         """If too few members are left, wait for others before this peer publishes its update.
@@ -215,7 +217,7 @@ class Lifecycle:
 
     async def _take_final_model(self) -> None:
         if self._final is None and self.machine.route.has_common_model:
-            self._final = await self.take(self.total + 1, self.terms.exchange_timeout)
+            self._final = await self.take(self.total + 1, self.round_terms.exchange_timeout)
 
     async def _wait_for_min_members(self, until: float) -> None:
         """Wait while other members are in the run, but too few for an exchange.
@@ -226,7 +228,7 @@ class Lifecycle:
         while self._is_alone and (members := len(self.machine.live)) > 1 and runtime.now() < until:
             if members != reported:
                 left, reported = round(until - runtime.now(), 1), members
-                runtime.emit(WaitingForMembers(members, self.terms.min_members, left))
+                runtime.emit(WaitingForMembers(members, self.round_terms.min_members, left))
             await runtime.sleep(PAUSE)
 
     def _announce_no_update(self) -> None:
@@ -243,7 +245,7 @@ class Lifecycle:
         if not finished or 2 * finished < len(rounds) or not self.machine.route.has_common_model:
             return False
         claims = await self.runtime.ask_claims(self.runtime.others(), ASK_PATIENCE)
-        return quorum_round(claims, self.terms.quorum) > self.total
+        return quorum_round(claims, self.round_terms.quorum) > self.total
 
     @property
     def _needs_members(self) -> bool:
@@ -310,7 +312,7 @@ class Lifecycle:
     def _has_begun(self) -> bool:
         return self._is_published or self._final is not None
 
-    def publish(self, manifest: Manifest | None) -> None:
+    def begin_exchange(self, manifest: Manifest | None) -> None:
         """Begin the exchange, unless it has begun.
 
         Args:
@@ -349,7 +351,7 @@ class Lifecycle:
             self.phase, self.closed_at = "aggregating", self.runtime.now()
         if isinstance(outcome, ev.MissedRound):
             missed = self.round
-            taken = await self.take(missed + 1, self.terms.exchange_timeout)
+            taken = await self.take(missed + 1, self.round_terms.exchange_timeout)
             if taken is not None:
                 await self.take_over(taken)
                 self._rejoin_after(missed)
@@ -388,6 +390,8 @@ class Lifecycle:
         They wait in this round already if they are too few for a secure sum without it.
         """
         others = (each for each in self.membership.roster() if each.peer != self.machine.local)
-        is_needed = sum(each.joined_round <= round for each in others) < self.terms.min_members
+        is_needed = (
+            sum(each.joined_round <= round for each in others) < self.round_terms.min_members
+        )
         self.runtime.set_ready(round if is_needed and self.sums is not None else round + 1)
         self._postponing_record = self.membership.record()

@@ -11,10 +11,10 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import ModelMismatchError
+from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Derivation
 from p2pfl_torrent.core.lifecycle.final_handover import most_common
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED, Derivation
 from p2pfl_torrent.core.user_events import WarningIssued
 
 PATIENCE = 2.0  # seconds for an answer; the round waits meanwhile

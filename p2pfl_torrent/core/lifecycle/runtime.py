@@ -6,15 +6,15 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_events import (
+from p2pfl_torrent.core.exchange.exchange_events import (
     CloseRound,
     ExchangeEvent,
     MissedRound,
     RoundOpened,
 )
-from p2pfl_torrent.core.rounds.state_votes import Claim, Derivation
+from p2pfl_torrent.core.exchange.state_votes import Claim, Derivation
+from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
 
 

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Annotated
+from typing import Annotated, Protocol, TypeVar
 
 import msgspec
 import numpy as np
@@ -37,6 +37,17 @@ MAX_HEADER_PER_SLICE = 2 << 10  # JSON of one entry, with a name of up to 256 es
 MAX_HEADER_FIXED = 1 << 10  # braces, metadata and padding
 BASE_HASH_BYTES = 32  # at the end of a file, with ``Compression.names_base``
 MASKED_VALUE_BYTES = 4  # of a value of any dtype, with secure sums
+
+_T = TypeVar("_T")
+_Item = TypeVar("_Item")
+
+
+class MapChunks(Protocol):
+    """Calls a function for each of some chunks, perhaps in several threads at once."""
+
+    def __call__(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+        """Return the results in the order of the chunks."""
+        ...
 
 
 class TensorSlice(msgspec.Struct, frozen=True, array_like=True):

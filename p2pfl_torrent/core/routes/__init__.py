@@ -1,16 +1,16 @@
 """The routes by which updates become averages; ``federate.mode`` chooses one.
 
-Each is a subclass of ``core.rounds.route.Route``. To add one, see docs/explanation/architecture.md.
+Each implements ``core.exchange.route.Route``. To add one, see docs/explanation/architecture.md.
 """
 
 from __future__ import annotations
 
+from p2pfl_torrent.core.exchange.route import Route
 from p2pfl_torrent.core.genesis import Terms
-from p2pfl_torrent.core.rounds.route import Route
-from p2pfl_torrent.core.routes.committees import CommitteeRoute
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
-from p2pfl_torrent.core.routes.groups import GroupRoute
 from p2pfl_torrent.core.routes.neighbours import FragmentRoute, NeighbourRoute
+from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
+from p2pfl_torrent.core.routes.reduce.group_route import GroupRoute
 
 MODES: dict[str, type[Route]] = {
     "swarm": EverybodyRoute,

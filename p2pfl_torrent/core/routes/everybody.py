@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.delivery_times import DeliveryTimes
-from p2pfl_torrent.core.rounds.depths import Offer
-from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
-from p2pfl_torrent.core.rounds.round_closing import (
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
+from p2pfl_torrent.core.exchange.depths import Offer
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.round_closing import (
     RoundProgress,
     close_decision,
     is_awaited,
     measure_progress,
     select_contributions,
 )
-from p2pfl_torrent.core.rounds.route import Route
+from p2pfl_torrent.core.exchange.route import Route
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Availability, Have
@@ -107,7 +107,7 @@ class EverybodyRoute(Route):
         return []
 
     def update_published(self, manifest: Manifest, now: float) -> None:
-        if self.exchange.agreed.topology.type in MESHED_TOPOLOGIES:
+        if self.exchange.terms.topology.type in MESHED_TOPOLOGIES:
             self.exchange.uploader.start_super_seeding(manifest, self._all, now)
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
@@ -116,7 +116,7 @@ class EverybodyRoute(Route):
         others = exchange.live.keys() - {self.local}
         # If everybody is connected with everybody, the owner sends its manifest to all itself.
         is_sent_by_owner = (
-            exchange.agreed.topology.type == "full" and others <= exchange.uploader.fetchers
+            exchange.terms.topology.type == "full" and others <= exchange.uploader.fetchers
         )
         recipients = () if is_sent_by_owner else others
         return effects + exchange.announcer.forward_manifest(known, via, recipients)
@@ -137,7 +137,7 @@ class EverybodyRoute(Route):
             effects += self._skip_if_merged(known.manifest.update)
             if event.caught_up:
                 effects += self._skip_if_in_time(known, seen)
-            if known.merged_in is not None or event.round > self.exchange.terms.total:
+            if known.merged_in is not None or event.round > self.exchange.round_terms.total:
                 effects += self.exchange.downloader.stop_update(known.manifest.update)
         return effects
 
@@ -205,7 +205,7 @@ class EverybodyRoute(Route):
         return close_decision(
             self.progress(),
             exchange.window(now),
-            exchange.terms.min_completion_ratio,
+            exchange.round_terms.min_completion_ratio,
             lambda: exchange.give_up_at(now) <= now,
         )
 
@@ -228,7 +228,7 @@ class EverybodyRoute(Route):
         return measure_progress(
             local=self.local,
             round=round,
-            terms=exchange.terms,
+            round_terms=exchange.round_terms,
             registry=self.registry,
             downloads=_MemberDownloads(exchange.picker, live),
             expected={peer: since for peer, since in live.items() if self.waits_for(peer, round)},
@@ -239,7 +239,7 @@ class EverybodyRoute(Route):
         return select_contributions(
             local=self.local,
             round=exchange.round,
-            terms=exchange.terms,
+            round_terms=exchange.round_terms,
             registry=self.registry,
             dead=exchange.dead,
             weight=lambda owner, samples: self.weight(owner, exchange.round, samples),

@@ -6,10 +6,10 @@ import hashlib
 import math
 from collections.abc import Collection
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_state import ExchangeState
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
@@ -34,11 +34,11 @@ class PartialRoute(EverybodyRoute):
         self._overlays: dict[int, Neighbours] = {}
 
     def _neighbours_of(self, peer: PeerId, round: int) -> frozenset[PeerId]:
-        agreed = self.exchange.agreed
-        epoch = overlay_seed(agreed.seed, agreed.topology, round)
+        terms = self.exchange.terms
+        epoch = overlay_seed(terms.seed, terms.topology, round)
         overlay = self._overlays.get(epoch)
         if overlay is None:
-            overlay = neighbours(self._roster, agreed.topology, epoch)
+            overlay = neighbours(self._roster, terms.topology, epoch)
             self._overlays = {**dict(list(self._overlays.items())[-1:]), epoch: overlay}
         return overlay.get(peer, frozenset())
 
@@ -66,7 +66,7 @@ class PartialRoute(EverybodyRoute):
         one.
         """
         exchange = self.exchange
-        if exchange.phase != "training" or exchange.round > exchange.terms.total:
+        if exchange.phase != "training" or exchange.round > exchange.round_terms.total:
             return []
         self.set_members(exchange.live)
         exchange.announcer.reannounce_all()  # others may want other chunks now
@@ -146,12 +146,12 @@ class FragmentRoute(PartialRoute):
         return self._fragments[key]
 
     def _draw(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
-        chunks, agreed = self.exchange.num_chunks, self.exchange.agreed
-        start = hashlib.sha256(f"fragment {agreed.seed} {round} {owner} {peer} ".encode())
+        chunks, terms = self.exchange.num_chunks, self.exchange.terms
+        start = hashlib.sha256(f"fragment {terms.seed} {round} {owner} {peer} ".encode())
         drawn = Bitfield(chunks)
         for chunk in range(chunks):
             draw = start.copy()
             draw.update(chunk.to_bytes(4, "big"))
-            if int.from_bytes(draw.digest()[:8], "big") < agreed.fragment_share * 2**64:
+            if int.from_bytes(draw.digest()[:8], "big") < terms.fragment_share * 2**64:
                 drawn.add(chunk)
         return drawn

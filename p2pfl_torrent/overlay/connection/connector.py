@@ -27,7 +27,7 @@ from p2pfl_torrent.overlay.connection.websocket_transport import (
     WebSocketAddress,
     WebSocketDialer,
 )
-from p2pfl_torrent.overlay.route import Route
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 
 if TYPE_CHECKING:
     from libp2p.network.connection.swarm_connection import SwarmConn
@@ -136,7 +136,7 @@ class Connector:
             raise DialError(failure_reason(error)) from error
 
     async def connect_socket(
-        self, socket: trio.SocketStream, peer: ID, route: Route | None
+        self, socket: trio.SocketStream, peer: ID, path: ConnectionPath | None
     ) -> SwarmConn:
         """Open a connection over a connected socket, which is closed if that fails.
 
@@ -144,6 +144,6 @@ class Connector:
             DialError: the handshake failed, or another peer answered.
         """
         try:
-            return await self._network.upgrade_socket(socket, peer, route)
+            return await self._network.upgrade_socket(socket, peer, path)
         except _DIAL_ERRORS as error:
             raise DialError(failure_reason(error)) from error

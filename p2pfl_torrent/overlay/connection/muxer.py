@@ -10,7 +10,7 @@ from libp2p.protocol_muxer.multiselect import DEFAULT_NEGOTIATE_TIMEOUT
 from libp2p.stream_muxer.muxer_multistream import MuxerMultistream
 from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID
 
-from p2pfl_torrent.exchange.buffer_pool import BufferPool
+from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
 from p2pfl_torrent.overlay.connection.yamux import StreamFilter, YamuxConn

@@ -95,7 +95,7 @@ class NoiseSession(BaseSession):
         self._raw = raw
         self._tcp = cast(ExactTcpStream, raw.stream)
         self._socket = self._tcp.stream.socket
-        self.route = self._tcp.route
+        self.path = self._tcp.path
         self._buffers = buffers
         self._undecrypted = self._tcp.take_buffered()  # received but not decrypted yet
         self._received_end = 0  # number of bytes in the receive buffer

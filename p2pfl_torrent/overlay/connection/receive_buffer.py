@@ -11,7 +11,7 @@ from collections.abc import Callable
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.exchange.buffer_pool import BufferPool
+from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection.reservations import Reservation, Reservations
 from p2pfl_torrent.overlay.limits import MIN_PROGRESS, STALL_TIMEOUT
 

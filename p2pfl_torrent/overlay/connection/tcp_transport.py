@@ -16,7 +16,7 @@ from libp2p.transport.exceptions import OpenConnectionError
 from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
-from p2pfl_torrent.overlay.route import Endpoint, Route
+from p2pfl_torrent.overlay.connection_path import ConnectionPath, Endpoint
 from p2pfl_torrent.system.processes import after_fork_in_child
 from p2pfl_torrent.system.sockets import error_text, set_keep_alive
 
@@ -63,13 +63,13 @@ def keep_alive(stream: trio.SocketStream) -> None:
     )
 
 
-def _tcp_route(stream: trio.SocketStream) -> Route:
+def _tcp_path(stream: trio.SocketStream) -> ConnectionPath:
     if stream.socket.family not in (stdlib_socket.AF_INET, stdlib_socket.AF_INET6):
-        return Route()
+        return ConnectionPath()
     try:
-        return Route(stream.socket.getpeername()[:2], stream.socket.getsockname()[:2])
+        return ConnectionPath(stream.socket.getpeername()[:2], stream.socket.getsockname()[:2])
     except OSError:  # the other side has reset the connection already
-        return Route()
+        return ConnectionPath()
 
 
 class ExactTcpStream(TrioTCPStream):
@@ -80,17 +80,17 @@ class ExactTcpStream(TrioTCPStream):
     system call and a turn of the event loop for each 2-byte length.
 
     Args:
-        route: the way to the other peer, if that is not simply this socket's.
+        path: the way to the other peer, if that is not simply this socket's.
     """
 
     def __init__(
         self,
         stream: trio.SocketStream,
         open_sockets: set[ExactTcpStream],
-        route: Route | None = None,
+        path: ConnectionPath | None = None,
     ) -> None:
         super().__init__(stream)
-        self.route = route or _tcp_route(stream)
+        self.path = path or _tcp_path(stream)
         keep_alive(stream)
         _sockets.add(stream.socket)
         self._read_ahead = bytearray()
@@ -118,7 +118,7 @@ class ExactTcpStream(TrioTCPStream):
 
     def get_remote_address(self) -> Endpoint | None:
         """The other side's IP address and port. py-libp2p's method returns None for IPv6."""
-        return self.route.remote
+        return self.path.remote
 
     def take_buffered(self) -> bytearray:
         """Return the bytes read ahead, for a caller that reads the socket itself from now on."""

@@ -35,13 +35,13 @@ from p2pfl_torrent.overlay.connection.websocket import (
     accept_websocket,
     connect_websocket,
 )
-from p2pfl_torrent.overlay.route import Route
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 
 # The first byte of a connection. That of libp2p is 0x13, the length of its first message.
 TLS_HANDSHAKE = b"\x16"
 HTTP_GET = b"G"
 
-ConnectOver = Callable[[trio.abc.Stream, str, Route], Awaitable[object]]
+ConnectOver = Callable[[trio.abc.Stream, str, ConnectionPath], Awaitable[object]]
 
 
 def with_tls(address: str) -> str:
@@ -141,7 +141,9 @@ class WebSocketDialer:
             raise DialError(f"{proxy} cannot be reached: {reason}" if proxy else reason) from error
         try:
             websocket = await _open_websocket(tcp, target, proxy)
-            await self._connect_over(websocket, peer_id, Route(None if proxy else (host, port)))
+            await self._connect_over(
+                websocket, peer_id, ConnectionPath(None if proxy else (host, port))
+            )
         except BaseException:
             await trio.aclose_forcefully(tcp)
             raise
@@ -212,12 +214,12 @@ async def unwrap_websocket(
         trio.TooSlowError: finding that out took more than ``timeout`` seconds.
     """
     with trio.fail_after(timeout):
-        websocket = await _accept_if_websocket(accepted.stream) if accepted.route.local else None
+        websocket = await _accept_if_websocket(accepted.stream) if accepted.path.local else None
     if websocket is None:
         yield accepted
         return
     near, far = socket_pair()
-    inner = ExactTcpStream(far, open_sockets, Route(remote=accepted.route.remote))
+    inner = ExactTcpStream(far, open_sockets, ConnectionPath(remote=accepted.path.remote))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(bridge, websocket, near)
         try:

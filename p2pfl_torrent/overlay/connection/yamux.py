@@ -19,7 +19,7 @@ from libp2p.stream_muxer.exceptions import (
     MuxedStreamReset,
 )
 
-from p2pfl_torrent.exchange.buffer_pool import BufferPool
+from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection.encryptor import ProtocolError, SessionBroken
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget

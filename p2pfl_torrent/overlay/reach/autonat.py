@@ -13,6 +13,7 @@ import trio
 
 from p2pfl_torrent.overlay.addresses import endpoint_of
 from p2pfl_torrent.overlay.connection.dialing import MAX_ADDRESSES, DialError
+from p2pfl_torrent.overlay.connection_path import Endpoint
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.libp2p_messages import (
@@ -25,7 +26,6 @@ from p2pfl_torrent.overlay.libp2p_messages import (
 )
 from p2pfl_torrent.overlay.limits import TokenBuckets
 from p2pfl_torrent.overlay.reach import autonat_messages as pb
-from p2pfl_torrent.overlay.route import Endpoint
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken
 
 DIAL_REQUEST = "/libp2p/autonat/2/dial-request"
@@ -49,10 +49,10 @@ class _AutonatServer:
         await write_message(stream, pb.Message(dial_response=await self._answer(stream, request)))
 
     async def _answer(self, stream: Stream, request: Any) -> Any:
-        route = stream.route
-        if route.local is None or route.remote is None:  # the address may be that of a proxy
+        path = stream.path
+        if path.local is None or path.remote is None:  # the address may be that of a proxy
             return pb.DialResponse(status=pb.DIAL_REFUSED)
-        ip = route.remote[0]
+        ip = path.remote[0]
         if self._running >= MAX_TESTS or not self._rate.take(ip, trio.current_time()):
             return pb.DialResponse(status=pb.REQUEST_REJECTED)
         for index, raw in enumerate(request.addrs[:MAX_ADDRESSES]):
@@ -125,6 +125,6 @@ class AutonatClient:
 
     async def _receive_nonce(self, stream: Stream) -> None:
         waiting = self._waiting.get((await read_message(stream, pb.DialBack)).nonce)
-        if waiting is not None and not stream.route.relay:
+        if waiting is not None and not stream.path.relay:
             waiting.cancel()
             await write_message(stream, pb.DialBackResponse())

@@ -12,15 +12,15 @@ import trio
 from libp2p.peer.id import ID
 from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 
-from p2pfl_torrent.overlay.bounded_swarm import route_of
+from p2pfl_torrent.overlay.bounded_swarm import path_of
 from p2pfl_torrent.overlay.connection.dialing import DIAL_TIMEOUT, DialError, parse_circuit_address
 from p2pfl_torrent.overlay.connection.socket_bridge import COPY_BYTES
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identity import peer_id_from_bytes
 from p2pfl_torrent.overlay.libp2p_messages import MESSAGE_TIMEOUT, read_message, write_message
 from p2pfl_torrent.overlay.reach.relay_server import CIRCUIT_WINDOW, HOP, STOP
-from p2pfl_torrent.overlay.route import Route
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken
 from p2pfl_torrent.overlay.unused_connections import is_in_use
 
@@ -165,7 +165,7 @@ class Circuits:
             await self._host.connect(relay, relay_addrs, DIAL_TIMEOUT)
             if peer in self._inbound:  # its handshake is under way
                 await trio.sleep(CROSSING_TIMEOUT)
-            if self._host.route_to(peer) is None:
+            if self._host.path_to(peer) is None:
                 await self._open(relay, peer)
         except DialError as error:
             if isinstance(error, RelayRefusedError) and error.status == pb.CONNECTION_FAILED:
@@ -176,12 +176,12 @@ class Circuits:
     async def _open(self, relay: str, peer: str) -> None:
         with _listed(peer, self._outbound):
             stream, answer = await self._request_circuit(relay, peer)
-            route = Route(relay=relay, is_limited=is_too_limited(answer.limit))
-            conn = await self._host.connect_over(_CircuitStream(stream, self.bytes), peer, route)
-        if route.is_limited:
+            path = ConnectionPath(relay=relay, is_limited=is_too_limited(answer.limit))
+            conn = await self._host.connect_over(_CircuitStream(stream, self.bytes), peer, path)
+        if path.is_limited:
             with trio.move_on_after(UPGRADE_TIMEOUT):
                 await cast(YamuxConn, conn.muxed_conn).event_closed.wait()
-            if self._host.route_to(peer) is None:
+            if self._host.path_to(peer) is None:
                 raise DialError(
                     f"the relay {describe_limit(answer.limit)}, and no direct connection could be "
                     "made"
@@ -203,7 +203,7 @@ class Circuits:
         offer = await read_message(stream, pb.StopMessage)
         source = peer_id_from_bytes(offer.peer.id) or ""
         status = pb.OK
-        if stream.remote not in self._relays or stream.route.relay:
+        if stream.remote not in self._relays or stream.path.relay:
             status = pb.PERMISSION_DENIED
         elif offer.type != pb.StopMessage.CONNECT or not source:
             status = pb.MALFORMED_MESSAGE
@@ -213,13 +213,15 @@ class Circuits:
         if status != pb.OK:
             await write_message(stream, answer)
             return
-        route = Route(relay=stream.remote, source=source, is_limited=is_too_limited(offer.limit))
+        path = ConnectionPath(
+            relay=stream.remote, source=source, is_limited=is_too_limited(offer.limit)
+        )
         with _listed(source, self._inbound):
             await write_message(stream, answer)
-            await self._host.accept_over(_CircuitStream(stream, self.bytes), route)
+            await self._host.accept_over(_CircuitStream(stream, self.bytes), path)
 
     def _on_connection(self, conn: SwarmConn) -> None:
-        relay = route_of(conn).relay
+        relay = path_of(conn).relay
         if not relay:
             return
         self._nursery.start_soon(self._close_when_unused, conn)
@@ -244,7 +246,7 @@ class Circuits:
         unused = [
             conn
             for conn, seconds in self._unused_for.items()
-            if seconds and route_of(conn).relay == relay and not is_in_use(conn)
+            if seconds and path_of(conn).relay == relay and not is_in_use(conn)
         ]
         async with trio.open_nursery() as nursery:
             for conn in unused:

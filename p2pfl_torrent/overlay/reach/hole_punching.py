@@ -18,7 +18,7 @@ import trio
 from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.addresses import (
     Interface,
     IpAddress,
@@ -28,8 +28,9 @@ from p2pfl_torrent.overlay.addresses import (
     local_interfaces,
     tcp_address,
 )
-from p2pfl_torrent.overlay.bounded_swarm import route_of
+from p2pfl_torrent.overlay.bounded_swarm import path_of
 from p2pfl_torrent.overlay.connection.dialing import DialError
+from p2pfl_torrent.overlay.connection_path import Endpoint
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.libp2p_messages import (
@@ -44,7 +45,6 @@ from p2pfl_torrent.overlay.libp2p_messages import (
 from p2pfl_torrent.overlay.limits import TokenBuckets
 from p2pfl_torrent.overlay.reach.observed_address import request_observation
 from p2pfl_torrent.overlay.reach.punch_port import PunchPort
-from p2pfl_torrent.overlay.route import Endpoint
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken
 
 if TYPE_CHECKING:
@@ -71,15 +71,15 @@ class _Attempt:
     """This side's ports in one attempt, and the addresses under which it offers them."""
 
     def __init__(self, host: Host, relay: str, resources: ExitStack) -> None:
-        route = host.route_to(relay)
-        if route is None or route.remote is None or route.local is None:
+        path = host.path_to(relay)
+        if path is None or path.remote is None or path.local is None:
             raise StreamBroken("this peer reaches its relay through a proxy or a WebSocket")
         self._host = host
         self._relay = relay
-        self._relay_at = route.remote
-        self._is_on_loopback = is_loopback(tcp_address(route.remote))
+        self._relay_at = path.remote
+        self._is_on_loopback = is_loopback(tcp_address(path.remote))
         self._ports: dict[int, PunchPort] = {}  # by IP version
-        for ip in [route.local[0]] if self._is_on_loopback else ["0.0.0.0", "::"]:
+        for ip in [path.local[0]] if self._is_on_loopback else ["0.0.0.0", "::"]:
             with suppress(OSError):  # such as a machine without IPv6
                 port = resources.enter_context(closing(PunchPort(ip)))
                 self._ports[ip_address(ip).version] = port
@@ -202,7 +202,7 @@ class HolePuncher:
 
     def _on_connection(self, conn: SwarmConn) -> None:
         peer = str(conn.muxed_conn.peer_id)
-        if not route_of(conn).relay:
+        if not path_of(conn).relay:
             self._attempts.pop(peer, None)
             if peer in self._punching:
                 self._punching[peer].cancel()
@@ -211,8 +211,8 @@ class HolePuncher:
             self._nursery.start_soon(self._upgrade, peer, conn)
 
     def _is_direct(self, peer: str) -> bool:
-        route = self._host.route_to(peer)
-        return route is not None and not route.relay
+        path = self._host.path_to(peer)
+        return path is not None and not path.relay
 
     async def _upgrade(self, peer: str, conn: SwarmConn) -> None:
         if len(self._attempts) >= MAX_REMEMBERED:
@@ -228,7 +228,7 @@ class HolePuncher:
         """Make one attempt as the side that accepted the circuit. It is the server in Noise."""
         with ExitStack() as resources, trio.CancelScope() as self._punching[peer]:
             resources.callback(self._punching.pop, peer)
-            attempt = _Attempt(self._host, route_of(conn).relay, resources)
+            attempt = _Attempt(self._host, path_of(conn).relay, resources)
             offer = await attempt.offer()
             began = trio.current_time()
             stream = await self._host.open_stream(peer, DCUTR, MESSAGE_TIMEOUT, conn=conn)
@@ -246,7 +246,7 @@ class HolePuncher:
 
     async def _answer(self, stream: Stream) -> None:
         """Take part in an attempt as the side that dialled the circuit. It is the client."""
-        if not stream.route.relay or not self._answer_rate.take(stream.remote, trio.current_time()):
+        if not stream.path.relay or not self._answer_rate.take(stream.remote, trio.current_time()):
             raise StreamBroken("no direct connection is tried")
         sockets: list[trio.SocketStream] = []
         until_connected = trio.CancelScope()
@@ -258,7 +258,7 @@ class HolePuncher:
         offer = await read_message(stream, HolePunch)
         async with self._answers:
             with ExitStack() as resources:
-                attempt = _Attempt(self._host, stream.route.relay, resources)
+                attempt = _Attempt(self._host, stream.path.relay, resources)
                 remotes = attempt.endpoints_in(offer)
                 await write_message(stream, await attempt.offer())
                 if (await read_message(stream, HolePunch)).type != HolePunch.SYNC:

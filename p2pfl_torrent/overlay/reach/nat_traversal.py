@@ -24,7 +24,7 @@ from p2pfl_torrent.overlay.addresses import (
     with_peer_id,
     without_loopback,
 )
-from p2pfl_torrent.overlay.bounded_swarm import route_of
+from p2pfl_torrent.overlay.bounded_swarm import path_of
 from p2pfl_torrent.overlay.connection.dialing import MAX_ADDRESSES
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.reach.circuits import Circuits
@@ -174,7 +174,7 @@ class NatTraversal:
         lost_ips = {str(interface.ip) for interface in lost}
         async with trio.open_nursery() as nursery:
             for conn in self._host.network.get_connections():
-                local = route_of(conn).local
+                local = path_of(conn).local
                 if local is not None and local[0] in lost_ips:
                     nursery.start_soon(self._host.network.close_connection, conn)
         if self._puncher is not None:

@@ -8,6 +8,7 @@ from libp2p.identity.identify.identify import ID as IDENTIFY
 from libp2p.identity.identify.pb.identify_pb2 import Identify
 
 from p2pfl_torrent.overlay.addresses import endpoint_of
+from p2pfl_torrent.overlay.connection_path import Endpoint
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.libp2p_messages import (
     MESSAGE_TIMEOUT,
@@ -16,7 +17,6 @@ from p2pfl_torrent.overlay.libp2p_messages import (
     read_message,
     resetting,
 )
-from p2pfl_torrent.overlay.route import Endpoint
 from p2pfl_torrent.overlay.stream import StreamBroken
 
 MAX_IDENTIFY = 8 << 10  # bytes of an answer, which lists all addresses and protocols

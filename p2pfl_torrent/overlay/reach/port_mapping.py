@@ -12,7 +12,7 @@ import miniupnpc
 import trio
 
 from p2pfl_torrent.core.errors import P2PFLError, quoted
-from p2pfl_torrent.overlay.route import Endpoint
+from p2pfl_torrent.overlay.connection_path import Endpoint
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import trio
 
-from p2pfl_torrent.overlay.route import Endpoint
+from p2pfl_torrent.overlay.connection_path import Endpoint
 from p2pfl_torrent.system.sockets import bind_shared
 
 REDIAL_PAUSE = 0.2  # seconds after a refusal: the other side may not have dialled yet

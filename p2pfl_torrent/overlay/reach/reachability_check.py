@@ -17,11 +17,11 @@ from p2pfl_torrent.overlay.addresses import (
     tcp_address,
 )
 from p2pfl_torrent.overlay.connection.dialing import DialError
+from p2pfl_torrent.overlay.connection_path import ConnectionPath, Endpoint
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.reach.autonat import AutonatClient
 from p2pfl_torrent.overlay.reach.observed_address import request_observation
-from p2pfl_torrent.overlay.route import Endpoint, Route
 
 NUM_TESTERS = 3  # nodes that are asked in turn until one gives an answer
 IPV4_TIMEOUT = 2.0  # seconds to reach by IPv4 a node that is connected by IPv6
@@ -76,21 +76,21 @@ class ReachabilityCheck:
         """
         if not self._host.addrs():
             return Verdict("hidden")
-        routes = {
-            node: route
+        paths = {
+            node: path
             for node in self._nodes
-            if (route := self._host.route_to(node)) and not route.relay
+            if (path := self._host.path_to(node)) and not path.relay
         }
-        if not routes:
+        if not paths:
             return None
-        remote = [node for node, route in routes.items() if not self._is_local(route)]
+        remote = [node for node, path in paths.items() if not self._is_local(path)]
         if not remote:
             return Verdict("untested")
         if all(map(is_loopback, self._host.addrs())):
             return Verdict("hidden")
         verdict = Verdict("unknown")
-        for node in [node for node in remote if routes[node].local][:NUM_TESTERS]:
-            verdict, is_certain = await self._ask(node, routes[node], on_delay)
+        for node in [node for node in remote if paths[node].local][:NUM_TESTERS]:
+            verdict, is_certain = await self._ask(node, paths[node], on_delay)
             if is_certain:
                 break
         return verdict
@@ -98,21 +98,21 @@ class ReachabilityCheck:
     def _listening(self) -> list[Endpoint]:
         return [endpoint for one in self._host.addrs() if (endpoint := endpoint_of(one))]
 
-    def _is_local(self, route: Route) -> bool:
+    def _is_local(self, path: ConnectionPath) -> bool:
         """Whether a node is on this machine, or in a subnet in which this peer listens."""
-        if route.remote is None:
+        if path.remote is None:
             return False
-        ip = ip_address(route.remote[0])
+        ip = ip_address(path.remote[0])
         listening = {ip for ip, _ in self._listening()}
         return ip.is_loopback or is_in_subnet(
             ip, (one for one in local_interfaces() if str(one.ip) in listening)
         )
 
     async def _ask(
-        self, node: str, route: Route, on_delay: Callable[[Verdict], None]
+        self, node: str, path: ConnectionPath, on_delay: Callable[[Verdict], None]
     ) -> tuple[Verdict, bool]:
         """Return the verdict of one node, and whether it has really tried to dial."""
-        if route.remote is not None and ":" not in route.remote[0]:
+        if path.remote is not None and ":" not in path.remote[0]:
             return await self._test(self._host, node, on_delay)
         if not self._ipv4_ports():
             return Verdict("unknown"), False

@@ -93,7 +93,7 @@ class RelayServer:
     async def handle(self, stream: Stream) -> None:
         """Answer the request on a stream. If it is for a circuit, return when that ends."""
         request = await read_message(stream, pb.HopMessage)
-        if stream.route.relay:
+        if stream.path.relay:
             await _send_status(stream, pb.PERMISSION_DENIED)  # no circuits within circuits
         elif request.type == pb.HopMessage.RESERVE:
             await self._reserve(stream)
@@ -139,8 +139,8 @@ class RelayServer:
         """Whether a peer's reservation is valid. It needs a direct connection, too."""
         if trio.current_time() >= self._reserved_until.get(peer, float("-inf")):
             return False
-        route = self._host.route_to(peer)
-        return route is not None and not route.relay
+        path = self._host.path_to(peer)
+        return path is not None and not path.relay
 
     def _refusal(self, source: str, target: str) -> pb.Status.ValueType | None:
         # First, so that a stranger does not learn who has a reservation.

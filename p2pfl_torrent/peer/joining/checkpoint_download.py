@@ -11,7 +11,7 @@ import trio
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.range_scheduler import RangeRequest, RangeScheduler, ReceivedRange
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.protocols.state_protocol import READ_BYTES, RangeNotSupportedError
 from p2pfl_torrent.store.partial_download import PartialDownload
 

@@ -11,7 +11,7 @@ import trio
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDiscovered, PeerEvent
-from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host
 

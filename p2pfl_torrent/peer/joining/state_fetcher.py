@@ -16,19 +16,19 @@ from typing import TypeVar
 import trio
 
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
-from p2pfl_torrent.core.model.chunking import checkpoint_layout, decode_plain_chunk
-from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.state_votes import (
+from p2pfl_torrent.core.exchange.state_votes import (
     ASK_PATIENCE,
     MAX_ASKED,
     MAX_EXTENSIONS,
     Derivation,
 )
+from p2pfl_torrent.core.model.chunking import checkpoint_layout, decode_plain_chunk
+from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import block_hashes
 from p2pfl_torrent.core.transfer.range_scheduler import ReceivedRange
 from p2pfl_torrent.core.user_events import PeerDropped, PeerEvent, StateProgress, StorageChanged
-from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.peer.joining.checkpoint_download import RETRY_DELAY, CheckpointDownload
 from p2pfl_torrent.protocols.state_protocol import (
     State,

@@ -25,9 +25,9 @@ from p2pfl_torrent.core.membership.member_messages import (
     check_terms,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.pipeline.plan import frozen_bits
+from p2pfl_torrent.core.round.plan import frozen_bits
 from p2pfl_torrent.core.user_events import StorageChanged, WaitingForMembers, WarningIssued
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.start_weights import start_weights_error

@@ -14,8 +14,8 @@ from p2pfl_torrent.core.user_events import (
     ReachabilityChanged,
     WarningIssued,
 )
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
-from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.reach.relay_server import HOP, serve_relay
 from p2pfl_torrent.overlay.unused_connections import ConnectionTrimmer
@@ -135,8 +135,8 @@ class Connectivity:
     def _move_to_direct_connections(self) -> None:
         """End the streams in circuits that have been replaced. Their tasks open new ones."""
         for peer in self._dialer.relays:
-            route, edge = self._local.host.route_to(peer), self._exchange.edges.get(peer)
-            if route is not None and not route.relay and edge and edge.download is not None:
+            path, edge = self._local.host.path_to(peer), self._exchange.edges.get(peer)
+            if path is not None and not path.relay and edge and edge.download is not None:
                 edge.download.scope.cancel()
 
     def _report_unreachable(self, now: float) -> None:
@@ -148,7 +148,7 @@ class Connectivity:
         missing = [
             peer
             for peer in sorted(needed - {self._local.id})
-            if is_hidden(machine.addrs(peer)) and self._local.host.route_to(peer) is None
+            if is_hidden(machine.addrs(peer)) and self._local.host.path_to(peer) is None
         ]
         self._missing_since = {peer: self._missing_since.get(peer, now) for peer in missing}
         for peer, since in self._missing_since.items():
@@ -159,7 +159,7 @@ class Connectivity:
             peer
             for peer in self.unreachable - machine.left()
             if (_lacks_relay(machine.addrs(peer)) or self._traversal.relay_limit)
-            and self._local.host.route_to(peer) is None
+            and self._local.host.path_to(peer) is None
         }
 
     def _explain(self, peer: PeerId) -> str:

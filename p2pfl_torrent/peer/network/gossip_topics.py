@@ -6,10 +6,10 @@ from collections.abc import Collection
 
 import trio
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
-from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip, MessageCallback
 
 MAX_QUEUED = 64  # messages; further ones are dropped, since neighbours also exchange this data

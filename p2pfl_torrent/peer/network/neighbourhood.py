@@ -9,8 +9,8 @@ import trio
 from p2pfl_torrent.core.membership.membership_effects import Member
 from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId, is_hidden
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
-from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.gossip_topics import GossipTopics
 from p2pfl_torrent.store import StoreError, save_addresses

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
-from p2pfl_torrent.exchange.interfaces import EdgeClosedError
-from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.adapters import StreamAdapter

@@ -8,14 +8,14 @@ from dataclasses import replace
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_messages import Welcome
 from p2pfl_torrent.core.membership.membership_effects import Member
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.transfer.average_manifest import max_average_bytes
 from p2pfl_torrent.core.transfer.messages import (
     LAYERS_REVISION,
@@ -27,9 +27,9 @@ from p2pfl_torrent.core.transfer.messages import (
     Refuse,
 )
 from p2pfl_torrent.core.user_events import EdgeChanged, MemberChanged, PeerEvent, WarningIssued
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
-from p2pfl_torrent.exchange.interfaces import ByteStream
-from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.interfaces import ByteStream
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.peer.adapters import HostDialer, open_stream
 from p2pfl_torrent.peer.joining.swarm_discovery import HostMemberNetwork
 from p2pfl_torrent.peer.local_peer import LocalPeer
@@ -81,7 +81,7 @@ class SwarmConnection:
             membership,
             genesis,
             HostMemberNetwork(local.host, local.gossip, self._topics.members),
-            terms=genesis.terms.with_schedule(exchange.terms),
+            terms=genesis.terms.with_schedule(exchange.round_terms),
             on_change=self._report_member_change,
             on_roster=self._update_roster,
             on_fault=self._ban,

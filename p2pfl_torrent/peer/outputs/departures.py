@@ -53,7 +53,7 @@ class Departures:
     def warnings(self, *, is_exchanging: bool) -> Iterator[WarningIssued]:
         """Yield a warning for each that has failed, or that this peer now has to wait for."""
         life = self._life
-        needed = life.terms.min_members
+        needed = life.round_terms.min_members
         waits = is_exchanging and len(life.membership.roster()) < needed
         for member, farewell in self._gone.items():
             if life.round > life.total or not (waits or farewell in _FAILURES):

@@ -7,6 +7,7 @@ from heapq import nlargest
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.key_texts import written_keys
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.peer_statistics import (
     MAX_BANS,
     Ban,
@@ -15,10 +16,9 @@ from p2pfl_torrent.core.peer_statistics import (
     UpdateProgress,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
-from p2pfl_torrent.exchange.edges import Edge
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.edges import Edge
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 
 # Reports are passed on, so they get no addresses, paths or credentials.
 REPORTED_SECTIONS = ("federate.", "topology.", "bittorrent.", "chunk.", "privacy.")
@@ -51,7 +51,7 @@ def take_statistics(
     deadline = machine.state.clock.deadline if machine.state.clock is not None else None
     edges = [edge for _, edge in sorted(exchange.edges.items())]
     all_edges = [*edges, exchange.removed_edges]
-    collected, lacking = _collected(machine) if machine.state.agreed.mode == "reduce" else (0, 0)
+    collected, lacking = _collected(machine) if machine.state.terms.mode == "reduce" else (0, 0)
     return PeerStatistics(
         peer=machine.local,
         swarm=swarm_id.hex(),
@@ -65,7 +65,9 @@ def take_statistics(
         neighbours=tuple(_neighbour(edge, machine, now) for edge in edges if edge.open),
         progress=tuple(
             _progress(known, machine)
-            for known in machine.registry.mergeable(machine.round, machine.terms.max_staleness)
+            for known in machine.registry.mergeable(
+                machine.round, machine.round_terms.max_staleness
+            )
         ),
         completeness=progress.completeness,
         bytes_down=sum(edge.down.payload for edge in all_edges),
@@ -79,7 +81,7 @@ def take_statistics(
         bytes_relayed_down=relayed[0],
         bytes_relayed_up=relayed[1],
         unreachable=tuple(sorted(unreachable)),
-        mode=machine.state.agreed.mode,
+        mode=machine.state.terms.mode,
         waiting_for=tuple(
             peer
             for peer in progress.waiting_for

@@ -8,7 +8,7 @@ import pytest
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.final_handover import most_common
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, Step, members_needed, next_step
-from tests.exchange.member_drivers import genesis
+from tests.drivers.member_drivers import genesis
 
 TERMS: RoundTerms = msgspec.structs.replace(
     genesis("run").terms.rounds, client_num=8, min_members=2

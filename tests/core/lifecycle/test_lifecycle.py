@@ -14,17 +14,17 @@ import pytest
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import JoinError
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.state_votes import Claim
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import MAX_PAUSE, Lifecycle, Patience
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.core.rounds.state_votes import Claim
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.progress.event_text import describe_event
-from tests.exchange.member_drivers import genesis
+from tests.drivers.member_drivers import genesis
 
 OTHERS = [PeerId(name) for name in "abcd"]
 WEIGHTS = {"w": np.zeros(3)}
@@ -91,7 +91,7 @@ def lifecycle(runtime: Any) -> Lifecycle:
         joining=frozenset,
         member_table={},
     )
-    machine: Any = SimpleNamespace(local=PeerId("e"), terms=genesis("run").terms.rounds)
+    machine: Any = SimpleNamespace(local=PeerId("e"), round_terms=genesis("run").terms.rounds)
     return Lifecycle(
         runtime,
         machine,
@@ -116,7 +116,9 @@ async def test_with_default_settings_two_of_five_begin_after_a_countdown() -> No
     began = runtime.time
     runtime.members = lambda: OTHERS[:1] if runtime.time >= began + 10.0 else []
     life = lifecycle(runtime)
-    life.terms = msgspec.structs.replace(life.terms, client_num=5, min_members=defaults.min_members)
+    life.round_terms = msgspec.structs.replace(
+        life.round_terms, client_num=5, min_members=defaults.min_members
+    )
     assert await life.gatherer(defaults.join_timeout).wait(own_round=1) is Step.BEGIN
     assert runtime.time - began == pytest.approx(120.0, abs=0.5)
     assert [event.in_seconds for event in runtime.events] == pytest.approx(
@@ -173,7 +175,7 @@ async def test_a_peer_that_waits_for_min_members_is_joining() -> None:
     runtime: Any = FakeRuntime()
     runtime.members = lambda: OTHERS[:1]
     life: Any = lifecycle(runtime)
-    life.terms = msgspec.structs.replace(life.terms, client_num=2, min_members=3)
+    life.round_terms = msgspec.structs.replace(life.round_terms, client_num=2, min_members=3)
     life.round, life.total, life.phase = 2, 5, "training"
     life.machine.live = {PeerId("e"): 1, OTHERS[0]: 1}
     life.machine.state = SimpleNamespace(has_too_few_members=True)

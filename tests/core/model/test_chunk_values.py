@@ -13,6 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pfl_torrent.core.exchange.chunk_sources import chunk_sources, fills_by_change
+from p2pfl_torrent.core.exchange.exchange_events import CloseRound
+from p2pfl_torrent.core.exchange.round_closing import select_contributions
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.aggregators import (
     FEDAVG,
@@ -27,9 +30,6 @@ from p2pfl_torrent.core.model.codecs.codec import widen
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.chunk_sources import chunk_sources, fills_by_change
-from p2pfl_torrent.core.rounds.exchange_events import CloseRound
-from p2pfl_torrent.core.rounds.round_closing import select_contributions
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import finite_arrays, merge_plan, same_bits, specs
 from tests.core.small_registries import WORLD, make_registry, update
@@ -186,7 +186,7 @@ def test_every_rule_gives_the_same_bits_for_any_order_of_arrival(
             if manifest.round == 1:
                 made.mark_merged(manifest.update, [k for k in range(9) if text[k] == "#"], 1)
         found = select_contributions(
-            local=PeerId("a"), round=2, terms=terms.rounds, registry=made, dead=set()
+            local=PeerId("a"), round=2, round_terms=terms.rounds, registry=made, dead=set()
         )
         close = CloseRound(2, "deadline", 4, found, (), (), 1.0, False, False, True)
         sources = chunk_sources(WORLD.layout, close, terms)

@@ -7,8 +7,8 @@ from itertools import pairwise, permutations
 
 import pytest
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.announcer import (
     BY_DURATION,
     BY_FETCHERS,

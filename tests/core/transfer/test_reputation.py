@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
 from p2pfl_torrent.core.transfer.reputation import (
     ALTERED_BLOCK,
     EQUIVOCATION,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from p2pfl_torrent.core.rounds import exchange_events as ev
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.request_pipeline import MAX_UNANSWERED

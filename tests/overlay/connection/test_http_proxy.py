@@ -16,9 +16,9 @@ from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.connection.http_proxy import MAX_RESPONSE, Proxy, proxy_for
 from p2pfl_torrent.overlay.connection.socket_bridge import bridge
 from p2pfl_torrent.overlay.connection.tls_contexts import server_context
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identify import AGENT
-from p2pfl_torrent.overlay.route import Route
 from tests.overlay.hosts import ECHO, PATIENCE, a_host, ask_echo, echo, know_name
 
 NAME = "meet.example.org"
@@ -72,7 +72,9 @@ async def test_the_proxy_gets_the_name_and_the_login(monkeypatch: pytest.MonkeyP
         monkeypatch.setenv("HTTPS_PROXY", f"http://ward:p%40ss@{proxy.authority}/")
         await ours.connect(proxy.host.peer_id, [ADDRESS], PATIENCE)
         assert await ask_echo(ours, proxy.host.peer_id, b"through") == b"through"
-        assert ours.route_to(proxy.host.peer_id) == Route()  # the node's IP address is not known
+        assert (
+            ours.path_to(proxy.host.peer_id) == ConnectionPath()
+        )  # the node's IP address is not known
     assert proxy.requests == [
         b"CONNECT meet.example.org:443 HTTP/1.1\r\nHost: meet.example.org:443\r\n"
         b"User-Agent: " + AGENT.encode() + b"\r\n"

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.exchange.buffer_pool import BufferPool
+from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection import receive_buffer as module
 from p2pfl_torrent.overlay.connection.receive_buffer import (
     FRAME_OVERHEAD,

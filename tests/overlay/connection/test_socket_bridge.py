@@ -9,10 +9,10 @@ import trio
 from trio.testing import memory_stream_pair
 
 from p2pfl_torrent.overlay.connection.dialing import DialError
-from p2pfl_torrent.overlay.route import Route
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from tests.overlay.hosts import ECHO, a_host, ask_echo, echo, until
 
-REMOTE = Route(remote=("192.0.2.1", 443))
+REMOTE = ConnectionPath(remote=("192.0.2.1", 443))
 
 
 async def test_connection_runs_over_a_stream_and_ends_with_it() -> None:
@@ -23,7 +23,7 @@ async def test_connection_runs_over_a_stream_and_ends_with_it() -> None:
         await ours.connect_over(our_end, theirs.peer_id, REMOTE)
         data = os.urandom(1 << 20)
         assert await ask_echo(ours, theirs.peer_id, data) == data
-        assert theirs.route_to(ours.peer_id) == REMOTE
+        assert theirs.path_to(ours.peer_id) == REMOTE
         await our_end.aclose()
         await until(lambda: not ours.connected_peers() and not theirs.connected_peers())
 

@@ -55,7 +55,7 @@ async def test_the_listening_port_accepts_websockets(suffix: str) -> None:
         await ours.connect(theirs.peer_id, [address], PATIENCE)
         data = os.urandom(1 << 20)
         assert await ask_echo(ours, theirs.peer_id, data) == data
-        assert theirs.route_to(ours.peer_id).origin == "127.0.0.1"
+        assert theirs.path_to(ours.peer_id).origin == "127.0.0.1"
         await ours.disconnect(theirs.peer_id)
         await until(lambda: not theirs.connected_peers())
 

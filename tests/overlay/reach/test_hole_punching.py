@@ -9,9 +9,9 @@ import pytest
 from libp2p.relay.circuit_v2.pb.dcutr_pb2 import HolePunch
 
 from p2pfl_torrent.overlay.addresses import tcp_address
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.libp2p_messages import encode_addresses
 from p2pfl_torrent.overlay.reach import hole_punching
-from p2pfl_torrent.overlay.route import Route
 from tests.overlay.hosts import a_host
 
 INTERFACES = frozenset(map(ip_interface, ["127.0.0.1/8", "192.168.1.5/24", "fd00:1::5/64"]))
@@ -35,10 +35,10 @@ NEVER = [("1.2.3.4", 1023), ("192.168.1.9", 22), ("127.0.0.1", 22)] + [
 async def test_only_high_ports_at_public_addresses_or_in_own_subnets_are_used(
     monkeypatch: pytest.MonkeyPatch, relay_ip: str, expected: list[tuple[str, int]]
 ) -> None:
-    route = Route(remote=(relay_ip, 443), local=("127.0.0.1", 4001))
+    path = ConnectionPath(remote=(relay_ip, 443), local=("127.0.0.1", 4001))
     monkeypatch.setattr(hole_punching, "local_interfaces", lambda: INTERFACES)
     async with a_host() as host:
-        monkeypatch.setattr(host, "route_to", lambda peer: route)
+        monkeypatch.setattr(host, "path_to", lambda peer: path)
         with ExitStack() as resources:
             attempt = hole_punching._Attempt(host, "relay", resources)
             used = []

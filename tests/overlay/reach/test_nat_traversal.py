@@ -46,7 +46,7 @@ async def test_hidden_peers_talk_through_a_relay_and_then_through_the_other() ->
             await listener.close()
         used.host.network.close_sockets()
         await until(lambda: traversal.relays == (spare.host.peer_id,))
-        await until(lambda: ours.route_to(theirs.peer_id) is None)
+        await until(lambda: ours.path_to(theirs.peer_id) is None)
         await ours.connect(theirs.peer_id, addrs, PATIENCE)
         assert ours.relay_of(theirs.peer_id) == spare.host.peer_id
         assert await ask_echo(ours, theirs.peer_id, b"again") == b"again"
@@ -60,9 +60,9 @@ async def test_a_peer_reserves_again_when_its_address_is_gone(
     monkeypatch.setattr(nat_traversal, "local_interfaces", lambda: frozenset(interfaces))
     monkeypatch.setattr(relay_reservations, "FIRST_RETRY", 0.01)
     async with a_relay() as relay, a_hidden_peer(relay) as (host, traversal):
-        before = host.route_to(relay.host.peer_id)
+        before = host.path_to(relay.host.peer_id)
         interfaces.clear()
-        await until(lambda: host.route_to(relay.host.peer_id) not in (None, before))
+        await until(lambda: host.path_to(relay.host.peer_id) not in (None, before))
         await until(lambda: traversal.relays == (relay.host.peer_id,))
 
 
@@ -131,7 +131,7 @@ async def test_a_circuit_is_closed_when_it_is_unused_or_its_relay_is_silent(
         await ours.open_stream(theirs.peer_id, ECHO, PATIENCE)
         [frozen] = relay.host.network.open_connections(ID.from_base58(ours.peer_id))
         monkeypatch.setattr(frozen.muxed_conn, "data_received", lambda data: None)
-        await until(lambda: ours.route_to(theirs.peer_id) is None)
+        await until(lambda: ours.path_to(theirs.peer_id) is None)
 
 
 async def test_an_unused_circuit_makes_room_for_another(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.libp2p_messages import MESSAGE_TIMEOUT, decode_addresses
 from p2pfl_torrent.overlay.reach import circuits, hole_punching
-from p2pfl_torrent.overlay.route import Route
 
 RELAY = "relay"
 
@@ -83,9 +83,9 @@ async def test_an_offer_waits_three_seconds_for_the_public_address(
         return "198.18.0.7", 4001
 
     monkeypatch.setattr(hole_punching._Attempt, "_public_endpoint", public_endpoint)
-    route = Route(remote=("127.0.0.1", 4001), local=("127.0.0.1", 4002))
+    path = ConnectionPath(remote=("127.0.0.1", 4001), local=("127.0.0.1", 4002))
     with ExitStack() as resources:
-        host = SimpleNamespace(route_to=lambda _: route)
+        host = SimpleNamespace(path_to=lambda _: path)
         offer = await hole_punching._Attempt(host, RELAY, resources).offer()
     assert trio.current_time() == min(delay, 3)
     assert ("/ip4/198.18.0.7/tcp/4001" in decode_addresses(offer.ObsAddrs)) == is_offered

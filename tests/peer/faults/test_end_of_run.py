@@ -12,9 +12,9 @@ import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent import AsyncPeer, P2PFLWarning, RoundFinished, RoundReport
+from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.lifecycle import lifecycle
 from p2pfl_torrent.core.lifecycle.gathering import members_needed
-from p2pfl_torrent.core.rounds.exchange_events import CloseRound
 from tests.peer.faults.test_start_again import ROUNDS, Site, run_first_rounds, until_joined
 from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm, until
 

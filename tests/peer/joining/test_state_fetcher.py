@@ -12,12 +12,12 @@ import pytest
 import trio
 import trio.testing
 
+from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED
 from p2pfl_torrent.core.model.chunking import checkpoint_layout, encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds.state_votes import MAX_ASKED
 from p2pfl_torrent.core.user_events import PeerDropped, PeerEvent, StateProgress, StorageChanged
-from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
 from p2pfl_torrent.protocols.state_protocol import RateLimit, serve_state
 from tests.core.swarm_world import MODEL

@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pfl_torrent import GradientStats, Peer, PeerConfig, Scaffold
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.peer.round.local_model import LocalModel
+from p2pfl_torrent.peer.local.local_model import LocalModel
 
 
 def with_buffer(value: torch.Tensor) -> nn.Module:

@@ -11,7 +11,7 @@ from benchmarks.attacks.stock_attacks import ATTACKS, CRASHES, Target
 from p2pfl_torrent.core.membership.member_messages import PROTOCOL_ID as MEMBERS
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped
-from p2pfl_torrent.exchange.edges import MAX_WAITING_ANSWERS
+from p2pfl_torrent.drivers.edges import MAX_WAITING_ANSWERS
 from p2pfl_torrent.protocols.state_protocol import PROTOCOL_ID as STATE
 from tests.peer.strangers import (
     ANSWERS,

@@ -9,10 +9,10 @@ from typing import Any, cast
 import trio
 import trio.testing
 
+from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.rounds import exchange_events as ev
-from p2pfl_torrent.exchange.exchange_driver import ExchangeDriver
-from p2pfl_torrent.exchange.membership_driver import MembershipDriver
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip, MessageCallback
 from p2pfl_torrent.peer.network.gossip_topics import MAX_QUEUED, GossipTopics
 

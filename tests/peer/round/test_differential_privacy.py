@@ -78,7 +78,7 @@ async def test_an_update_is_counted_before_it_is_signed(
     counted: list[int] = []
 
     async def watch(member: Member, round: int) -> None:
-        publisher = member.swarm_member.rounds.publisher
+        publisher = member.swarm_member.rounds.updates
         publish = publisher._sign
 
         async def checked(*arguments: Any, **keywords: Any) -> Any:

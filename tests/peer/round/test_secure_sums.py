@@ -31,7 +31,7 @@ from p2pfl_torrent.core.secure_sums.sum_messages import (
     max_sum_message,
 )
 from p2pfl_torrent.core.user_events import ManifestSeen, PeerDropped
-from p2pfl_torrent.exchange.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.peer.adapters import open_stream
 from p2pfl_torrent.progress.event_text import describe_round
 from p2pfl_torrent.protocols.sum_protocol import request_sums

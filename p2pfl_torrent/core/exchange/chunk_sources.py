@@ -1,0 +1,82 @@
+"""Plans how a closed round is merged: which versions of each chunk, and with what weights."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.model.aggregation import AggregationPlan
+from p2pfl_torrent.core.model.aggregators import FEDAVG, make_aggregator
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.transfer.manifest import UpdateId
+
+
+def plan_merge(
+    layout: Layout, close: ev.CloseRound, terms: Terms, own: ChunkSource | None
+) -> AggregationPlan:
+    """Plan the merge of a closed round.
+
+    Args:
+        own: as in ``AggregationPlan``.
+    """
+    aggregator = make_aggregator(terms.aggregator, terms.aggregation)
+    if close.averages is not None:  # only a server optimizer has something left to do
+        sources = {chunk: [average] for chunk, average in close.averages.items()}
+        rule = replace(FEDAVG, optimizer=aggregator.optimizer)
+        return AggregationPlan(layout, sources, rule, has_averages=True)
+    versions, recycled = chunk_sources(layout, close, terms), fills_by_change(close, terms)
+    return AggregationPlan(layout, versions, aggregator, recycled, own, terms.clip_norm)
+
+
+def chunk_sources(
+    layout: Layout, close: ev.CloseRound, terms: Terms
+) -> dict[int, list[ChunkSource]]:
+    """For each chunk, the versions to average, in the order in which all peers sum them.
+
+    Missing chunks are replaced according to ``RoundTerms.fill``. With ``importance_weighting``, a
+    version's weight is multiplied by the ``importance_factor`` of the chunk's rank in its update. A
+    replacement has the rank of the missing chunk.
+    """
+    total = len(layout.chunks)
+    chunks: dict[int, list[ChunkSource]] = {chunk.index: [] for chunk in layout.chunks}
+    for contribution in close.contributions:
+        manifest, weight = contribution.manifest, contribution.weight
+        owner = manifest.owner
+        versions: dict[int, ChunkSource] = {}
+        if terms.rounds.fill == "round_start":
+            versions = dict.fromkeys(contribution.wanted, (owner, None, weight))
+        versions.update(dict.fromkeys(contribution.chunks, (owner, manifest.update, weight)))
+        for chunk, substitute in contribution.substitutes.items():
+            versions[chunk] = (owner, *substitute)
+        for chunk, (_, update, weight) in versions.items():
+            factor = 1.0
+            if terms.aggregation.importance_weighting:
+                factor = importance_factor(manifest.entries[chunk].rank, total)
+            chunks[chunk].append((owner, update, weight * factor))
+    return chunks
+
+
+def fills_by_change(close: ev.CloseRound, terms: Terms) -> frozenset[UpdateId]:
+    """The older updates of which the change is averaged, not the values.
+
+    No update is both merged itself and a substitute in the same round, so this holds for all of its
+    chunks.
+    """
+    if terms.rounds.fill != "recycle":
+        return frozenset()
+    return frozenset(
+        substitute.update
+        for contribution in close.contributions
+        for substitute in contribution.substitutes.values()
+    )
+
+
+def importance_factor(rank: int, total: int) -> float:
+    """The factor on a chunk's weight: 2 (rank + 1) / (total + 1).
+
+    Rank 0 is the least important of ``total`` chunks. The factors of an update are 1 on average, so
+    no owner gains weight over the whole model.
+    """
+    return 2.0 * (rank + 1) / (total + 1)

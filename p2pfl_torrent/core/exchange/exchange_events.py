@@ -1,0 +1,378 @@
+"""The events that the exchange machine handles, and the effects that it returns."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from p2pfl_torrent.core.exchange.attendance import Absentees
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
+from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.messages import GetSums, Message, Sums
+from p2pfl_torrent.core.transfer.transfer_effects import (
+    Drop,
+    PublishAvailability,
+    PublishManifest,
+    ReportEvent,
+    StoreBlocks,
+    StoreComplete,
+    StoreManifest,
+    ToFetcher,
+    ToHolder,
+    TransferEffect,
+)
+
+__all__ = [
+    # events
+    "HolderOpened", "HolderClosed", "FetcherOpened", "FetcherClosed", "FromHolder", "FromFetcher",
+    "ManifestGossip", "AvailabilityGossip", "RosterUpdated", "RoundOpened", "Restored",
+    "UpdateReady", "NoUpdate", "DiskSpaceChanged", "FetchingState", "CloseMissedRound", "Tick",
+    "ChunksAveraged", "ChunksSummed", "ExchangeEvent",
+    # effects of the chunk transfer
+    "ToHolder", "ToFetcher", "PublishManifest", "PublishAvailability", "StoreManifest",
+    "StoreBlocks", "StoreComplete", "Drop", "ReportEvent",
+    # jobs of the mode reduce
+    "AverageChunks", "ChunkTask", "SumsCheck", "SumChunks", "Job",
+    # effects that end a round
+    "CloseRound", "Contribution", "Substitute", "MissedRound",
+    "ExchangeEffect",
+]  # fmt: skip
+
+# --- events ----------------------------------------------------------------------------------
+
+
+class HolderOpened(msgspec.Struct, frozen=True):
+    """This peer's stream to another one opened, so it can download from there.
+
+    Attributes:
+        revision: of the protocol, from the holder's Hello.
+    """
+
+    peer: PeerId
+    revision: int = 0
+
+
+class HolderClosed(msgspec.Struct, frozen=True):
+    """This peer's stream to another one closed."""
+
+    peer: PeerId
+
+
+class FetcherOpened(msgspec.Struct, frozen=True):
+    """Another peer's stream to this one opened, so that peer can download from here."""
+
+    peer: PeerId
+
+
+class FetcherClosed(msgspec.Struct, frozen=True):
+    """Another peer's stream to this one closed."""
+
+    peer: PeerId
+
+
+class FromHolder(msgspec.Struct, frozen=True):
+    """An answer or announcement arrived on this peer's stream to a holder."""
+
+    peer: PeerId
+    message: Message
+
+
+class FromFetcher(msgspec.Struct, frozen=True):
+    """A request arrived on a fetcher's stream to this peer."""
+
+    peer: PeerId
+    message: Message
+
+
+class ManifestGossip(msgspec.Struct, frozen=True):
+    """A manifest, or only its header, arrived by gossip.
+
+    Attributes:
+        via: the peer that published it, which may not be the owner.
+    """
+
+    via: PeerId
+    data: bytes
+
+
+class AvailabilityGossip(msgspec.Struct, frozen=True):
+    """A neighbour's Availability arrived by gossip."""
+
+    peer: PeerId
+    data: bytes
+
+
+class RosterUpdated(msgspec.Struct, frozen=True):
+    """The members of the swarm have changed.
+
+    Attributes:
+        live: the live members in the order in which they joined, each with the round from which it
+            takes part.
+        dead: members that were declared dead.
+        left: members that have left.
+        revoked: members whose access was revoked. They are among the dead, too.
+    """
+
+    live: Mapping[PeerId, int]
+    dead: frozenset[PeerId]
+    left: frozenset[PeerId] = frozenset()
+    revoked: frozenset[PeerId] = frozenset()
+
+
+class RoundOpened(msgspec.Struct, frozen=True):
+    """A round begins at this peer.
+
+    Attributes:
+        removed: updates that were deleted from the store.
+        caught_up: the start weights were taken from other members, not averaged here.
+        contained: the short ids of recent updates that those weights contain.
+    """
+
+    round: int
+    removed: tuple[UpdateId, ...] = ()
+    caught_up: bool = False
+    contained: tuple[bytes, ...] = ()
+
+
+class Restarted(msgspec.Struct, frozen=True):
+    """This peer had finished the rounds before ``next_round`` when it was started.
+
+    Attributes:
+        merged: the ids or short ids of the updates in its weights, each with the round of merging.
+    """
+
+    next_round: int
+    merged: Mapping[UpdateId, int] = {}
+
+
+class Restored(msgspec.Struct, frozen=True):
+    """An update was found in the store when this peer started.
+
+    Attributes:
+        held: its complete chunks.
+        blocks: for each partial chunk, the verified blocks.
+        merged_in: the round into whose aggregate it was merged; None if it was not.
+    """
+
+    manifest: Manifest
+    held: Bitfield
+    blocks: Mapping[int, Bitfield]
+    merged_in: int | None
+
+
+class UpdateReady(msgspec.Struct, frozen=True):
+    """This peer's own update of the round is stored and signed, so it can be exchanged."""
+
+    manifest: Manifest
+
+
+class NoUpdate(msgspec.Struct, frozen=True):
+    """This peer has no update in this round, and only downloads those of others."""
+
+
+class DiskSpaceChanged(msgspec.Struct, frozen=True):
+    """The disk is full, or has space again. While it is full, nothing is requested."""
+
+    has_space: bool
+
+
+class FetchingState(msgspec.Struct, frozen=True):
+    """This peer began or failed to download the weights of a later round.
+
+    Meanwhile it requests no chunks, because the weights already contain most updates. If the
+    download succeeds, ``RoundOpened`` follows.
+    """
+
+    is_fetching: bool
+
+
+class CloseMissedRound(msgspec.Struct, frozen=True):
+    """No member has the weights of a later round: close the missed round with what is here."""
+
+
+class Tick(msgspec.Struct, frozen=True):
+    """Time has passed: handle timeouts and deadlines.
+
+    Attributes:
+        late: seconds by which the timer fired late, because the processor was busy.
+    """
+
+    late: float = 0.0
+
+
+class ChunksAveraged(msgspec.Struct, frozen=True):
+    """The job ``AverageChunks`` is done.
+
+    Attributes:
+        manifest: of the averages, which are stored; None if the job has yielded none.
+        level: that of the job.
+    """
+
+    round: int
+    manifest: Manifest | None
+    level: Level = Level.GROUP
+
+
+class ChunksSummed(msgspec.Struct, frozen=True):
+    """The job ``SumChunks`` is done."""
+
+    peer: PeerId
+    sums: Sums
+
+
+ExchangeEvent = (
+    HolderOpened
+    | HolderClosed
+    | FetcherOpened
+    | FetcherClosed
+    | FromHolder
+    | FromFetcher
+    | ManifestGossip
+    | AvailabilityGossip
+    | RosterUpdated
+    | RoundOpened
+    | Restarted
+    | Restored
+    | UpdateReady
+    | NoUpdate
+    | DiskSpaceChanged
+    | FetchingState
+    | CloseMissedRound
+    | Tick
+    | ChunksAveraged
+    | ChunksSummed
+)
+
+# --- effects ---------------------------------------------------------------------------------
+
+
+class SumsCheck(NamedTuple):
+    """How to check another member's average of a chunk.
+
+    Attributes:
+        average: the manifest under which it is stored.
+        seed: of the random factors.
+        sums: what owners have answered, by update. The chunks of the other updates are here.
+    """
+
+    average: UpdateId
+    seed: bytes
+    sums: Mapping[UpdateId, bytes]
+
+
+class ChunkTask(NamedTuple):
+    """Average a chunk of these updates or, with ``check``, take a given average if it is theirs.
+
+    Attributes:
+        depths: to which the updates are read.
+        file_depth: to which the average is coded.
+    """
+
+    chunk: int
+    sources: tuple[ChunkSource, ...]
+    check: SumsCheck | None = None
+    depths: Depths = ALL_EXACT
+    file_depth: int = EXACT
+
+
+class AverageChunks(msgspec.Struct, frozen=True):
+    """Do these tasks, sign and store the averages, and then send ``ChunksAveraged``.
+
+    Attributes:
+        level: of the manifest to sign. Copies are not checked.
+    """
+
+    round: int
+    tasks: tuple[ChunkTask, ...]
+    level: Level = Level.GROUP
+
+
+class SumChunks(msgspec.Struct, frozen=True):
+    """Compute the sums that a member has requested, and then send ``ChunksSummed``."""
+
+    peer: PeerId
+    request: GetSums
+
+
+Job = AverageChunks | SumChunks
+
+
+class Substitute(NamedTuple):
+    """An older update whose chunk replaces a missing one of the same owner, and its weight."""
+
+    update: UpdateId
+    weight: float
+
+
+class Contribution(msgspec.Struct, frozen=True):
+    """What an update contributes to the aggregate of a round.
+
+    Attributes:
+        weight: the mode's weight (mostly ``num_samples``), times the staleness discount.
+        chunks: its chunks that are here and wanted.
+        substitutes: for each missing chunk that is replaced, what replaces it.
+        status: as in ``OwnerReport``.
+        critical_completeness: share of its critical chunks that are here, 0-1.
+        wanted: the chunks that this peer fetches of it; in most modes, all.
+        depths: if its layers are files of their own, the depth with which each of ``chunks`` has
+            counted. Exact ones are left out.
+    """
+
+    manifest: Manifest
+    weight: float
+    chunks: tuple[int, ...]
+    substitutes: Mapping[int, Substitute]
+    status: str
+    critical_completeness: float
+    wanted: tuple[int, ...]
+    depths: Mapping[int, int] = {}
+
+
+class CloseRound(msgspec.Struct, frozen=True):
+    """The round is over at this peer: average these updates, then open the next round.
+
+    Attributes:
+        closed_by: "complete", "settled", "deadline" or "alone", as in ``RoundReport``.
+        members: number of live members.
+        missing: members whose updates were expected and did not arrive.
+        dropped: (owner, round) of updates that arrived too late to be merged in any round.
+        completeness: verified over announced bytes of the others' updates, 0-1.
+        extended: whether the deadline was extended.
+        below_min_completion: whether ``completeness`` is less than the swarm has agreed on.
+        viable: as in ``RoundProgress``.
+        absentees: members that had no part in the round.
+        averages: in the mode ``reduce``, the stored average of each chunk that has one. These are
+            merged in place of the contributions, which only say what they contain.
+        unconfirmed: how many of them only one member has signed.
+        undecided: chunks whose total may have this peer's update, by a copy whose manifest is
+            missing.
+    """
+
+    round: int
+    closed_by: str
+    members: int
+    contributions: tuple[Contribution, ...]
+    missing: tuple[PeerId, ...]
+    dropped: tuple[tuple[PeerId, int], ...]
+    completeness: float
+    extended: bool
+    below_min_completion: bool
+    viable: bool
+    absentees: Absentees = Absentees()
+    averages: Mapping[int, ChunkSource] | None = None
+    unconfirmed: int = 0
+    undecided: frozenset[int] = frozenset()
+
+
+class MissedRound(msgspec.Struct, frozen=True):
+    """This peer has missed the round: take over the weights of a later one from other members."""
+
+    round: int
+
+
+ExchangeEffect = TransferEffect | Job | CloseRound | MissedRound

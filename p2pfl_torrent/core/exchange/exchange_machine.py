@@ -1,0 +1,428 @@
+"""Decides what one peer does in the exchange of a swarm's updates, without any I/O."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from msgspec.structs import replace
+
+from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.attendance import Absentees
+from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect, ExchangeEvent
+from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState
+from p2pfl_torrent.core.exchange.inbox import Inbox
+from p2pfl_torrent.core.exchange.round_clock import DeadlineChange, RoundClock
+from p2pfl_torrent.core.exchange.round_closing import expired_updates, predicted_miss
+from p2pfl_torrent.core.exchange.route import Handlers, Route
+from p2pfl_torrent.core.genesis import Genesis, RoundTerms, TopologyTerms
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.peers import PeerId, Verify
+from p2pfl_torrent.core.transfer import messages as m
+from p2pfl_torrent.core.transfer.announcer import Announcer
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+from p2pfl_torrent.core.transfer.uploader import Upload
+from p2pfl_torrent.core.user_events import DeadlineSet, RoundClosed
+
+
+class ExchangeMachine:
+    """One peer's part in the exchange of updates, as a state machine.
+
+    Pass every event to ``handle``, such as a received message or the start of a round, and carry
+    out the effects that it returns, such as messages to send and blocks to store. The machine reads
+    no clock: each call gets the time, and a ``Tick`` is due at ``next_wakeup``. The module
+    ``exchange_events`` defines all events and effects.
+
+    Every round goes through these phases::
+
+        phase       event                                                   next phase
+        ----------  ------------------------------------------------------  ----------
+        any         RoundOpened                                             training
+        training    UpdateReady or NoUpdate                                 exchanging
+                    the same, after the deadline or when left behind        missed
+        exchanging  all updates are complete, nothing that is missing can   closed
+                    be downloaded any more, or the deadline passes
+                    a quorum is more than one round ahead (left behind)     missed
+        missed      CloseMissedRound                                        closed
+
+    On the way to ``closed`` the machine returns the effect ``CloseRound``: the caller averages the
+    updates that it lists and opens the next round. On the way to ``missed`` it returns
+    ``MissedRound``: the caller downloads the weights of a later round from other members, or sends
+    ``CloseMissedRound`` if they have none. Chunks are uploaded and downloaded in every phase.
+
+    The machine itself begins and ends phases. Its ``Inbox`` handles what other peers send, and its
+    ``Route`` decides which chunks are fetched and announced, and what a round's result is made of.
+
+    Args:
+        topology: the full topology; the genesis may hold only its graph's hash.
+        rounds: the genesis's terms of rounds, with the schedule that is configured now.
+
+    Attributes:
+        state: shared with the route. It also describes the attributes that are taken from it.
+    """
+
+    def __init__(
+        self,
+        *,
+        local: PeerId,
+        genesis: Genesis,
+        route: type[Route],
+        layout: Layout,
+        policy: ExchangePolicy,
+        verify: Verify,
+        rng: random.Random,
+        topology: TopologyTerms | None = None,
+        rounds: RoundTerms | None = None,
+    ) -> None:
+        terms = genesis.terms
+        terms = replace(terms, topology=topology or terms.topology, rounds=rounds or terms.rounds)
+        picker = dataclasses.replace(policy.picker, **route.picker_settings)
+        policy = dataclasses.replace(policy, picker=picker)
+        self.state = state = ExchangeState(local, terms, layout, policy, rng)
+        self.route = route(state)
+        self.announcer = state.announcer = Announcer(
+            state.registry, state.num_files, self.route.fetcher_view, self.route.is_for
+        )
+        self.local, self.round_terms, self.layout = local, state.round_terms, layout
+        self.registry, self.reputation = state.registry, state.reputation
+        self.picker, self.downloader, self.uploader = state.picker, state.downloader, state.uploader
+        self.inbox = Inbox(state, self.route, genesis.swarm_id, verify)
+        self._was_left_behind = False  # the others finished this round before its deadline here
+        self._leaves_out_late = False  # to get the same average as those that closed the round
+        self._handlers: Handlers = {
+            **self.inbox.handlers,
+            ev.RosterUpdated: self._members_now,
+            ev.RoundOpened: self._round_opened,
+            ev.Restarted: self._restarted,
+            ev.Restored: self._restored,
+            ev.UpdateReady: self._update_ready,
+            ev.NoUpdate: self._no_update,
+            ev.CloseMissedRound: self._close_missed_round,
+            ev.DiskSpaceChanged: self._disk_space_changed,
+            ev.FetchingState: self._fetching_state,
+            ev.Tick: self._tick,
+            **self.route.handlers,
+        }
+
+    @property
+    def round(self) -> int:
+        return self.state.round
+
+    @property
+    def live(self) -> Mapping[PeerId, int]:
+        return self.state.live
+
+    def handle(self, event: ExchangeEvent, now: float) -> list[ExchangeEffect]:
+        """Handle an event, and return the effects to carry out, in this order.
+
+        Raises:
+            LocalProtocolError: the current phase does not allow this event.
+        """
+        effects: list[ExchangeEffect] = []
+        try:
+            effects.extend(self._handlers[type(event)](event, now))
+        except RemoteProtocolError as error:
+            effects.extend(self.inbox.ban_for_violation(error, getattr(event, "peer", None), now))
+        for banned in [effect.peer for effect in effects if isinstance(effect, ev.Drop)]:
+            effects.extend(self.inbox.stop_exchanging_with(banned, now))
+        effects.extend(self.route.advance(now))
+        effects.extend(self.announcer.announce(now))
+        effects.extend(self._check_close(now))
+        return effects
+
+    # --- members and rounds ------------------------------------------------------------------
+
+    def _members_now(self, event: ev.RosterUpdated, now: float) -> list[TransferEffect]:
+        state = self.state
+        state.live, state.dead = MappingProxyType(dict(event.live)), event.dead
+        state.members.update(event.live)
+        effects = self.route.members_changed(event)
+        state.may_close, state.settling_since = True, now
+        return effects + self.inbox.retry_parked(now)
+
+    def _round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
+        """Begin a round, and stop downloading updates that have expired or were merged."""
+        state = self.state
+        # A peer that was left behind did not see the end of its last round, and so does not know
+        # which updates arrived in time for it.
+        last_round = state.round - 1 if self._was_left_behind else state.round
+        state.round, self._was_left_behind = event.round, False
+        state.phase, state.opened_at, self._leaves_out_late = "training", now, False
+        state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
+        self.announcer.start_round(now)
+        self.picker.start_round(state.round)
+        self.registry.add_contained(dict.fromkeys(event.contained, state.round - 1))
+        effects: list[TransferEffect] = []
+        for update in event.removed:
+            known = self.registry.get(update)
+            if known is not None and (known.arrived_late or not event.caught_up):
+                self.inbox.missed_updates.add_removed(known)
+            effects.extend(self.downloader.remove_update(update))
+            self.registry.remove(update)
+            state.restored_blocks.pop(update, None)
+        effects.extend(self.route.round_opened(event, last_round, now))
+        self.registry.remove_headers_before(state.oldest_round())
+        self.downloader.set_awaiting_state(
+            state.round > self.round_terms.total
+        )  # no chunk is of use
+        self.downloader.prefetch_manifests(True)
+        self.downloader.drop_manifests_before(state.oldest_round())
+        for owner in self.registry.publishers(state.round):
+            state.clock.add_publisher(owner)
+        return effects + state.request_all(now)
+
+    def contained_updates(self) -> tuple[bytes, ...]:
+        """The short ids of the recent updates in the round's start weights."""
+        return self.registry.contained(
+            range(self.round - self.round_terms.max_staleness, self.round)
+        )
+
+    def _restarted(self, event: ev.Restarted, now: float) -> list[TransferEffect]:
+        self.state.restart_round = event.next_round
+        self.registry.add_contained(event.merged)
+        return []
+
+    def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:
+        """Register an update that was stored before a restart, and resume its download."""
+        manifest = event.manifest
+        if self.route.take_restored(event, now):
+            return []
+        if self.registry.record_header(manifest.signed) is not None:
+            return []  # its owner signed two updates for that round
+        wanted = self.route.chunks_to_fetch(manifest.owner, manifest.round)
+        known = self.registry.add(manifest, event.held, wanted)
+        if event.merged_in is not None:
+            self.registry.restore_merged({manifest.update: event.merged_in})
+        elif not wanted.count:  # the members are not known yet, so neither is what to fetch
+            self.state.restored_blocks[manifest.update] = event.blocks
+        elif not known.is_complete:
+            ages = self.registry.rounds_since_merged(manifest.owner, manifest.round)
+            self.downloader.resume_update(known, ages, event.blocks)
+        return []
+
+    def _update_ready(self, event: ev.UpdateReady, now: float) -> list[ExchangeEffect]:
+        """Publish this peer's own update, and begin the exchange unless it is over already."""
+        state, manifest = self.state, event.manifest
+        if state.phase != "training" or state.clock is None or manifest.round != state.round:
+            raise LocalProtocolError(
+                f"UpdateReady for round {manifest.round} in round {self.round}, phase {state.phase}"
+            )
+        missed = state.clock.is_over(now) or self.inbox.is_left_behind()
+        effects: list[ExchangeEffect] = []
+        if manifest.update not in self.registry:  # else it was published before a restart
+            # Members that did not wait for this peer may have closed the round before its
+            # deadline. They merge this update in the next round, and so must this peer.
+            self._leaves_out_late = not missed and self._have_others_closed()
+            self.inbox.record_header(manifest.signed, now)
+            wanted = self.route.chunks_to_fetch(self.local, manifest.round)
+            self.registry.add(manifest, Bitfield.full(state.num_files), wanted)
+            self.route.update_published(manifest, now)
+            effects.append(ev.StoreManifest(manifest))
+        known = self.registry[manifest.update]
+        known.arrived_late = missed or self._leaves_out_late
+        state.may_close = True
+        state.clock.add_publisher(self.local)
+        effects.extend(self.route.send_manifest(known, now))
+        state.gossip.add_manifest(manifest, now)
+        state.settling_since = now
+        return effects + self._begin_exchange(now, missed=missed)
+
+    def _have_others_closed(self) -> bool:
+        """Whether most neighbours already have the round's common model."""
+        return self.route.has_common_model and self.downloader.have_most_closed(
+            self.state.round, self.state.live
+        )
+
+    def _no_update(self, event: ev.NoUpdate, now: float) -> list[ExchangeEffect]:
+        state = self.state
+        if state.phase != "training" or state.clock is None:
+            raise LocalProtocolError(f"NoUpdate in round {state.round}, phase {state.phase}")
+        state.may_close, state.settling_since = True, now
+        missed = state.clock.is_over(now) or self.inbox.is_left_behind()
+        return self._begin_exchange(now, missed=missed)
+
+    def _begin_exchange(self, now: float, *, missed: bool) -> list[ExchangeEffect]:
+        has_result = self.route.begin_exchange(now) and not self.inbox.is_left_behind()
+        if missed and not has_result:
+            return [self._miss_round(now)]
+        self.state.phase = "exchanging"
+        self.downloader.set_awaiting_state(False)
+        return [*self.state.request_all(now)]
+
+    def _miss_round(self, now: float) -> ev.MissedRound:
+        state = self.state
+        assert state.clock is not None
+        state.phase = "missed"
+        # Before its deadline, a round is missed only because the others have gone on.
+        self._was_left_behind = not state.clock.is_over(now)
+        return ev.MissedRound(state.round)
+
+    def _fetching_state(self, event: ev.FetchingState, now: float) -> list[TransferEffect]:
+        self.downloader.set_awaiting_state(event.is_fetching or self.inbox.is_left_behind())
+        return self.state.request_all(now)
+
+    def _disk_space_changed(self, event: ev.DiskSpaceChanged, now: float) -> list[TransferEffect]:
+        self.downloader.set_paused(not event.has_space)
+        if event.has_space:  # fetchers were refused chunks that could not be written
+            self.announcer.reannounce_all()
+        return self.state.request_all(now)
+
+    # --- time --------------------------------------------------------------------------------
+
+    def _tick(self, event: ev.Tick, now: float) -> list[TransferEffect]:
+        self.picker.set_deadline_pressure(self._predicted_miss(now))
+        if event.late:  # 0 if the tick was not caused by a timer
+            self.announcer.timer_was_late(event.late)
+        expired = self.downloader.expire(now)
+        requests = self.state.request_all(now)
+        gossip = self.state.gossip.take_due(
+            now, self.registry, self.route.streams_work, self._is_everywhere
+        )
+        return expired + requests + gossip
+
+    def _predicted_miss(self, now: float) -> float:
+        """Share of the missing bytes that will not arrive by the deadline."""
+        state = self.state
+        if state.clock is None or state.clock.deadline is None:
+            return 0.0
+        window = state.window(now)
+        if window.can_carry(self.picker.bytes_missing):
+            return 0.0
+        return predicted_miss(self.route.progress(), window)
+
+    def _is_everywhere(self, known: KnownUpdate) -> bool:
+        """Whether all member fetchers have announced every chunk of an update that they want."""
+        for peer in (self.uploader.fetchers & self.state.live.keys()) - {known.manifest.owner}:
+            announced, wanted = self.route.fetcher_view(peer, known)
+            if not wanted.count:
+                continue
+            if announced is None:
+                return False
+            if not (announced.complete or all(chunk in announced for chunk in wanted)):
+                return False
+        return True
+
+    def next_wakeup(self, now: float) -> float:
+        """When to send the next ``Tick``, at the latest."""
+        state = self.state
+        soonest = min(
+            now + 60.0,
+            self.downloader.next_wakeup(now),
+            self.uploader.next_wakeup(),
+            self.announcer.next_wakeup(),
+            state.gossip.next_wakeup(),
+            self.route.next_wakeup(now),
+        )
+        # A deadline that passed during training needs no timer: the round is missed in any case.
+        if state.clock is not None and not state.clock.is_over(now):
+            soonest = min(soonest, state.clock.next_wakeup())
+        if state.phase == "exchanging":
+            for time in (state.settling_since + state.settling_time(now), state.give_up_at(now)):
+                if now < time < soonest:
+                    soonest = time
+        return soonest
+
+    # --- closing a round ---------------------------------------------------------------------
+
+    def _check_close(self, now: float) -> list[ExchangeEffect]:
+        """Set or extend the round's deadline, or end the round, if it is time.
+
+        This runs after every event, and ``close_decision`` needs the state of all updates. So that
+        is called only if the decision may have changed: after an event that set ``may_close``, if
+        no chunk has become available for a while, or after the deadline. While the round waits for
+        a member's update, it ends before the deadline only if no missing chunk can arrive in time.
+        """
+        state = self.state
+        clock = state.clock
+        if clock is None or state.phase in ("missed", "closed"):
+            return []
+        effects: list[ExchangeEffect] = []
+        change = clock.advance(self.route.group.keys(), now)
+        if change is not None:
+            effects.append(self._report_deadline(change, now))
+        if state.phase != "exchanging":
+            return effects
+        if not (state.may_close or state.has_settled(now) or clock.is_over(now)):
+            return effects
+        state.may_close = False
+        if self.inbox.is_left_behind():
+            return [*effects, self._miss_round(now)]
+        decision = self.route.close_decision(now)
+        if decision is None:
+            return effects
+        if decision == "extend":
+            return [*effects, self._report_deadline(clock.extend(now), now)]
+        return [*effects, *self._close_round(decision)]
+
+    def _report_deadline(self, change: DeadlineChange, now: float) -> ev.ReportEvent:
+        return ev.ReportEvent(DeadlineSet(self.state.round, change.deadline - now, change.why))
+
+    def _close_round(self, closed_by: str) -> list[ExchangeEffect]:
+        state = self.state
+        assert state.clock is not None
+        state.phase = "closed"
+        progress = self.route.progress()
+        contributions = self.route.contributions(without_late=self._leaves_out_late)
+        present = {each.manifest.owner for each in contributions if each.status != "late"}
+        behind = self.uploader.fetchers - present  # they may take this round's weights from others
+        effects: list[ExchangeEffect] = []
+        for contribution in contributions:
+            update = contribution.manifest.update
+            self.registry.mark_merged(update, contribution.chunks, state.round)
+            if contribution.status == "late":  # a peer that catches up must not merge it again
+                effects.extend(
+                    self.announcer.announce_update(self.registry[update], with_manifest=False)
+                )
+            elif self.round_terms.max_staleness:
+                self.announcer.add_chunks_for(behind, update)
+        expired = expired_updates(self.registry, state.round, self.round_terms.max_staleness)
+        for known in expired:
+            known.reported_dropped = True
+        dropped = {(known.manifest.owner, known.manifest.round) for known in expired}
+        missing = tuple(member for member in progress.waiting_for if member not in present)
+        dropped.update(
+            self.inbox.missed_updates.close_round(
+                state.round, missing, state.live.keys(), state.dead, contributions
+            )
+        )
+        completeness = progress.completeness
+        if self.route.was_cut_off(contributions):
+            completeness = 0.0  # not 1, although nothing was announced: this peer was cut off
+            closed_by = "alone" if len(state.live) == 1 else closed_by
+        absentees = Absentees()
+        if self.route.has_common_model:
+            absentees = self.route.attendance.close_round({*present, *missing})
+        close = ev.CloseRound(
+            round=state.round,
+            closed_by=closed_by,
+            members=len(state.live),
+            contributions=contributions,
+            missing=missing,
+            dropped=tuple(sorted(dropped)),
+            completeness=completeness,
+            extended=state.clock.extended,
+            below_min_completion=completeness < self.round_terms.min_completion_ratio,
+            viable=progress.viable,
+            absentees=absentees,
+        )
+        reports, close = self.route.complete_close(close)
+        closed = ev.ReportEvent(RoundClosed(state.round, closed_by, completeness))
+        return [*reports, *effects, closed, close]
+
+    def _close_missed_round(self, event: ev.CloseMissedRound, now: float) -> list[ExchangeEffect]:
+        state = self.state
+        if state.phase != "missed":
+            raise LocalProtocolError(f"CloseMissedRound in round {self.round}, phase {state.phase}")
+        # After the last round, the others never merge late updates. Without them, too, this peer
+        # gets the same final model.
+        self._leaves_out_late = state.round == state.round_terms.total
+        return self._close_round("deadline")
+
+    def next_upload(self, peer: PeerId, now: float) -> Upload | m.Reject | None:
+        """The next answer to send to a fetcher; None if it has to wait."""
+        return self.uploader.next_upload(peer, now)

@@ -1,0 +1,167 @@
+"""What the exchange machine and its route both know and use."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from types import MappingProxyType
+from typing import Literal
+
+from p2pfl_torrent.core.exchange.round_clock import RoundClock
+from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.announcer import Announcer
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.downloader import Downloader
+from p2pfl_torrent.core.transfer.gossip_scheduler import GossipScheduler
+from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.picker import Picker, PickerPolicy
+from p2pfl_torrent.core.transfer.reputation import Reputation
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy, UploadQueue
+from p2pfl_torrent.core.transfer.uploader import Uploader
+
+RATE_HEADROOM = 2.0  # a link that was measured while shared may be this many times faster alone
+
+Phase = Literal["training", "exchanging", "closed", "missed"]
+
+
+@dataclass(frozen=True, slots=True)
+class ExchangePolicy:
+    """Local settings of the exchange machine.
+
+    Attributes:
+        gossip_interval: shortest time in seconds between two gossips of manifests or chunks; see
+            ``GossipScheduler``.
+        settling_time: if no missing chunk becomes available for this many seconds, those that only
+            dead peers had are given up. Long enough for an announcement to pass some peers.
+        uplink: bytes per second that this peer can send; 0 if that is unknown.
+    """
+
+    picker: PickerPolicy = field(default_factory=PickerPolicy)
+    uploads: UploadPolicy = field(default_factory=UploadPolicy)
+    gossip_interval: float = 5.0
+    settling_time: float = 0.5
+    uplink: int = 0
+
+
+class ExchangeState:
+    """One peer's round, members and transfers.
+
+    Attributes:
+        terms: the swarm's terms, with today's schedule and the whole topology.
+        round: number of the current round; 0 before the first.
+        opened_at: when it began here.
+        clock: sets the deadline of the current round; None before the first.
+        live: the live members, each with the round from which it takes part.
+        dead: the members that were declared dead, or whose access was revoked.
+        members: the current and former members; the updates of former ones remain.
+        registry: the known updates, which of their chunks are here, and when they were merged.
+        downloader: requests manifests and blocks from holders, and verifies what arrives.
+        picker: chooses which block to request from which holder.
+        uploader: answers the requests of fetchers, in a fair order.
+        announcer: announces new manifests and chunks to fetchers.
+        reputation: bans peers that violate the protocol.
+        restored_blocks: verified blocks from before a restart, of updates that are not wanted yet.
+        may_close: whether something has changed since it was last decided to keep the round open.
+        settling_since: when a missing chunk may last have become available.
+    """
+
+    announcer: Announcer  # set by the machine, since it asks the route
+
+    def __init__(
+        self,
+        local: PeerId,
+        terms: Terms,
+        layout: Layout,
+        policy: ExchangePolicy,
+        rng: random.Random,
+    ) -> None:
+        self.local = local
+        self.terms = terms
+        self.round_terms = terms.rounds
+        self.layout = layout
+        self.num_chunks = len(layout.chunks)
+        self.num_files = layout.num_files
+        self.policy = policy
+        self.rng = rng
+        self.round = 0
+        self.opened_at = 0.0
+        self.phase: Phase = "training"
+        self.clock: RoundClock | None = None
+        self.live: Mapping[PeerId, int] = MappingProxyType({local: 1})
+        self.dead: frozenset[PeerId] = frozenset()
+        self.members: set[PeerId] = {local}
+        self.registry = UpdateRegistry(self.num_files, self.round_terms.critical_share)
+        self.picker = Picker(layout=layout, policy=policy.picker, rng=rng)
+        self.reputation = Reputation()
+        queue = UploadQueue(policy.uploads, rng, self.picker.bytes_received, self.registry.owner_of)
+        self.uploader = Uploader(self.registry, queue, layout.block_size)
+        self.downloader = Downloader(
+            self.registry,
+            self.picker,
+            self.reputation,
+            layout.block_size,
+            self.num_files,
+            max_update_bytes=layout.max_blocks * layout.block_size,
+        )
+        self.gossip = GossipScheduler(policy.gossip_interval)
+        self.restored_blocks: dict[UpdateId, Mapping[int, Bitfield]] = {}
+        self.restart_round = 0  # the first round that was not finished before a restart
+        self.may_close = True
+        self.settling_since = 0.0
+        self._largest_chunk = max(layout.file_bounds(chunk.index)[1] for chunk in layout.chunks)
+
+    @property
+    def has_too_few_members(self) -> bool:
+        """Whether there are too few live members for an exchange."""
+        return len(self.live) < self.round_terms.min_members
+
+    def oldest_round(self) -> int:
+        """The oldest round whose updates a peer that is behind may still merge."""
+        return max(1, (self.round or self.restart_round) - max(1, self.round_terms.max_staleness))
+
+    def request_all(self, now: float) -> list[TransferEffect]:
+        """Request from every holder what its pipeline allows."""
+        return self.downloader.request_all(now, self.round + 1)
+
+    def has_settled(self, now: float) -> bool:
+        """Whether no missing chunk has become available for long enough."""
+        quiet = now - self.settling_since
+        return quiet >= self.policy.settling_time and quiet >= self.settling_time(now)
+
+    def settling_time(self, now: float) -> float:
+        """Seconds in which two peers can pass on the announcement of a chunk."""
+        return max(self.policy.settling_time, 2 * self.announcer.max_delay(now))
+
+    def window(self, now: float) -> DeadlineWindow:
+        """The time until the round's deadline, and how much can be downloaded in it."""
+        assert self.clock is not None
+        deadline = self.clock.deadline
+        return DeadlineWindow(
+            seconds_left=None if deadline is None else deadline - now,
+            extension=0.0 if self.clock.extended else self.clock.extension(),
+            rate=self.picker.measured_rate(),
+            settled=self.has_settled(now),
+        )
+
+    def give_up_at(self, now: float) -> float:
+        """When no missing chunk can arrive by the deadline any more, even from faster holders.
+
+        The exact time needs a look at all missing chunks. Long before it, this returns an earlier
+        time at which to call again.
+        """
+        if self.clock is None or self.clock.deadline is None:
+            return math.inf
+        rate = RATE_HEADROOM * self.picker.total_rate()
+        if not rate:
+            return math.inf
+        check_again = self.clock.deadline - self._largest_chunk / rate
+        if now < check_again:
+            return check_again
+        return self.clock.deadline - self.picker.min_unrequested_bytes() / rate

@@ -1,0 +1,345 @@
+"""Handles what other peers send to the exchange machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.round_clock import LatestRounds
+from p2pfl_torrent.core.exchange.round_closing import MissedUpdates
+from p2pfl_torrent.core.exchange.route import Handlers, Route
+from p2pfl_torrent.core.peers import PeerId, Verify
+from p2pfl_torrent.core.transfer import messages as m
+from p2pfl_torrent.core.transfer.manifest import (
+    Manifest,
+    SignedHeader,
+    UpdateId,
+    claimed_update,
+    decode_manifest_gossip,
+)
+from p2pfl_torrent.core.transfer.reputation import EQUIVOCATION, FALSE_HAVE, PROTOCOL_VIOLATION
+from p2pfl_torrent.core.transfer.standing_requests import check_against_manifest
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+from p2pfl_torrent.core.user_events import ManifestSeen, PeerDropped
+
+MAX_PARKED_MANIFESTS = 64  # manifests of owners that are not known as members yet, because a
+# manifest can arrive before its owner's member record
+
+
+class Inbox:
+    """Accepts connections, manifests and blocks, answers requests, and bans peers that cheat.
+
+    Attributes:
+        handlers: of the events that other peers cause.
+    """
+
+    def __init__(self, state: ExchangeState, route: Route, swarm_id: bytes, verify: Verify) -> None:
+        self.state, self.route = state, route
+        self.registry, self.reputation, self.picker = state.registry, state.reputation, state.picker
+        self.downloader, self.uploader = state.downloader, state.uploader
+        self.announcer = state.announcer
+        self.missed_updates = MissedUpdates()
+        self._swarm_id = swarm_id
+        self._verify = verify
+        self._parked: dict[bytes, PeerId] = {}  # encoded manifest -> the peer that sent it
+        self._latest_rounds = LatestRounds()
+        self.handlers: Handlers = {
+            ev.HolderOpened: self._holder_opened,
+            ev.HolderClosed: self._holder_closed,
+            ev.FetcherOpened: self._fetcher_opened,
+            ev.FetcherClosed: self._fetcher_closed,
+            ev.FromHolder: self._from_holder,
+            ev.FromFetcher: self._from_fetcher,
+            ev.ManifestGossip: self._manifest_gossip,
+            ev.AvailabilityGossip: self._availability_gossip,
+        }
+
+    # --- edges -------------------------------------------------------------------------------
+
+    def _holder_opened(self, event: ev.HolderOpened, now: float) -> list[TransferEffect]:
+        self.downloader.add_holder(event.peer, event.revision)
+        return []
+
+    def _holder_closed(self, event: ev.HolderClosed, now: float) -> list[TransferEffect]:
+        self.route.holder_closed(event.peer)
+        if not self.downloader.has_holder(event.peer):
+            return []
+        self.downloader.remove_holder(event.peer)
+        self._restart_settling(event.peer, now)
+        return self.state.request_all(now)
+
+    def _restart_settling(self, peer: PeerId, now: float) -> None:
+        """Wait again for chunks to become available, after a member announced some or disconnected.
+
+        Non-members do not count, because they could delay the round forever.
+        """
+        if peer in self.state.live:
+            self.state.settling_since = now
+
+    def _is_due(self, update: UpdateId) -> bool:
+        """Whether an update is known to belong to the current round or an earlier one."""
+        known = self.registry.get(update)
+        return known is not None and known.manifest.round <= self.state.round
+
+    def stop_exchanging_with(self, peer: PeerId, now: float) -> list[TransferEffect]:
+        """Ignore a banned peer from now on, whatever is still on its streams."""
+        self.uploader.remove_fetcher(peer)
+        self.announcer.remove_fetcher(peer)
+        return self._holder_closed(ev.HolderClosed(peer), now)
+
+    def _fetcher_opened(self, event: ev.FetcherOpened, now: float) -> list[TransferEffect]:
+        self.uploader.add_fetcher(event.peer)
+        # The fetcher may be a round behind, and needs to know which of its updates were merged.
+        known = self.announcer.add_fetcher(event.peer, self.state.oldest_round() - 1)
+        return self.route.greet(event.peer) + known
+
+    def _fetcher_closed(self, event: ev.FetcherClosed, now: float) -> list[TransferEffect]:
+        self.uploader.remove_fetcher(event.peer)
+        self.announcer.remove_fetcher(event.peer)
+        return []
+
+    def ban_for_violation(
+        self, error: RemoteProtocolError, fallback: PeerId | None, now: float
+    ) -> list[TransferEffect]:
+        """Ban a peer that violated the protocol, for longer each time.
+
+        Args:
+            fallback: the peer to ban if ``error`` does not name one.
+        """
+        peer = PeerId(error.peer) if error.peer else fallback
+        if peer is None:
+            return []  # gossip that a peer only forwarded; pubsub checks who signed it
+        return self.reputation.report_violation(peer, PROTOCOL_VIOLATION, error.reason, now)
+
+    # --- messages ----------------------------------------------------------------------------
+
+    def _from_fetcher(self, event: ev.FromFetcher, now: float) -> Sequence[ExchangeEffect]:
+        peer, message = event.peer, event.message
+        if peer not in self.uploader.fetchers:
+            return []
+        if (effects := self.route.take_request(peer, message)) is not None:
+            return effects
+        self.announcer.mark_active(peer, now)
+        if isinstance(message, m.GetManifest) and not message.is_known:
+            known = self.registry.get(UpdateId(message.update))
+            if known is not None:
+                self.announcer.manifest_requested(known.manifest.owner, peer)
+        return self.uploader.handle_message(peer, message, now)
+
+    def _from_holder(self, event: ev.FromHolder, now: float) -> list[TransferEffect]:
+        peer, message = event.peer, event.message
+        if not self.downloader.has_holder(peer) or self.route.take_answer(peer, message):
+            return []
+        if isinstance(message, m.Piece):
+            return self._piece(peer, message, now)
+        if isinstance(message, m.Delivery):
+            return self._delivery(peer, message, now)
+        if isinstance(message, (m.Have, m.Availability)):
+            return self._announcement(peer, message, now)
+        return self._answer(peer, message, now)
+
+    def _piece(self, peer: PeerId, piece: m.Piece, now: float) -> list[TransferEffect]:
+        effects, completed = self.downloader.handle_piece(peer, piece, now)
+        # Pieces of the next round's updates arrive all the time. They do not delay this round.
+        stored = (effect.update for effect in effects if isinstance(effect, ev.StoreBlocks))
+        if any(map(self._is_due, stored)):
+            self.state.settling_since = now
+        if completed:
+            for effect in list(effects):
+                if isinstance(effect, ev.StoreComplete):
+                    self.registry.add_chunk(effect.update, effect.chunk)
+                    self.route.chunk_arrived(self.registry[effect.update], effect.chunk, now)
+        kinds = {type(effect) for effect in effects}
+        if ev.Drop in kinds:
+            return effects
+        # Only this holder can be sent more requests, unless one to another holder was cancelled.
+        if ev.ToHolder in kinds:
+            return effects + self.state.request_all(now)
+        return effects + self.downloader.request_blocks(peer, now)
+
+    def _delivery(self, peer: PeerId, delivery: m.Delivery, now: float) -> list[TransferEffect]:
+        """Take the manifest of a delivery, and wait for those of its chunks that are wanted."""
+        self.downloader.check_delivery(peer, delivery)
+        update = claimed_update(delivery.manifest)
+        effects = self._manifest(delivery.manifest, peer, now)
+        known = self.registry.get(update) if update is not None else None
+        try:
+            if known is not None:
+                check_against_manifest(peer, delivery, known.manifest)
+                effects += self.route.chunks_delivered(known, [k for k, _ in delivery.chunks])
+                if known.manifest.round <= self.state.round:
+                    self._restart_settling(peer, now)
+            effects += self.downloader.handle_delivery(peer, delivery, known, now)
+        except RemoteProtocolError as error:  # the manifest is valid, and must still be stored
+            return effects + self.ban_for_violation(error, peer, now)
+        return effects + self.downloader.request_blocks(peer, now)
+
+    def _announcement(
+        self, peer: PeerId, message: m.Have | m.Availability, now: float
+    ) -> list[TransferEffect]:
+        state = self.state
+        self.downloader.handle_announcement(peer, message, state.oldest_round())
+        if isinstance(message, m.Have):
+            is_due = self._is_due(UpdateId(message.update))
+        else:
+            is_due = any(item.round <= state.round for item in message.updates)
+        if is_due:
+            self._restart_settling(peer, now)
+        effects = self.route.announced(message)
+        effects.extend(self.downloader.request_manifests(now, state.round + 1))
+        return effects + self.downloader.request_blocks(peer, now)
+
+    def _answer(self, peer: PeerId, message: m.Message, now: float) -> list[TransferEffect]:
+        if isinstance(message, m.Reject):
+            self.picker.handle_reject(peer, message.number, now, message.reason)
+            if message.reason == m.REJECT_MISSING:
+                why = "announced chunks that it did not have"
+                effects = self.reputation.report_violation(peer, FALSE_HAVE, why, now)
+                return effects or self.state.request_all(now)
+        elif isinstance(message, m.ManifestData):
+            return self._manifest(message.manifest, peer, now)
+        elif isinstance(message, m.NoManifest):
+            self.downloader.handle_no_manifest(peer, UpdateId(message.update))
+        elif not isinstance(message, m.Pong):
+            raise RemoteProtocolError(f"{type(message).__name__} on a stream for answers", peer)
+        return self.state.request_all(now)
+
+    # --- manifests ---------------------------------------------------------------------------
+
+    def _manifest_gossip(self, event: ev.ManifestGossip, now: float) -> list[TransferEffect]:
+        if self.reputation.banned_for(event.via, now):
+            return []  # other peers forward the manifest, too
+        try:
+            signed = decode_manifest_gossip(
+                event.data,
+                swarm=self._swarm_id,
+                verify=self._verify,
+                max_num_samples=self.state.round_terms.max_num_samples,
+            )
+        except RemoteProtocolError as error:
+            return self.ban_for_violation(error, event.via, now)
+        if signed is None:
+            return self._manifest(event.data, event.via, now)
+        if self._is_current(signed) and signed.owner in self.state.members:
+            effects = self.record_header(signed, now)
+            if not self.registry.has_equivocated(signed.owner, signed.round):
+                self.downloader.add_header(signed.update, signed.round)
+            return effects + self.state.request_all(now)
+        self._record_other_round(signed)
+        return []
+
+    def _availability_gossip(
+        self, event: ev.AvailabilityGossip, now: float
+    ) -> list[TransferEffect]:
+        return self._announcement(event.peer, m.decode_availability_gossip(event.data), now)
+
+    def _is_current(self, signed: SignedHeader) -> bool:
+        return self.state.oldest_round() <= signed.round <= self.state.round + 1
+
+    def _record_other_round(self, signed: SignedHeader) -> None:
+        """Record how far an owner is whose update is too old or too new to be downloaded."""
+        state = self.state
+        if signed.round < state.oldest_round():
+            self.missed_updates.add_expired(signed.owner, signed.round)
+        elif signed.round > state.round and signed.owner in state.members:
+            self._latest_rounds.record(signed.owner, signed.round)
+            state.may_close = True
+            if self.is_left_behind():
+                self.downloader.set_awaiting_state(True)
+                self.downloader.prefetch_manifests(False)
+
+    def _manifest(self, data: bytes, via: PeerId, now: float) -> list[TransferEffect]:
+        """Check a whole manifest that a peer sent, and start to download its update."""
+        state = self.state
+        claimed = claimed_update(data)
+        if claimed is not None and claimed in self.registry:  # from another neighbour, or by gossip
+            self.announcer.duplicate_manifest(self.registry[claimed].manifest.owner, via)
+            return []
+        try:
+            manifest = type(self.route).decode_manifest(
+                data,
+                layout=state.layout,
+                swarm=self._swarm_id,
+                verify=self._verify,
+                max_num_samples=self.state.round_terms.max_num_samples,
+            )
+        except RemoteProtocolError as error:
+            return self.ban_for_violation(error, via, now)
+        if not self._is_current(manifest.signed):
+            self._record_other_round(manifest.signed)
+            self.downloader.defer_manifest(manifest.update, manifest.round, state.oldest_round())
+            return []
+        if manifest.owner not in state.members and manifest.owner not in state.dead:
+            if len(self._parked) < MAX_PARKED_MANIFESTS:
+                self._parked[data] = via
+            return []
+        effects = self.route.take_manifest(manifest, via, now)
+        return self._add_update(manifest, via, now) if effects is None else effects
+
+    def record_header(self, signed: SignedHeader, now: float) -> list[TransferEffect]:
+        """Record a verified header. An owner that signed two for one round is excluded from it."""
+        state = self.state
+        state.may_close = True
+        proof = self.registry.record_header(signed)
+        if state.clock is not None and signed.round == state.clock.round:
+            state.clock.add_publisher(signed.owner)
+        if proof is None:
+            return []
+        effects = self.downloader.stop_update(proof.first)
+        reason = f"signed two manifests for round {proof.round}; its update is left out"
+        ban_effects = self.reputation.report_violation(proof.owner, EQUIVOCATION, reason, now)
+        return [*effects, *(ban_effects or [ev.ReportEvent(PeerDropped(proof.owner, reason, 0.0))])]
+
+    def _add_update(self, manifest: Manifest, via: PeerId, now: float) -> list[TransferEffect]:
+        state = self.state
+        first = self.registry.find(manifest.owner, manifest.round)
+        effects = self.record_header(manifest.signed, now)
+        if self.registry.has_equivocated(manifest.owner, manifest.round):
+            self.downloader.drop_manifest(manifest.update)
+            if effects and first is not None:  # new: others may know only one of the two
+                effects.extend(self.announcer.send_to_all(first.manifest, manifest))
+            return effects
+        wanted = self.route.chunks_to_fetch(manifest.owner, manifest.round)
+        known = self.registry.add(manifest, wanted=wanted)
+        known.arrived_late = self._is_over(manifest.round, now)
+        effects.append(ev.StoreManifest(manifest))
+        self.downloader.add_manifest(
+            known, self.registry.rounds_since_merged(manifest.owner, manifest.round)
+        )
+        header = manifest.header
+        seen = ManifestSeen(
+            manifest.owner, manifest.round, via, header.num_samples, header.payload_bytes
+        )
+        effects.append(ev.ReportEvent(seen))
+        if manifest.round <= state.round:
+            state.settling_since = now
+        return effects + self.route.update_added(known, via) + state.request_all(now)
+
+    def retry_parked(self, now: float) -> list[TransferEffect]:
+        """Look again at the manifests of owners that were not known as members."""
+        parked, self._parked = self._parked, {}
+        return [effect for data, via in parked.items() for effect in self._manifest(data, via, now)]
+
+    def _is_over(self, round: int, now: float) -> bool:
+        """Whether it is too late for an update to count as in time in its round."""
+        state = self.state
+        if state.clock is None or round != state.round:
+            return round < state.round
+        return state.phase in ("missed", "closed") or state.clock.is_over(now)
+
+    def is_left_behind(self) -> bool:
+        """Whether a quorum of the others is more than one round ahead.
+
+        They have finished this round without this peer, which has to take over their weights.
+        """
+        state = self.state
+        if state.clock is None or self._latest_rounds.furthest <= state.round + 1:
+            return False
+        has_passed, quorum = self._latest_rounds.has_passed, state.clock.quorum
+        return any(
+            has_passed(state.round, set(members) - {state.local}, quorum(len(members)))
+            for members in self.route.observed_members()
+        )

@@ -1,0 +1,205 @@
+"""The interface between the exchange machine and the route that it holds."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, ClassVar
+
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.attendance import Attendance
+from p2pfl_torrent.core.exchange.depths import Offer
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.round_closing import RoundProgress
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import Manifest, decode_manifest
+from p2pfl_torrent.core.transfer.messages import Availability, Have, Message
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+
+Handlers = dict[type[Any], Callable[[Any, float], Sequence[ev.ExchangeEffect]]]
+"""For each type of event, the function that handles it at a time."""
+
+
+class Route(ABC):
+    """Decides which chunks a peer fetches and announces, and what a round's result is made of.
+
+    Attributes:
+        has_common_model: whether all members have the same model after a round.
+        fetches_whole_updates: whether a peer fetches all chunks of an update or none.
+        uses_num_samples: whether an update counts by its number of samples.
+        has_committees: whether members average chunks for each other; late updates never count.
+        needs_direct_links: whether a peer fetches from members that no neighbour fetches from.
+        picker_settings: the fields of ``PickerPolicy`` that this route sets.
+        handlers: of the events that only this route has.
+        group_number: of this peer's group; None if the swarm has no groups.
+    """
+
+    has_common_model = True
+    fetches_whole_updates = True
+    uses_num_samples = True
+    has_committees = False
+    needs_direct_links = False
+    picker_settings: ClassVar[Mapping[str, Any]] = {}
+    decode_manifest: ClassVar[Callable[..., Manifest]] = staticmethod(decode_manifest)
+    group_number: int | None = None
+
+    def __init__(self, exchange: ExchangeState) -> None:
+        self.exchange = exchange
+        self.local = exchange.local
+        self.registry = exchange.registry
+        self.handlers: Handlers = {}
+        self.attendance = Attendance(exchange.round_terms.client_num)
+
+    @staticmethod
+    @abstractmethod
+    def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
+        """How many updates, or how much of them together, a peer fetches in a round."""
+
+    # --- members and rounds ------------------------------------------------------------------
+
+    @property
+    def group(self) -> Mapping[PeerId, int]:
+        """The live members whose manifests reach this peer."""
+        return self.exchange.live
+
+    def observed_members(self) -> Iterable[Collection[PeerId]]:
+        """Sets of members of which a quorum can leave this peer behind."""
+        return (self.exchange.live,)
+
+    def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
+        """Go on with the members that the exchange now has."""
+        gone = {"dead": roster.dead, "left": roster.left, "revoked": roster.revoked}
+        self.attendance.update(roster.live, self.exchange.round, **gone)
+        return []
+
+    @abstractmethod
+    def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
+        """Begin a round. ``seen`` is the last one whose end this peer has seen."""
+
+    def advance(self, now: float) -> list[ev.ExchangeEffect]:
+        """Do what is due; called after every event."""
+        return []
+
+    def next_wakeup(self, now: float) -> float:
+        """When to call ``advance`` at the latest."""
+        return math.inf
+
+    # --- manifests and chunks ----------------------------------------------------------------
+
+    @abstractmethod
+    def chunks_to_fetch(self, owner: PeerId, round: int) -> Bitfield:
+        """The chunks to fetch of a new update. Callers must not change them."""
+
+    def is_for(self, peer: PeerId, manifest: Manifest) -> bool:
+        """Whether a peer has any use for a manifest."""
+        return True
+
+    @abstractmethod
+    def fetcher_view(self, peer: PeerId, known: KnownUpdate) -> tuple[Bitfield | None, Bitfield]:
+        """The chunks of an update that a peer has announced, and those that it wants."""
+
+    @abstractmethod
+    def streams_work(self, since: float) -> bool:
+        """Whether the streams have reached all neighbours since a time, so gossip is not needed."""
+
+    def take_manifest(
+        self, manifest: Manifest, via: PeerId, now: float
+    ) -> list[TransferEffect] | None:
+        """Handle a verified manifest; None to let the machine download it as an update."""
+        return None
+
+    def take_restored(self, event: ev.Restored, now: float) -> bool:
+        """Handle a stored manifest; False to let the machine restore it as an update."""
+        return False
+
+    @abstractmethod
+    def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
+        """Pass on the manifest of another member's new update."""
+
+    @abstractmethod
+    def choose_offer(self, now: float, is_jump: bool) -> Offer:
+        """Choose what this peer's next update has, if the codec has layers.
+
+        Args:
+            is_jump: whether its change is far larger than this peer's recent ones.
+        """
+
+    def update_published(self, manifest: Manifest, now: float) -> None:  # noqa: B027
+        """Prepare to upload this peer's new update."""
+
+    def send_manifest(self, known: KnownUpdate, now: float) -> list[TransferEffect]:
+        """Send a manifest that this peer has signed to its fetchers, with their shares if asked."""
+        exchange, manifest = self.exchange, known.manifest
+        if not manifest.has_averages and not known.held.complete:  # damaged before a restart
+            return exchange.announcer.announce_update(known, with_manifest=True)
+        effects: list[TransferEffect] = []
+        for peer in exchange.announcer.audience(manifest):
+            share = self.share_of(peer, manifest) if peer in exchange.live else ()
+            delivery = exchange.uploader.deliver(peer, manifest, share, now)
+            if delivery is None:
+                effects += exchange.announcer.announce_to((peer,), known, with_manifest=True)
+            else:
+                effects.append(ev.ToFetcher(peer, delivery))
+        return effects
+
+    @abstractmethod
+    def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
+        """The files that a member's standing request asks for, in the order of sending."""
+
+    def chunks_delivered(self, known: KnownUpdate, files: Sequence[int]) -> list[TransferEffect]:
+        """Want those of these files that belong to this peer's share. Their signer sends them."""
+        return []
+
+    @abstractmethod
+    def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
+        """Announce a chunk that was downloaded, to those who may want it from here."""
+
+    # --- messages ----------------------------------------------------------------------------
+
+    def greet(self, fetcher: PeerId) -> list[TransferEffect]:
+        """The first messages to a fetcher that has connected."""
+        return []
+
+    def holder_closed(self, holder: PeerId) -> None:  # noqa: B027
+        """Go on without a holder."""
+
+    def take_answer(self, holder: PeerId, message: Message) -> bool:
+        """Handle a holder's message; False to let the machine handle it."""
+        return False
+
+    def take_request(self, fetcher: PeerId, message: Message) -> Sequence[ev.ExchangeEffect] | None:
+        """Answer a fetcher's message; None to let the machine answer it."""
+        return None
+
+    def announced(self, message: Have | Availability) -> list[TransferEffect]:
+        """React to an announcement that the machine has recorded."""
+        return []
+
+    # --- closing a round ---------------------------------------------------------------------
+
+    def begin_exchange(self, now: float) -> bool:
+        """Note that training is over. Returns whether the round's result is here already."""
+        return False
+
+    @abstractmethod
+    def progress(self) -> RoundProgress:
+        """The progress of the current round."""
+
+    @abstractmethod
+    def close_decision(self, now: float) -> str | None:
+        """As ``round_closing.close_decision``."""
+
+    @abstractmethod
+    def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
+        """What each update contributes to the round's result; see ``select_contributions``."""
+
+    def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
+        """Whether the round's result has nothing of any other member."""
+        return all(each.manifest.owner == self.local for each in contributions)
+
+    def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
+        """Return the events to report of a closed round, and its result with the route's part."""
+        return [], close

@@ -1,0 +1,20 @@
+"""The round: what happens to trained weights until the next round can start.
+
+::
+
+    overlap -> protect -> encode -> route -> combine -> encode the average -> step -> carry over
+
+    round_runner     one round, from the user's call to its report; start reading here
+    overlapped_rounds  trains the next round during the exchange
+    update_maker   protect and encode: noise, masks, the codec; then signs the update
+    layered_updates    encode, for progressive updates
+    round_merger       combine and step: averages what the route has delivered
+    jobs, masked_jobs  combine and encode the average, for the chunks that this peer leads
+    carry_over         carries changes that missed the average into the next round
+    unsent             stores the changes that a codec has left out
+    reports            the report of a round
+    plan               what the swarm's settings mean for these stages
+    context            what the stages need from a real or simulated peer
+
+Real peers, the fault simulation and the learning experiments all run this code.
+"""

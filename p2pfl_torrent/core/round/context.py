@@ -1,0 +1,198 @@
+"""What the stages of a round need from the peer that runs them: its disk, threads and key."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Protocol, TypeVar
+
+from p2pfl_torrent.core.model.server_optimizers import SliceWriter
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.peers import PeerId, Sign
+from p2pfl_torrent.core.round.plan import Plan
+from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+from p2pfl_torrent.core.user_events import PeerEvent
+
+_T = TypeVar("_T")
+_Item = TypeVar("_Item")
+
+FETCH_SHARE = 0.05  # of the exchange window, for bases that are not here: 30 s by default
+
+File = bytes | memoryview
+FileParts = list[File]
+
+LastDelivered = Callable[[int], Sequence[Array]]
+"""Returns a chunk's slices, given its index, as the others last received them from this peer."""
+
+
+class KeptArrays(Protocol):
+    """Arrays that a stage keeps from one round to the next, also across a restart."""
+
+    def load_before(self, round: int) -> Arrays | None:
+        """Return those of the last round before this one; None if there are none."""
+        ...
+
+    def last_before(self, round: int) -> int | None:
+        """Return the round whose arrays ``load_before`` returns; None if there is none."""
+        ...
+
+    def draft(self, round: int) -> AbstractContextManager[SliceWriter]:
+        """Store those of a round, when all slices were written and the block ends."""
+        ...
+
+
+class Storage(Protocol):
+    """A peer's disk and worker threads. Any coroutine may be cancelled while it waits."""
+
+    async def compute(self, function: Callable[[], _T], *, shield: bool = False) -> _T:
+        """Run a function that takes long. With ``shield``, the call cannot be cancelled."""
+        ...
+
+    async def write(self, function: Callable[[], _T]) -> _T:
+        """Run a function that writes to the disk, again and again while that is full."""
+        ...
+
+    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+        """As ``chunking.MapChunks``. It blocks, so call it within ``compute`` or ``write``."""
+        ...
+
+    def random_bytes(self, count: int) -> bytes:
+        """Return random bytes for noise."""
+        ...
+
+    def kept(self, name: str, spec: ModelSpec) -> KeptArrays:
+        """Return the arrays that a stage keeps under this name."""
+        ...
+
+    def checkpoint(self, round: int) -> Arrays:
+        """Return the state that a round ended with; round 0 for the initial one."""
+        ...
+
+    def has_checkpoint(self, round: int) -> bool:
+        """Whether ``checkpoint`` still has a round."""
+        ...
+
+    async def check_checkpoint(self, round: int, expected: bytes) -> None:
+        """Download a checkpoint again unless it has this hash; P2PFLError if that fails."""
+        ...
+
+    async def write_checkpoint(
+        self, round: int, fill: Callable[[SliceWriter], _T]
+    ) -> tuple[_T, bytes]:
+        """Store the state that ``fill`` writes. Returns its result, and the state's hash."""
+        ...
+
+    async def bases(
+        self, manifests: Sequence[Manifest], *, fetch: bool
+    ) -> Mapping[UpdateId, Arrays | None]:
+        """Return the state that each update was trained from; None where it cannot be had.
+
+        Args:
+            fetch: whether to ask the owners for those that are not stored here.
+        """
+        ...
+
+    async def fetch_start(
+        self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
+    ) -> Arrays | None:
+        """Download a state from members that began a round with it; None if that fails.
+
+        Args:
+            is_patient: whether it may take as long as an exchange, not only a small part of that.
+        """
+        ...
+
+    def read(self, update: UpdateId, chunk: int) -> File:
+        """Return a stored chunk. It may be called in a worker thread."""
+        ...
+
+    async def hold(
+        self, chunks: Iterable[tuple[UpdateId, int]]
+    ) -> Mapping[tuple[UpdateId, int], File] | None:
+        """Return stored chunks, which stay readable; None if one was deleted already."""
+        ...
+
+    async def store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
+        """Store this peer's update, whole or not at all. ``encode`` makes each chunk's file."""
+        ...
+
+    async def store_averages(
+        self, manifest: Manifest, averages: Mapping[int, AveragedChunk]
+    ) -> None:
+        """Store averages that this peer has signed."""
+        ...
+
+
+class Ranker(Protocol):
+    """Ranks the chunks of this peer's updates by importance.
+
+    Attributes:
+        method: its name, for reports.
+    """
+
+    method: str
+
+    def ranks(
+        self, round: int, arrays: Arrays, last: LastDelivered, start: Callable[[], Arrays]
+    ) -> list[int]:
+        """Return the rank of each chunk of the trained weights; 0 is the least important."""
+        ...
+
+    def skip(self, round: int) -> None:
+        """Forget the training of a round whose update was not ranked."""
+        ...
+
+    def observe(self, round: int, loss: float | None) -> str | None:
+        """Process a round's training loss. If this changes the method, return the reason."""
+        ...
+
+
+async def _count_nothing(round: int) -> None:
+    pass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """One peer in one swarm, as the stages see it.
+
+    Attributes:
+        registry: the updates and averages that it knows.
+        sums: masks updates and opens their sums; None without secure sums.
+        count_update: enters the update of a round into the privacy account, before it gets noise.
+            It raises UpdateError if the budget is used up.
+    """
+
+    plan: Plan
+    local: PeerId
+    sign: Sign
+    registry: UpdateRegistry
+    storage: Storage
+    ranker: Ranker
+    emit: Callable[[PeerEvent], None]
+    sums: SecureRounds | None = None
+    count_update: Callable[[int], Awaitable[None]] = _count_nothing
+
+
+async def hold_chunks(
+    context: Context, depths: Mapping[tuple[UpdateId, int], int]
+) -> dict[tuple[UpdateId, int], File] | None:
+    """Return stored chunks, each to a depth as one file; None if one was deleted already."""
+    if any(update not in context.registry for update, _ in depths):
+        return None
+    files = {
+        (update, chunk): context.registry[update].manifest.files(chunk, depth)
+        for (update, chunk), depth in depths.items()
+    }
+    held = await context.storage.hold((key[0], file) for key in files for file in files[key])
+    if held is None:
+        return None
+    return {key: join_layers([held[key[0], file] for file in files[key]]) for key in files}
+
+
+def join_layers(files: Sequence[File]) -> File:
+    """Return the files of a chunk's first layers as one. A single file is not copied."""
+    return files[0] if len(files) == 1 else b"".join(files)

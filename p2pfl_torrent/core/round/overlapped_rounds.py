@@ -1,0 +1,160 @@
+"""Trains each round while the previous one is still exchanged (``federate.overlap``)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+
+from p2pfl_torrent.core.model.delayed_average import apply_delayed_average
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
+from p2pfl_torrent.core.round_report import UNDERWAY, RoundReport, report_without_merging
+
+StartTask = Callable[[Callable[[], Awaitable[None]]], Callable[[], Awaitable[None]]]
+"""Runs a coroutine function in the background, and returns one that waits for its end."""
+
+
+@dataclass(slots=True)
+class _Background:
+    """An exchange that runs in the background while the user trains.
+
+    Attributes:
+        start: the published weights, from which the user trains on.
+        metrics: the metrics of that round.
+        wait: returns when the exchange has ended or failed.
+        result: None until the exchange has succeeded.
+    """
+
+    start: Arrays
+    metrics: Mapping[str, float]
+    wait: Callable[[], Awaitable[None]] | None = None
+    result: ExchangeResult | None = None
+
+
+class OverlappedRounds:
+    """Wraps `RoundRunner`, so that each call returns the previous round's result.
+
+    Args:
+        start_task: runs the exchanges between two calls.
+        on_report: called with each report that no call of ``exchange`` returns.
+    """
+
+    def __init__(
+        self,
+        rounds: RoundRunner,
+        start_task: StartTask,
+        on_report: Callable[[RoundReport], object],
+    ) -> None:
+        self._rounds = rounds
+        self._start_task = start_task
+        self._on_report = on_report
+        self._background: _Background | None = None
+        self._training = 0  # the round in training while the previous one is exchanged
+
+    @property
+    def round(self) -> int:
+        """The round that the user trains. Changes only during calls of ``exchange``."""
+        return self._rounds.round if self._background is None else self._training
+
+    async def run(
+        self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float], started_at: float
+    ) -> ExchangeResult:
+        """Finish the previous round's exchange, and start this round's on top of its result.
+
+        The last round is waited for. A cancelled call may be repeated.
+
+        Args: as ``RoundRunner.run``.
+
+        Returns:
+            The weights to train on from, or None to keep the current ones, and the report of the
+            previous round. In the last round, its own aggregate and report.
+
+        Raises:
+            UpdateError: as ``RoundRunner.run``. Nothing was shared, and the call may be
+                repeated.
+        """
+        with self._rounds.exclusive_call():
+            previous = await self._previous_result()
+            if previous is not None and self._rounds.round > self._rounds.life.total:
+                self._background = None  # all others have finished, and would not merge an update
+                return previous
+            own = await self._rounds.context.storage.compute(
+                partial(self._add_progress, previous, arrays)
+            )
+            solo = await self._rounds.publish(own, num_samples, metrics, started_at)
+            # No checkpoint (await) may follow in this call, except to close the last round: a call
+            # that is cancelled after publishing would leave the user with the previous model.
+            new_weights = own if previous is not None else None
+            if solo is None and self._rounds.round < self._rounds.life.total:
+                self._start_in_background(own, metrics)
+                if previous is None:
+                    return ExchangeResult(None, self._report(started_at, metrics))
+                aggregate = previous.aggregate or previous.weights
+                return ExchangeResult(own, previous.report, aggregate=aggregate)
+            self._background = None
+            if previous is not None:
+                self._on_report(previous.report)
+            if solo is None:
+                return await self._rounds.close(metrics)
+            return replace(solo, weights=solo.weights or new_weights)
+
+    async def drain(self) -> None:
+        """Wait for the exchange in the background, if there is one, and report its result."""
+        if (previous := await self._previous_result()) is not None:
+            self._on_report(previous.report)
+
+    def _start_in_background(self, start: Arrays, metrics: Mapping[str, float]) -> None:
+        self._background = _Background(start, metrics)
+        self._training = self._rounds.round + 1
+        self._background.wait = self._start_task(partial(self._close, self._background))
+
+    async def _close(self, background: _Background) -> None:
+        with suppress(Exception):  # the user's next call tries again, and raises it
+            await self._finish(background)
+
+    async def _finish(self, background: _Background) -> None:
+        background.result = await self._rounds.close(background.metrics)
+
+    async def _previous_result(self) -> ExchangeResult | None:
+        """Return the result of the previous round's exchange; None if there was none."""
+        background = self._background
+        if background is None or background.wait is None:
+            return None
+        await background.wait()
+        if background.result is None:
+            await self._finish(background)
+        return background.result
+
+    def _add_progress(self, previous: ExchangeResult | None, arrays: Arrays) -> dict[str, Array]:
+        """Add this peer's training progress to the previous round's result, in new arrays."""
+        if previous is None:
+            return {name: np.array(array) for name, array in arrays.items()}
+        assert self._background is not None
+        assert previous.weights is not None  # a solo round never runs in the background
+        spec = self._rounds.context.plan.model
+        return apply_delayed_average(spec, previous.weights, self._background.start, arrays)
+
+    def _report(self, started_at: float, metrics: Mapping[str, float]) -> RoundReport:
+        """Return the report of a call before which no exchange was running."""
+        round = self._rounds.round
+        return report_without_merging(
+            round=round,
+            next_round=round + 1,
+            closed_by=UNDERWAY,
+            members=self._rounds.members,
+            seconds=self._rounds.now() - started_at,
+            model_hash=self._rounds.base_hash.hex(),
+            metrics=metrics,
+        )
+
+
+def choose_rounds(
+    rounds: RoundRunner, start_task: StartTask, on_report: Callable[[RoundReport], object]
+) -> RoundRunner | OverlappedRounds:
+    """Return what the user's calls of ``exchange`` go to; the arguments are those of the class."""
+    is_overlapped = rounds.context.plan.terms.overlap
+    return OverlappedRounds(rounds, start_task, on_report) if is_overlapped else rounds

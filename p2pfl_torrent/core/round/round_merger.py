@@ -1,0 +1,262 @@
+"""The stages combine and step: averages what the route has delivered."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set, Sized
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+from blake3 import blake3
+
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.chunk_sources import plan_merge
+from p2pfl_torrent.core.exchange.round_closing import common_start
+from p2pfl_torrent.core.lifecycle.model_check import CommonStart
+from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
+from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
+from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.context import Context, File, hold_chunks
+from p2pfl_torrent.core.routes.reduce.jobs import (
+    average_chunks,
+    copy_averages,
+    files_read_by,
+    sum_chunks,
+)
+from p2pfl_torrent.core.routes.reduce.masked_jobs import average_masked_chunks
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.messages import Sums
+from p2pfl_torrent.core.user_events import UpdateRefused
+
+_T = TypeVar("_T")
+
+SMALL_BYTES = 4 << 20  # summing or hashing these takes some milliseconds, too few for a thread
+
+
+@dataclass(frozen=True, slots=True)
+class MergedRound:
+    """The result of a round.
+
+    Attributes:
+        model_hash: of the new weights.
+        start_hash: of the start weights that were used.
+        baseless: updates that were left out, because their base model is unavailable.
+        sources_hash: as ``Derivation.sources``.
+    """
+
+    result: AggregateResult
+    model_hash: bytes
+    start_hash: bytes
+    baseless: Set[UpdateId]
+    sources_hash: bytes
+
+
+class RoundMerger:
+    """Merges closed rounds, and computes averages for other members while a round goes on."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._plan = context.plan
+        self._layout = context.plan.layout
+        self._registry = context.registry
+        self._storage = context.storage
+        self._fetched: dict[bytes, Arrays] = {}  # other members' start weights of this round
+
+    # --- the end of a round ------------------------------------------------------------------
+
+    async def merge(
+        self, close: ev.CloseRound, base_hash: bytes, common: CommonStart | None = None
+    ) -> MergedRound:
+        """Average a round that this peer started from ``base_hash`` into its checkpoint.
+
+        Args:
+            common: replaces this peer's start weights, unless the round's files need others.
+        """
+        plan = plan_merge(self._layout, close, self._plan.terms, self._own_source(close.round))
+        bases = await self._storage.bases(self._needing_bases(plan), fetch=True)
+        baseless = {update for update, base in bases.items() if base is None}
+        sources = {
+            chunk: [source for source in listed if source[1] not in baseless]
+            for chunk, listed in plan.sources.items()
+        }
+        start_hash, start = await self._start(
+            close.round, base_hash, self._manifests_that_choose_start(close), common
+        )
+        self._fetched.clear()
+        plan = replace(plan, sources=sources)
+        sources_hash = self._hash_sources(plan)
+        merge = partial(plan.merge, self._storage.read, start)
+        bases = {  # layers that change the start itself are weighted by their factors
+            update: base
+            for update, base in bases.items()
+            if self._registry[update].manifest.header.base_hash != start_hash
+        }
+        result, new_hash = await self._storage.write_checkpoint(
+            close.round, lambda write: merge(write, lambda update: bases.get(update, start))
+        )
+        self._report_refused(result.refused, close.round)
+        return MergedRound(result, new_hash, start_hash, baseless, sources_hash)
+
+    def _hash_sources(self, plan: AggregationPlan) -> bytes:
+        """Hash all that decides a merge's result, besides the start weights and the terms."""
+
+        def content(update: UpdateId | None, chunk: int) -> bytes | None:
+            if update is None or not plan.has_averages:
+                return update
+            return self._registry[update].manifest.entries[chunk].blocks  # whoever has signed it
+
+        merged = [
+            (chunk, content(update, chunk), float(weight), update in plan.recycled)
+            for chunk, listed in sorted(plan.sources.items())
+            for _, update, weight in listed
+        ]
+        return blake3(msgspec.msgpack.encode(merged)).digest()
+
+    def _own_source(self, round: int) -> ChunkSource | None:
+        """This peer's update, for chunks that nobody else shared where each has its own model."""
+        own = self._registry.find(self._context.local, round)
+        if self._plan.has_common_model or own is None or not own.held.complete:
+            return None
+        return own.manifest.owner, own.manifest.update, 1.0
+
+    def _needing_bases(self, plan: AggregationPlan) -> list[Manifest]:
+        """The updates that can be merged only with the weights that they were trained from."""
+        updates = {update for sources in plan.sources.values() for _, update, _ in sources}
+        if plan.has_averages or not self._layout.compression.needs_base:
+            updates.intersection_update(plan.recycled)
+        return [self._registry[update].manifest for update in sorted(filter(None, updates))]
+
+    def _manifests_that_choose_start(self, close: ev.CloseRound) -> list[Manifest]:
+        """The manifests whose most common start weights the merge needs; none if any will do."""
+        averages = close.averages or {}
+        if averages and self._layout.averages.compression.needs_base:
+            return self._manifests(update for _, update, _ in averages.values())
+        if self._layout.is_masked and len(averages) < len(self._layout.chunks):
+            # Only updates of equal weights can be summed. If members kept their different weights,
+            # too few might ever agree again.
+            return self._updates_of(close.round)
+        if self._plan.steps_from_start:
+            merged = (each.manifest for each in close.contributions)
+            return [manifest for manifest in merged if manifest.round == close.round]
+        return []
+
+    async def _start(
+        self,
+        round: int,
+        base_hash: bytes,
+        deciding: Sequence[Manifest],
+        common: CommonStart | None = None,
+    ) -> tuple[bytes, Arrays]:
+        """Return the start weights that most manifests name, or else this peer's, with the hash."""
+        own, wanted = self._storage.checkpoint(round - 1), common_start(m.header for m in deciding)
+        if wanted is None and common is not None:
+            found = await self._storage.fetch_start(*common, is_patient=True)
+            return (base_hash, own) if found is None else (common.base_hash, found)
+        if wanted is None or wanted == base_hash:
+            return base_hash, own
+        if wanted not in self._fetched:
+            named = (*self._updates_of(round), *deciding)
+            owners = sorted({each.owner for each in named if each.header.base_hash == wanted})
+            is_patient = self._plan.averages_need_start  # without them, no average can be read
+            found = await self._storage.fetch_start(wanted, owners, is_patient=is_patient)
+            if found is None:
+                return base_hash, own
+            self._fetched = {wanted: found}
+        return wanted, self._fetched[wanted]
+
+    def _updates_of(self, round: int) -> list[Manifest]:
+        found = (self._registry.find(owner, round) for owner in self._registry.publishers(round))
+        return [known.manifest for known in found if known is not None]
+
+    def _manifests(self, updates: Iterable[UpdateId | None]) -> list[Manifest]:
+        found = (self._registry.get(update) for update in updates if update is not None)
+        return [known.manifest for known in found if known is not None]
+
+    def _report_refused(self, refused: Iterable[RefusedChunk], round: int) -> None:
+        for refusal in _refused_updates(refused, round):
+            self._context.emit(refusal)
+
+    # --- jobs of the mode reduce -------------------------------------------------------------
+
+    async def average(
+        self, job: ev.AverageChunks, base_hash: bytes
+    ) -> tuple[Mapping[int, AveragedChunk], bytes]:
+        """Compute or check the averages of a job of the current round.
+
+        Returns:
+            The averages to sign, and the hash of the start weights that they belong to.
+        """
+        needed = files_read_by(job)
+        files, sums = await hold_chunks(self._context, needed), self._context.sums
+        if files is None or not self._storage.has_checkpoint(job.round - 1):
+            return {}, base_hash  # the round is over, and nobody waits for the result
+
+        def read(update: UpdateId, chunk: int) -> File:
+            return files[update, chunk]
+
+        deciding = self._manifests(u for u, _ in needed) if self._plan.averages_need_start else []
+        if job.level is Level.COPY:
+            start_hash = common_start(manifest.header for manifest in deciding) or base_hash
+            return copy_averages(job, read), start_hash
+        start_hash, start = await self._start(job.round, base_hash, deciding)
+        if sums is None:
+            compute = partial(average_chunks, job, self._layout, self._plan.terms, read, start)
+            result = await self._storage.compute(partial(compute, self._storage.map_chunks))
+        else:
+            result = await average_masked_chunks(job, self._layout, sums, read, start)
+        self._report_refused(result.refused, job.round)
+        return result.averages, start_hash
+
+    async def sign(
+        self, job: ev.AverageChunks, averages: Mapping[int, AveragedChunk], start_hash: bytes
+    ) -> ev.ChunksAveraged:
+        """Sign and store the result of ``average``, and return the event for the machine."""
+        if not averages:
+            return ev.ChunksAveraged(job.round, None, job.level)
+        make_manifest = partial(
+            make_average_manifest,
+            averages,
+            layout=self._layout,
+            swarm=self._plan.swarm,
+            round=job.round,
+            signer=self._context.local,
+            base_hash=start_hash,
+            sign=self._context.sign,
+            level=job.level,
+        )
+        manifest = await self._compute(make_manifest, (each.file for each in averages.values()))
+        await self._storage.store_averages(manifest, averages)
+        return ev.ChunksAveraged(job.round, manifest, job.level)
+
+    async def sum(self, job: ev.SumChunks) -> ev.ChunksSummed:
+        """Answer a member's request for sums of this peer's update or copies."""
+        update, chunks = UpdateId(job.request.update), job.request.chunks
+        held = await hold_chunks(self._context, {(update, chunk): EXACT for chunk in chunks})
+        known = self._registry.get(update)
+        if not held or known is None or not self._storage.has_checkpoint(known.manifest.round - 1):
+            return ev.ChunksSummed(job.peer, Sums(update, job.request.seed, {}))
+        needs_base, round = self._layout.compression.needs_base, known.manifest.round
+        start = self._storage.checkpoint(round - 1) if needs_base else {}
+        files = {chunk: file for (_, chunk), file in held.items()}
+        compute = partial(sum_chunks, job, self._layout, known.manifest, files, start)
+        return ev.ChunksSummed(job.peer, await self._compute(compute, files.values()))
+
+    async def _compute(self, function: Callable[[], _T], files: Iterable[Sized]) -> _T:
+        """Call a function that reads these files once; in a thread if they are large."""
+        is_small = sum(map(len, files)) <= SMALL_BYTES
+        return function() if is_small else await self._storage.compute(function)
+
+
+def _refused_updates(refused: Iterable[RefusedChunk], round: int) -> list[UpdateRefused]:
+    """Return one event for each owner of refused chunks."""
+    by_owner: dict[PeerId, list[RefusedChunk]] = {}
+    for chunk in refused:
+        by_owner.setdefault(chunk.owner, []).append(chunk)
+    return [
+        UpdateRefused(owner, round, len(chunks), min(chunks, key=lambda c: c.chunk).reason)
+        for owner, chunks in sorted(by_owner.items())
+    ]

@@ -1,0 +1,278 @@
+"""What a user's call of ``exchange`` does. ``publish`` and ``close`` show the whole round.
+
+They are two methods because, with overlap, the user trains between them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+
+from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.state_votes import Derivation
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.model_check import ModelCheck
+from p2pfl_torrent.core.lifecycle.runtime import TakenState
+from p2pfl_torrent.core.model.chunking import write_tensors
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.round.carry_over import carry_over
+from p2pfl_torrent.core.round.context import Context
+from p2pfl_torrent.core.round.reports import RoundReporter
+from p2pfl_torrent.core.round.round_merger import MergedRound, RoundMerger
+from p2pfl_torrent.core.round.update_maker import UpdateMaker
+from p2pfl_torrent.core.round_report import SOLO, RoundReport, report_without_merging
+from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.user_events import ImportanceSwitched, WarningIssued
+
+RecordRound = Callable[[RoundReport, ev.CloseRound | None, MergedRound | None], Awaitable[None]]
+"""Records a round as finished, when its checkpoint is stored. A solo round has only a report."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExchangeResult:
+    """What an exchange left: the weights of the next round's start, and the report.
+
+    Attributes:
+        weights: to train the next round from; None if the model stays as it is.
+        own_controls: this peer's control variates to train the next round with; None for zeros.
+        aggregate: the weights that the report is about, if ``weights`` also contain changes of this
+            peer that are in no average yet.
+    """
+
+    weights: dict[str, Array] | None
+    report: RoundReport
+    own_controls: Arrays | None = None
+    aggregate: dict[str, Array] | None = None
+
+
+class RoundRunner:
+    """Takes the user's trained weights through the stages of a round.
+
+    Attributes:
+        merger: also carries out the jobs of the exchange machine.
+    """
+
+    def __init__(self, context: Context, life: Lifecycle, record_round: RecordRound) -> None:
+        self.context = context
+        self.life = life
+        self.updates = UpdateMaker(context)
+        self.merger = RoundMerger(context)
+        self.now = life.runtime.now
+        self._plan = context.plan
+        self._storage = context.storage
+        self._machine = life.machine
+        self._record_round = record_round
+        self._model_check = ModelCheck(life)
+        self._is_called = False
+        self._lacked_averages = False  # in the round before
+        self._reporter: RoundReporter | None = None  # set while an exchange is under way
+
+    @property
+    def round(self) -> int:
+        """The current round."""
+        return self.life.round
+
+    @property
+    def base_hash(self) -> bytes:
+        """Hash of the weights that the current round starts from."""
+        return self.life.base_hash
+
+    @property
+    def members(self) -> int:
+        """Live members, this peer included."""
+        return len(self._machine.live)
+
+    def start_weights(self) -> dict[str, Array]:
+        """Return the swarm's weights that this round starts from, with its control variates."""
+        return self._exchanged(self._storage.checkpoint(self.round - 1))
+
+    async def resume(self) -> dict[str, Array]:
+        """Return the first weights to train, with this peer's changes that the average lacks."""
+        aggregate, last = self.start_weights(), self.round - 1
+        own = self.context.registry.find(self.context.local, last)
+        if own is None or last >= self.life.total:
+            return aggregate
+        start = (await self._storage.bases([own.manifest], fetch=False))[own.manifest.update]
+        if start is None:  # a missing or damaged file costs one round's change at most
+            return aggregate
+        return await carry_over(self.context, last, start, aggregate, None) or aggregate
+
+    def own_controls(self) -> Arrays | None:
+        """Return this peer's control variates to train the current round with; None for zeros."""
+        return self.updates.controls.load_before(self.round)
+
+    async def do_job(self, job: ev.Job) -> None:
+        """Carry out a job of the exchange machine, and pass the result to it."""
+        if isinstance(job, ev.SumChunks):
+            self.life.runtime.feed(await self.merger.sum(job))
+        elif job.round == self.round:
+            averages, start_hash = await self.merger.average(job, self.base_hash)
+            self.life.runtime.feed(await self.merger.sign(job, averages, start_hash))
+
+    # --- one exchange ------------------------------------------------------------------------
+
+    async def run(
+        self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float], began: float
+    ) -> ExchangeResult:
+        """Share an update and merge what the others shared.
+
+        Args:
+            arrays: the trained weights; read before this returns, never changed.
+            began: the time when the user called.
+
+        If an earlier call for this round was cancelled after its update was published, this one
+        continues that exchange: a peer that publishes two updates for a round is left out of it.
+
+        Raises:
+            UpdateError: the update cannot be shared, or an exchange is under way.
+            ConfigError: importance needs gradients, and none were seen.
+            ModelMismatchError: this peer keeps computing another model than the others.
+        """
+        with self.exclusive_call():
+            solo = await self.publish(arrays, num_samples, metrics, began)
+            return await self.close(metrics) if solo is None else solo
+
+    async def publish(
+        self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float], began: float
+    ) -> ExchangeResult | None:
+        """The first half of a round: check, protect, encode, sign and announce the update.
+
+        Args: as ``run``. Where an exchange is under way, this changes nothing.
+
+        Returns:
+            The result, where it is known at once since there are too few members; None otherwise.
+        """
+        life, ranker = self.life, self.context.ranker
+        if self._reporter is None:
+            await life.prepare_exchange(has_data=num_samples != 0)
+            await self._check(arrays, num_samples)
+            if life.can_exchange:
+                reporter, manifest = RoundReporter(self.context, life, began), None
+                if life.needs_update and num_samples:
+                    reporter.importance_method = "" if self._plan.hides_updates else ranker.method
+                    manifest = await self.make_update(arrays, num_samples)
+                life.begin_exchange(manifest)
+                if not reporter.importance_method:
+                    ranker.skip(self.round)
+                self._reporter = reporter
+        if (why := ranker.observe(self.round, metrics.get("loss"))) is not None:
+            self.context.emit(ImportanceSwitched(self.round + 1, ranker.method, why))
+        return await self._train_alone(arrays, metrics, began) if self._reporter is None else None
+
+    async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
+        """The second half: wait for the averages, step, begin the next round, and carry over.
+
+        It may be cancelled and called again.
+        """
+        life, reporter, start = self.life, self._reporter, self._storage.checkpoint(self.round - 1)
+        assert reporter is not None
+        outcome = await life.wait_for_close()
+        if isinstance(outcome, TakenState):
+            close, report = None, reporter.report_taken(outcome, metrics)
+        else:
+            merged = await self.merger.merge(outcome, self.base_hash, await self._model_check.run())
+            close, report = outcome, reporter.report_merged(outcome, merged, metrics)
+            await self._record_round(report, outcome, merged)
+            self._warn_of_lost_base(outcome, merged)
+            life.finish(Derivation(merged.sources_hash, merged.start_hash, merged.model_hash))
+        result = await self._carry_over(start, close, report)
+        self._reporter = None
+        return result
+
+    async def drain(self) -> None:
+        """Wait for exchanges in the background, of which there are none without overlap."""
+
+    @contextmanager
+    def exclusive_call(self) -> Iterator[None]:
+        """Raise UpdateError if another call of ``exchange`` is running."""
+        if self._is_called:
+            raise UpdateError(
+                f"exchange was called while the exchange of round {self.round} is under way: await "
+                "that call first."
+            )
+        self._is_called = True
+        try:
+            yield
+        finally:
+            self._is_called = False
+
+    # --- the steps ---------------------------------------------------------------------------
+
+    async def _check(self, arrays: Arrays, num_samples: int) -> None:
+        if self._plan.reads_start:  # the file has lain on the disk during the training
+            await self._storage.check_checkpoint(self.round - 1, self.base_hash)
+        await self.updates.check(self.round, arrays, num_samples)
+
+    async def make_update(self, arrays: Arrays, num_samples: int) -> Manifest | None:
+        """Protect, encode, sign and store this round's update; None if it cannot be masked."""
+        offer = partial(self._machine.route.choose_offer, self.now())
+        return await self.updates.make(self.round, self.base_hash, arrays, num_samples, offer)
+
+    async def _carry_over(
+        self, start: Arrays, close: ev.CloseRound | None, report: RoundReport
+    ) -> ExchangeResult:
+        """Return a round's result, with what this peer learned in chunks that were not counted."""
+        aggregate, carried = self.start_weights(), None
+        has_average = report.untouched < len(self._plan.layout.chunks)
+        is_last = self.round > self.life.total
+        if not is_last or not has_average:  # the final average stays common
+            carried = await carry_over(
+                self.context, report.round, start, aggregate, close, is_last=is_last
+            )
+        if carried is None:
+            return ExchangeResult(aggregate, report, self.own_controls())
+        return ExchangeResult(
+            carried, report, self.own_controls(), aggregate if has_average else None
+        )
+
+    def _warn_of_lost_base(self, close: ev.CloseRound, merged: MergedRound) -> None:
+        """Warn if leads have added this peer's layers to other weights than it trained from.
+
+        Weights that only lacked some averages have nothing that could be lost.
+        """
+        lacked, self._lacked_averages = self._lacked_averages, merged.result.unmerged_chunks > 0
+        for own in () if lacked else close.contributions:
+            is_other = own.manifest.header.base_hash != merged.start_hash
+            if own.manifest.owner == self.context.local and own.depths and is_other:
+                message = (
+                    f"This peer began round {close.round} from other weights than most members, "
+                    "for example after a partition, and the links were too slow to send its exact "
+                    "weights in time. Only what it learned in this round has counted, not what "
+                    "its weights had before. A longer bittorrent.timeout avoids that."
+                )
+                self.context.emit(WarningIssued("another base", message))
+
+    async def _train_alone(
+        self, arrays: Arrays, metrics: Mapping[str, float], began: float
+    ) -> ExchangeResult:
+        """Report a round without an exchange, and finish it if it is over."""
+        round, base_hash, is_over = self.round, self.base_hash, self.life.is_over_alone
+        # Noise does not cover what was trained alone. And a member that has trained twice would
+        # stand out in the next sum.
+        is_undone = self._plan.hides_updates and self.life.is_networked
+        weights = self.start_weights() if is_undone else None
+        if is_over:
+            shared = {} if self._plan.hides_updates else arrays  # others can download a checkpoint
+            state = {**self._storage.checkpoint(round - 1), **shared}  # an optimizer's moments stay
+            await self.updates.controls.save(round, arrays)
+            fill = partial(write_tensors, self._plan.state, state)
+            _, base_hash = await self._storage.write_checkpoint(round, fill)
+        report = report_without_merging(
+            round=round,
+            next_round=round + is_over,
+            closed_by=SOLO,
+            members=self.members,
+            seconds=self.now() - began,
+            model_hash=base_hash.hex(),
+            metrics=metrics,
+        )
+        if is_over:
+            await self._record_round(report, None, None)
+            self.life.begin(round + 1, base_hash)
+        return ExchangeResult(weights, report, self.own_controls())
+
+    def _exchanged(self, state: Arrays) -> dict[str, Array]:
+        return {tensor.name: state[tensor.name] for tensor in self._plan.layout.spec.tensors}

@@ -1,0 +1,197 @@
+"""Decides how deep a lead fetches progressive updates, and how deep it codes their average.
+
+A lead first fetches the layers of all updates. It stops waiting for those of a member that is far
+slower than the others, once it has the first. Then it goes on with the exact files in two cases:
+
+- All layers came quickly. It fetches exact files for as long as the round can spare. If all
+  arrive, the owners leave out the layers from the next round on.
+- Layers would lose what no later round brings back: in the last round, after a jump, and if members
+  have trained from different weights. It fetches the exact files of the members that offer all
+  layers, for a quarter of the time until the deadline at most.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+
+from p2pfl_torrent.core.exchange.depths import (
+    FAR_SLOWER,
+    exact_seconds,
+    spare_seconds,
+    usual_seconds,
+)
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH
+from p2pfl_torrent.core.routes.reduce.round_state import RoundState
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+
+QUICK_SHARE = 0.2  # of the time for exact files, for an update's layers, which are a tenth of them
+EXACT_SHARE = 0.25  # of the time until the deadline; checking and spreading take as long again each
+SLOW_DOWNLOAD = (
+    3.0  # times the seconds of collecting, in which every member should get the averages
+)
+
+
+class LayerCollector:
+    """A lead's download of one chunk of all updates.
+
+    If the settings ask for a depth, the lead waits for it from everybody.
+    """
+
+    def __init__(self, state: RoundState, chunk: int, layout: Layout) -> None:
+        self._state = state
+        self._chunk = chunk
+        self._layout = layout
+        self._asked_depth = layout.compression.asked_depth
+        self._began: dict[UpdateId, float] = {}
+        self._first: dict[UpdateId, float] = {}  # when its first layer was here
+        self._ended: dict[UpdateId, float] = {}  # when all its layers were here
+        self._spare = spare_seconds(0.0)
+        self._exact: list[UpdateId] = []  # the updates whose exact files it fetches
+        self._exact_until: float | None = None  # None until it has chosen those
+        self._is_exact_needed = False
+
+    def review(
+        self, updates: Collection[UpdateId], now: float, *, has_all: bool
+    ) -> tuple[dict[UpdateId, int], bool]:
+        """Return the depth to fetch of each update, and whether enough of all of them is here.
+
+        Args:
+            updates: those that the lead waits for.
+            has_all: whether they are those of all awaited members.
+        """
+        state, chunk = self._state, self._chunk
+        layers = {update: self._offered_layers(update) for update in updates}
+        for update in updates:
+            self._began.setdefault(update, now)
+            if update not in self._first and state.held_depths(update, chunk):
+                self._first[update] = now
+            if update not in self._ended and state.holds(update, chunk, layers[update]):
+                self._ended[update] = now
+        if not has_all or not updates:
+            return layers, has_all
+        self._spare = spare_seconds(max(self._began[u] for u in updates) - state.opened_at)
+        has_layers = self._has_enough_layers(updates, now)
+        if self._exact_until is None:
+            self._plan_exact(updates, now, has_layers=has_layers)
+        missing = [u for u in self._exact if u in layers and not state.holds(u, chunk)]
+        if not missing or state.has_passed(self._exact_until or now, now):
+            return layers, has_layers
+        # The layers come first all the same: they count if the exact file is late.
+        return layers | {update: EXACT for update in missing if update in self._ended}, False
+
+    def choose_depths(self, updates: Iterable[UpdateId]) -> tuple[dict[UpdateId, int], int]:
+        """Return the depth to average of each update that is here, and the depth of the average.
+
+        Exact files count only if the average is exact. Otherwise a checker would have to fetch them
+        for nothing.
+        """
+        held = {update: self._state.held_depths(update, self._chunk) for update in updates}
+        deepest = {update: depths[-1] for update, depths in held.items() if depths}
+        exact = self._of_others(update for update, depth in deepest.items() if depth == EXACT)
+        is_enough = self._is_exact_needed and 2 * len(exact) >= len(self._of_others(deepest))
+        if is_enough or all(depth == EXACT for depth in deepest.values()):
+            return deepest, EXACT
+        layers = {u: max(set(held[u]) - {EXACT}, default=EXACT) for u in deepest}
+        return layers, self._depth_for_downlinks(layers)
+
+    def _manifest(self, update: UpdateId) -> Manifest:
+        return self._state.registry[update].manifest
+
+    def _of_others(self, updates: Iterable[UpdateId]) -> list[UpdateId]:
+        return [update for update in updates if self._manifest(update).owner != self._state.local]
+
+    # --- layers ------------------------------------------------------------------------------
+
+    def _offered_layers(self, update: UpdateId) -> int:
+        """Return the depth of an update's last layer; exact if it has no layers."""
+        offered = self._manifest(update).offered_depths(self._chunk)
+        return max(set(offered) - {EXACT}, default=EXACT)
+
+    def _has_all_layers(self, update: UpdateId) -> bool:
+        return update in self._ended and self._offered_layers(update) >= self._layout.num_layers
+
+    def _usual_seconds(self, updates: Iterable[UpdateId]) -> float:
+        """Return the time in which half of the other members have delivered all layers."""
+        return usual_seconds(
+            [
+                self._ended[u] - self._began[u] if self._has_all_layers(u) else math.inf
+                for u in self._of_others(updates)
+            ]
+        )
+
+    def _has_enough_layers(self, updates: Collection[UpdateId], now: float) -> bool:
+        """Whether each update has all its layers here, or has its first and has had its time."""
+        slow = [update for update in updates if update not in self._ended]
+        if not slow:
+            return True
+        if self._asked_depth is not None or any(update not in self._first for update in slow):
+            return False
+        seconds = max(self._spare, FAR_SLOWER * self._usual_seconds(updates))
+        return self._state.has_passed(max(self._began[update] for update in slow) + seconds, now)
+
+    # --- exact files -------------------------------------------------------------------------
+
+    def _plan_exact(self, updates: Collection[UpdateId], now: float, *, has_layers: bool) -> None:
+        """Choose the updates whose exact files to fetch, and until when.
+
+        Where they are needed, the manifests alone decide. The time that layers take here says
+        nothing then, since they share the links with the exact files for other leads.
+        """
+        state, others = self._state, self._of_others(updates)
+        full = [
+            update
+            for update in others
+            if self._offered_layers(update) >= self._layout.num_layers
+            and state.offers(update, self._chunk, EXACT)
+        ]
+        seconds = EXACT_SHARE * (state.collect_end + state.spread_seconds - now)
+        is_possible = (
+            2 * len(full) >= len(others) and self._download_seconds(updates, 1) < 2 * seconds
+        )
+        if self._asked_depth == EXACT:
+            self._exact, self._exact_until = full, math.inf
+        elif is_possible and self._would_layers_lose_work(updates):
+            self._exact, self._exact_until, self._is_exact_needed = full, now + seconds, True
+        elif has_layers:
+            is_cheap = (
+                self._asked_depth is None and full == others and all(map(self._is_quick, full))
+            )
+            self._exact, self._exact_until = full if is_cheap else [], now + self._exact_seconds
+
+    @property
+    def _exact_seconds(self) -> float:
+        return exact_seconds(self._spare, self._layout.spec.nbytes)
+
+    def _is_quick(self, update: UpdateId) -> bool:
+        seconds = self._ended.get(update, math.inf) - self._first[update]
+        return seconds <= QUICK_SHARE * self._exact_seconds
+
+    def _would_layers_lose_work(self, updates: Collection[UpdateId]) -> bool:
+        manifests = [self._manifest(update) for update in updates]
+        bases = {manifest.header.base_hash for manifest in manifests}
+        return self._state.is_last or len(bases) > 1 or any(m.needs.is_jump for m in manifests)
+
+    # --- the average -------------------------------------------------------------------------
+
+    def _download_seconds(self, updates: Iterable[UpdateId], share: float) -> float:
+        """Estimate how long the slowest owner needs for averages with this share of the bytes."""
+        rates = (self._manifest(update).needs.downlink for update in updates)
+        return (
+            share * self._layout.averages.spec.nbytes / min(filter(None, rates), default=math.inf)
+        )
+
+    def _depth_for_downlinks(self, updates: Collection[UpdateId]) -> int:
+        """Return the usual depth, or a lower one if a member's downlink would hold up the round."""
+        depth = max(MIN_AVERAGE_DEPTH, self._layout.num_layers)
+        if self._asked_depth is not None:
+            return depth
+        shares = self._layout.compression.layers.shares
+        collecting = max(self._spare, self._usual_seconds(updates))
+        seconds = min(SLOW_DOWNLOAD * collecting, self._state.spread_seconds / 2)
+        while (
+            depth > MIN_AVERAGE_DEPTH and self._download_seconds(updates, shares[depth]) > seconds
+        ):
+            depth -= 1
+        return depth

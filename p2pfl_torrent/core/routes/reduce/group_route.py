@@ -1,0 +1,227 @@
+"""The route of the mode ``reduce`` for a swarm with groups.
+
+The way of a chunk:
+
+1. Each group averages it, as a swarm without groups does. Only the group's delegate for the chunk
+   fetches that average.
+2. The delegate signs a copy, with the weight of all updates in it.
+3. A committee of delegates averages the copies of all groups, and confirms this *total*.
+4. The total goes back the same way: to the delegates, to the committee of each group, and from
+   there to all members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.attendance import Attendance
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.membership.groups import form_groups
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.reduce.committee_route import (
+    NUM_FOLLOWERS,
+    CommitteeRoute,
+    followers,
+)
+from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties
+from p2pfl_torrent.core.routes.reduce.group_result import GroupResult
+from p2pfl_torrent.core.routes.reduce.round_state import (
+    GRACE_PERIODS_AFTER_COLLECTING,
+    UNCONFIRMED_AFTER,
+)
+from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED
+from p2pfl_torrent.core.routes.reduce.totals import SectionCommittees, TotalState
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest
+from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+
+# A delegate takes an unconfirmed average of its group if it must, and needs time to pass it on.
+GRACE_PERIODS_IN_GROUP = UNCONFIRMED_AFTER + 1
+NUM_FOLLOWERS_OUTSIDE = 2  # in other groups; so totals reach a group whose delegate is silent
+
+
+class GroupRoute(CommitteeRoute):
+    """A peer averages in its own group, and takes the totals of all groups.
+
+    Attributes:
+        totals: what this peer knows of the round's totals; ``state`` is about its group.
+    """
+
+    grace_periods = GRACE_PERIODS_IN_GROUP + GRACE_PERIODS_AFTER_COLLECTING
+    _result: GroupResult
+
+    def __init__(self, exchange: ExchangeState) -> None:
+        local, terms = exchange.local, exchange.terms
+        self._groups = form_groups((local,), terms.topology, terms.seed)
+        self._group = {local: 1}
+        self._followers_outside: list[PeerId] = []
+        self._sections: SectionCommittees | None = None
+        self.group_number: int = self._groups.group_of(local)
+        super().__init__(exchange)
+        self.attendance = Attendance(client_num=0)  # a group has no configured size
+
+    @property
+    def group(self) -> Mapping[PeerId, int]:
+        return self._group
+
+    def _is_in_group(self, peer: PeerId) -> bool:
+        return self._groups.group_of(peer) == self.group_number
+
+    def _delegates(self) -> Set[PeerId]:
+        group = self.group_number
+        return {each[group] for each in self._groups.delegates if group in each}
+
+    def _is_delegate(self, chunk: int) -> bool:
+        return self.totals.committees.delegates(chunk).get(self.group_number) == self.local
+
+    # --- members and rounds ------------------------------------------------------------------
+
+    def _begin_round(self) -> None:
+        exchange = self.exchange
+        super()._begin_round()
+        self.totals = TotalState(
+            local=self.local,
+            round=exchange.round,
+            opened_at=exchange.opened_at,
+            registry=self.registry,
+            downloader=exchange.downloader,
+            live=exchange.live,
+            committees=self._choose_sections(),
+            spread_seconds=GRACE_PERIODS_AFTER_COLLECTING * self.state.grace_period,
+            grace_period=self.state.grace_period,
+            is_robust=False,
+        )
+        self.levels.append(self.totals)
+        self._duties[Level.COPY] = DelegateDuties(
+            self.state, exchange.layout, weight=self._weight, is_delegate=self._is_delegate
+        )
+        self._duties[Level.TOTAL] = Duties(
+            self.totals,
+            exchange.layout,
+            level=Level.TOTAL,
+            weight=lambda copies, chunk: copies.weights[chunk],
+            is_linear=self._is_linear,
+            secret=exchange.rng.randbytes(32),
+        )
+        self._result = GroupResult(self.totals, self.state, exchange.layout)
+
+    def _choose_sections(self) -> SectionCommittees:
+        exchange = self.exchange
+        seed, num_chunks = exchange.terms.seed, exchange.num_chunks
+        self._sections = SectionCommittees(
+            seed, exchange.round, num_chunks, self._groups, exchange.live, self._sections
+        )
+        return self._sections
+
+    def _update_committees(self, now: float) -> None:
+        super()._update_committees(now)
+        self.totals.set_members(self.exchange.live, self._choose_sections(), now)
+
+    def _arrange_members(self, roster: ev.RosterUpdated) -> ev.RosterUpdated:
+        live = roster.live
+        self._groups = form_groups(
+            tuple(live), self.exchange.terms.topology, self.exchange.terms.seed
+        )
+        own_group = self._groups.members.get(self.group_number, ())
+        self._group = {peer: live[peer] for peer in own_group}
+        self._followers = followers(self.local, own_group, NUM_FOLLOWERS)
+        self._followers_outside = [
+            peer
+            for delegates in self._groups.colleagues(self.local)
+            for peer in followers(self.local, delegates, NUM_FOLLOWERS_OUTSIDE)
+        ]
+        self._neighbours = set(self._group).union(*self._groups.colleagues(self.local))
+        gone = (roster.dead, roster.left, roster.revoked)
+        return ev.RosterUpdated(
+            self._group, *(frozenset(filter(self._is_in_group, each)) for each in gone)
+        )
+
+    def observed_members(self) -> Iterable[Collection[PeerId]]:
+        """Also delegates, since a whole group can be left behind."""
+        return self._group, self._delegates(), *self._groups.colleagues(self.local)
+
+    def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
+        return super().was_cut_off(contributions) and not self._result.has_other_groups()
+
+    def advance(self, now: float) -> list[ev.ExchangeEffect]:
+        effects = super().advance(now)
+        if self._result.has_requests:
+            self._result.has_requests = False
+            effects += self.exchange.request_all(now)
+        return effects
+
+    # --- who gets which manifests and chunks -------------------------------------------------
+
+    def is_for(self, peer: PeerId, manifest: Manifest) -> bool:
+        """Totals are for all, copies also for delegates, and the rest for the signer's group."""
+        if manifest.level is Level.TOTAL:
+            return True
+        group = self._groups.group_of(peer)
+        if group == self._groups.group_of(manifest.owner):
+            return True
+        if manifest.level is not Level.COPY:
+            return False
+        # Any neighbour in another group may be a delegate: rosters differ for a moment.
+        return manifest.owner == self.local or peer == self.local or not self._is_in_group(peer)
+
+    def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
+        """Only updates are delivered, since most members need no average of their group."""
+        return () if manifest.has_averages else super().share_of(peer, manifest)
+
+    def streams_work(self, since: float) -> bool:
+        return True  # gossip would carry this peer's manifest to all groups
+
+    def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
+        exchange = self.exchange
+        manifest = known.manifest
+        if not manifest.has_averages:
+            self._review_all()
+        if manifest.level is Level.TOTAL or self._is_in_group(manifest.owner):
+            exchange.announcer.add_chunks_for(self._followers, manifest.update)
+        if manifest.level is Level.TOTAL or (
+            manifest.level is Level.COPY and any(map(self._is_delegate, manifest.sources))
+        ):
+            exchange.announcer.add_chunks_for(self._followers_outside, manifest.update)
+        if manifest.level is Level.TOTAL and via == manifest.owner and not self._is_in_group(via):
+            return exchange.announcer.send_to(self._group, manifest)
+        return []
+
+    def _announce_signed(self, known: KnownUpdate, now: float) -> list[TransferEffect]:
+        manifest = known.manifest
+        if manifest.level is not Level.TOTAL:
+            return super()._announce_signed(known, now)
+        for chunk in manifest.sources:
+            delegates = self.totals.committees.delegates(chunk).values()
+            recipients = *delegates, *self._next_recipients(manifest, chunk)
+            self.exchange.announcer.add_chunks_for(recipients, manifest.update, chunk)
+        return self.exchange.announcer.send_to_all(manifest)
+
+    def _count_signatures(self, manifest: Manifest, now: float) -> None:
+        if manifest.level is Level.GROUP:
+            super()._count_signatures(manifest, now)
+        elif manifest.level is Level.COPY:
+            self.totals.add_copies(manifest, now)
+        else:
+            self.totals.tally.add(manifest, self.totals.committees, now)
+
+    def _pass_on(self, peers: Iterable[PeerId], manifest: Manifest, *chunks: int) -> None:
+        self.exchange.announcer.add_chunks_for(peers, manifest.update, *chunks)  # totals need them
+
+    def _announce_average(self, averages: Manifest, chunk: int) -> None:
+        self._pass_on(self._next_recipients(averages, chunk), averages, chunk)
+
+    def _next_recipients(self, averages: Manifest, chunk: int) -> Iterable[PeerId]:
+        if averages.level is Level.COPY:
+            return ()
+        if averages.level is Level.GROUP:  # only the next signer and the delegate may need it
+            return () if averages.owner in self.exchange.live else self._group
+        if averages.owner not in self.exchange.live:
+            return self._neighbours
+        # The group's committees were chosen by their uplinks, and the delegates were not.
+        spreaders = self.state.committees.of(chunk)[:SIGNATURES_NEEDED]
+        if self.local in spreaders:
+            return *self._group, *self._followers_outside
+        if self._is_delegate(chunk):
+            return *spreaders, *self._followers_outside
+        return () if self._has_slow_uplink() else (*self._followers, *self._followers_outside)

@@ -1,0 +1,174 @@
+"""The arithmetic that the machine asks for. It takes time, so a real peer runs it in a thread."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from p2pfl_torrent.core.errors import CompressionError, RemoteProtocolError
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.model.aggregation import AggregationPlan, Combiner
+from p2pfl_torrent.core.model.aggregators import make_aggregator
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
+from p2pfl_torrent.core.model.chunk_values import ChunkReader, RefusedChunk
+from p2pfl_torrent.core.model.chunking import Layout, MapChunks
+from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.routes.reduce.check_sums import RandomSums
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
+from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.messages import Sums
+
+
+@dataclass(slots=True)
+class JobResult:
+    """The averages to sign.
+
+    Attributes:
+        averages: by chunk. One that did not pass its check is missing.
+        refused: chunks of updates that were left out because their values are invalid.
+    """
+
+    averages: dict[int, AveragedChunk] = field(default_factory=dict)
+    refused: list[RefusedChunk] = field(default_factory=list)
+
+
+def files_read_by(job: ev.AverageChunks) -> dict[tuple[UpdateId, int], int]:
+    """The stored chunks that ``average_chunks`` reads for a job, each with its depth."""
+    files: dict[tuple[UpdateId, int], int] = {}
+    for task in job.tasks:
+        updates = updates_of(task)
+        if task.check is not None:
+            updates = [task.check.average, *(u for u in updates if u not in task.check.sums)]
+        files |= {(update, task.chunk): task.depths.get(update, EXACT) for update in updates}
+    return files
+
+
+def average_chunks(
+    job: ev.AverageChunks,
+    layout: Layout,
+    terms: Terms,
+    read: ChunkReader,
+    start: Arrays,
+    map_chunks: MapChunks,
+) -> JobResult:
+    """Compute or check the averages of a job.
+
+    Args:
+        start: the weights at the start of the round. Changes in updates are added to them,
+            whatever weights their owners began with.
+    """
+    if job.level is Level.COPY:
+        return JobResult(copy_averages(job, read))
+    result = JobResult()
+    has_averages = job.level is Level.TOTAL
+    inputs = layout.averages if has_averages else layout
+    sums_for = functools.cache(functools.partial(RandomSums, layout))
+
+    def passes(task: ev.ChunkTask, check: ev.SumsCheck) -> bool:
+        """Whether the average that a task checks is the weighted mean of its sources."""
+
+        def values(files: Layout, update: UpdateId) -> list[Array]:
+            return decode_chunk_file(files, task.chunk, read(update, task.chunk), start)
+
+        sums = sums_for(check.seed)
+        try:
+            owners = [
+                (weight, check.sums[u] if u in check.sums else sums.of_chunk(values(inputs, u)))
+                for _, u, weight in task.sources
+                if u is not None
+            ]
+            return sums.is_mean(values(layout.averages, check.average), owners)
+        except RemoteProtocolError:  # a file has another format than the layout's
+            return False
+
+    for task in job.tasks:
+        if task.check is not None and passes(task, task.check):
+            file = read(task.check.average, task.chunk)
+            result.averages[task.chunk] = AveragedChunk(file, tuple(updates_of(task)))
+    rule = make_aggregator(terms.aggregator, terms.aggregation)
+
+    def compute(tasks: Sequence[ev.ChunkTask]) -> JobResult:
+        sources = {task.chunk: task.sources for task in tasks}
+        plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
+        combiner = Combiner(plan, read, start, lambda _: start)
+        averages = {task.chunk: _average(task, combiner, layout, start) for task in tasks}
+        return JobResult(averages, combiner.refused())
+
+    # Exact values are averaged as fast as memory delivers them, so they share buffers instead.
+    computed = [task for task in job.tasks if task.check is None]
+    exact = compute([task for task in computed if not task.depths])
+    for part in exact, *map_chunks(compute, [[task] for task in computed if task.depths]):
+        result.averages |= part.averages
+        result.refused += part.refused
+    return result
+
+
+def _average(
+    task: ev.ChunkTask, combiner: Combiner, layout: Layout, start: Arrays
+) -> AveragedChunk:
+    """Compute and encode the average of a task's valid sources."""
+    slices = combiner.merge(task.chunk)
+    left_out = {each.owner for each in combiner.refused() if each.chunk == task.chunk}
+    counted = tuple(u for owner, u, _ in task.sources if u is not None and owner not in left_out)
+    depths = {update: task.depths[update] for update in counted if update in task.depths}
+    file_depth = task.file_depth if depths else EXACT
+    return averaged_chunk(layout, task.chunk, slices, start, counted, 0.0, depths, file_depth)
+
+
+def averaged_chunk(
+    layout: Layout,
+    chunk: int,
+    slices: Sequence[Array] | None,
+    start: Arrays,
+    counted: tuple[UpdateId, ...],
+    weight: float = 0.0,
+    depths: Depths = ALL_EXACT,
+    file_depth: int = EXACT,
+) -> AveragedChunk:
+    """Encode the average of some updates; that of none if it has no values that can be encoded."""
+    if slices is not None:
+        with suppress(CompressionError):
+            file = encode_average(layout.averages, chunk, slices, start, file_depth)
+            return AveragedChunk(file, counted, weight, depths, file_depth)
+    return AveragedChunk(encode_average(layout.averages, chunk, None, start), ())
+
+
+def copy_averages(job: ev.AverageChunks, read: ChunkReader) -> dict[int, AveragedChunk]:
+    """Return the averages that the tasks of a job have to check, without checking them."""
+    return {
+        task.chunk: AveragedChunk(
+            read(task.check.average, task.chunk),
+            tuple(updates_of(task)),
+            sum(weight for _, _, weight in task.sources),
+            task.depths,
+            task.file_depth,
+        )
+        for task in job.tasks
+        if task.check is not None
+    }
+
+
+def updates_of(task: ev.ChunkTask) -> list[UpdateId]:
+    """The updates that a task averages."""
+    return [update for _, update, _ in task.sources if update is not None]
+
+
+def sum_chunks(
+    job: ev.SumChunks,
+    layout: Layout,
+    manifest: Manifest,
+    files: Mapping[int, bytes | memoryview],
+    start: Arrays,
+) -> Sums:
+    """Answer a request for sums of this peer's update or copies, given the chunks that are here."""
+    sums = RandomSums(layout, job.request.seed)
+    stored = layout.averages if manifest.has_averages else layout
+    values = {
+        chunk: sums.of_chunk(decode_chunk_file(stored, chunk, file, start))
+        for chunk, file in files.items()
+    }
+    return Sums(job.request.update, job.request.seed, values)

@@ -1,0 +1,73 @@
+"""Reads from the known manifests of averages what has counted in an earlier round.
+
+With groups, only the averages of this peer's group name updates that it knows.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from statistics import median_low
+
+from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+
+PUNCTUAL_DEPTH = 4  # layers; a member that delivers fewer has too slow a link to lead
+
+
+def counted_depths(registry: UpdateRegistry, round: int) -> dict[UpdateId, dict[int, int]]:
+    """For each update, the largest depth with which a round's known averages have each chunk."""
+    counted: defaultdict[UpdateId, dict[int, int]] = defaultdict(dict)
+    for manifest in _group_averages(registry, round):
+        for chunk, sources in manifest.sources.items():
+            for update in sources:
+                depth = manifest.depths[chunk].get(update, EXACT)
+                counted[update][chunk] = max(depth, counted[update].get(chunk, 0))
+    return counted
+
+
+def confirmed_chunks(registry: UpdateRegistry, round: int) -> set[int]:
+    """The chunks of which enough members have signed the same average."""
+    signers: defaultdict[tuple[int, bytes], set[PeerId]] = defaultdict(set)
+    for manifest in _group_averages(registry, round):
+        for chunk in manifest.sources:
+            signers[chunk, manifest.entries[chunk].blocks].add(manifest.owner)
+    return {chunk for (chunk, _), peers in signers.items() if len(peers) >= SIGNATURES_NEEDED}
+
+
+def chunks_in_totals(registry: UpdateRegistry, round: int, update: UpdateId) -> set[int]:
+    """The chunks of which a round's known totals have a known copy that names an update."""
+    manifests = [known.manifest for known in registry if known.manifest.round == round]
+    copies = {
+        (each.update, chunk)
+        for each in manifests
+        for chunk in each.weights
+        if update in each.sources[chunk]
+    }
+    return {
+        chunk
+        for each in manifests
+        for chunk, sources in each.sources.items()
+        if each.level is Level.TOTAL and any((copy, chunk) in copies for copy in sources)
+    }
+
+
+def _group_averages(registry: UpdateRegistry, round: int) -> Iterator[Manifest]:
+    manifests = (known.manifest for known in registry)
+    return (each for each in manifests if each.round == round and each.level is Level.GROUP)
+
+
+def punctual_members(registry: UpdateRegistry, round: int) -> set[PeerId]:
+    """The members whose updates are in at least half of a round's known averages.
+
+    A progressive update must have counted there with ``PUNCTUAL_DEPTH``, if most have.
+    """
+    averaged = {chunk for each in _group_averages(registry, round) for chunk in each.sources}
+    counted = counted_depths(registry, round)
+    present = {u: median_low(c.values()) for u, c in counted.items() if 2 * len(c) >= len(averaged)}
+    deep = [update for update, depth in present.items() if depth >= PUNCTUAL_DEPTH]
+    owners = map(registry.owner_of, deep if 2 * len(deep) >= len(present) else present)
+    return {owner for owner in owners if owner is not None}

@@ -1,0 +1,180 @@
+"""Keeps track of the averages that go into this peer's model, and of what they contain."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator
+
+from p2pfl_torrent.core.exchange.depths import MIN_SPARE_SECONDS
+from p2pfl_torrent.core.exchange.exchange_events import Contribution
+from p2pfl_torrent.core.exchange.round_closing import RoundProgress
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.reduce.round_state import RoundState
+from p2pfl_torrent.core.routes.reduce.tally import Average
+from p2pfl_torrent.core.transfer.manifest import Depths, UpdateId
+from p2pfl_torrent.core.user_events import AverageRejected
+
+STALLED_AFTER = 0.5  # grace periods in which no average has arrived
+
+
+class RoundResult:
+    """The chosen average of each chunk, as far as there is one."""
+
+    def __init__(self, state: RoundState, layout: Layout) -> None:
+        self._state = state
+        self._layout = layout
+        self._progress_at = -math.inf  # when an average was last chosen, or arrived
+        self._missing: set[int] = set()  # chunks whose chosen average is not here yet
+        self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
+        self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
+        self._final: set[int] = set()  # chunks that are here, and await no other signature
+        self._reviewed_at = 0.0
+        self._fetch_seconds = 0.0  # in which any chosen average was missing
+
+    def review(self, chunk: int, now: float) -> list[UpdateId]:
+        """Choose a chunk's average again. Returns the manifests by which to fetch it."""
+        state, was_missing = self._state, chunk in self._missing
+        self._fetch_seconds += now - self._reviewed_at if self._missing else 0.0
+        self._reviewed_at = now
+        self._here.pop(chunk, None)
+        self._missing.discard(chunk)
+        self._final.discard(chunk)
+        average = state.choose(chunk, now)
+        if average is None:
+            return []
+        copy = state.copy_of(average, chunk)
+        is_here = state.holds(copy, chunk) or not average.sources  # nobody reads that of nothing
+        if was_missing == is_here:
+            self._progress_at = now
+        if is_here:
+            self._here[chunk] = average, copy
+            if self._is_final(average, chunk, now):
+                self._final.add(chunk)
+            return []
+        self._missing.add(chunk)
+        # A signer may be alive and still not send its copy.
+        if state.has_passed(self._progress_at + STALLED_AFTER * state.grace_period, now):
+            self._stalled.add(chunk)
+        return list(average.signatures.values()) if chunk in self._stalled else [copy]
+
+    def _is_final(self, average: Average, chunk: int, now: float) -> bool:
+        return self._state.is_final(average, chunk)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the averages of all chunks are here, and final."""
+        return len(self._final) == len(self._layout.chunks)
+
+    def was_exact_by(self, time: float) -> bool:
+        """Whether the averages of all chunks were here by a time, and have only exact values."""
+        is_exact = not any(average.depths for average, _ in self._here.values())
+        return is_exact and self.is_complete and self._reviewed_at <= time
+
+    def measure_downlink(self) -> int:
+        """Return ``OwnerNeeds.downlink``, from the time in which this peer waited for averages."""
+        seconds = self._fetch_seconds - MIN_SPARE_SECONDS  # delays do not grow with the depth
+        if seconds <= 0:
+            return 0
+        registry = self._state.registry
+        copies = ((registry[copy].manifest, chunk) for chunk, (_, copy) in self._here.items())
+        received = sum(copy.entries[chunk].size for copy, chunk in copies)
+        return max(1, round(received / max(seconds, 1e-3)))
+
+    def progress(self) -> RoundProgress:
+        """Measure the round by its averages. It waits for members that some of them lack."""
+        chunks, registry = self._layout.chunks, self._state.registry
+        counted = {registry.owner_of(u): len(found) for u, found in self._counted().items()}
+        needed = max(1, len(self._here))
+        lacking = (peer for peer in self._awaited_members() if counted.get(peer, 0) < needed)
+        return RoundProgress(
+            waiting_for=tuple(sorted(lacking)),
+            unannounced=len(self._here) + len(self._missing) < len(chunks),
+            has_missing=not self.is_complete,
+            bytes_verified=sum(chunks[chunk].payload_bytes for chunk in self._here),
+            bytes_announced=self._layout.spec.nbytes,
+            bytes_available=sum(chunks[chunk].payload_bytes for chunk in self._missing),
+            viable=self.is_complete,
+        )
+
+    def lacks_nothing(self) -> bool:
+        """Whether the averages that are here have the updates of all members."""
+        return not self.progress().waiting_for
+
+    def _awaited_members(self) -> list[PeerId]:
+        return self._state.awaited_members()
+
+    def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:
+        return average.sources, average.depths
+
+    def _counted(self) -> dict[UpdateId, dict[int, int]]:
+        """For each update, the chunks that are in the averages that are here, with their depths."""
+        counted: defaultdict[UpdateId, dict[int, int]] = defaultdict(dict)
+        for chunk, (average, _) in sorted(self._here.items()):
+            updates, depths = self._updates_in(average, chunk)
+            for update in updates:
+                counted[update][chunk] = depths.get(update, EXACT)
+        return counted
+
+    def contributions(self, dead: Collection[PeerId]) -> tuple[Contribution, ...]:
+        """What each update contributes to the averages that are here, ordered by owner."""
+        registry, everything = self._state.registry, tuple(range(len(self._layout.chunks)))
+        counted = self._counted()
+        result = []
+        for owner in sorted(registry.publishers(self._state.round)):
+            known = registry.find(owner, self._state.round)
+            if known is None or known.manifest.update not in counted:
+                continue
+            depths = counted[known.manifest.update]
+            chunks = tuple(depths)
+            critical = registry.top_ranked(known.manifest, everything)
+            partial = "dead" if owner in dead else "partial"
+            result.append(
+                Contribution(
+                    manifest=known.manifest,
+                    weight=float(known.manifest.header.num_samples),
+                    chunks=chunks,
+                    substitutes={},
+                    status="complete" if chunks == everything else partial,
+                    critical_completeness=len(critical.intersection(chunks)) / len(critical),
+                    wanted=everything,
+                    depths={chunk: depth for chunk, depth in depths.items() if depth != EXACT},
+                )
+            )
+        return tuple(result)
+
+    def sources(self) -> dict[int, ChunkSource]:
+        """For each chunk with an average of any updates, where it is stored."""
+        registry = self._state.registry
+        return {
+            chunk: (registry[copy].manifest.owner, copy, 1.0)
+            for chunk, (average, copy) in sorted(self._here.items())
+            if average.sources
+        }
+
+    def undecided(self) -> frozenset[int]:
+        """The chunks of which the manifests do not show whether this peer's update has counted."""
+        return frozenset()
+
+    def num_unconfirmed(self) -> int:
+        """The number of averages that are used although only one member has signed them."""
+        return sum(bool(each.sources) and not each.is_confirmed for each, _ in self._here.values())
+
+    def rejections(self) -> list[AverageRejected]:
+        """One event for each member that was outvoted, and each reason."""
+        outvoted = Counter(
+            found
+            for chunk, (average, _) in self._here.items()
+            for found in self._misbehaviour(average, chunk)
+        )
+        return [
+            AverageRejected(member, self._state.round, chunks, reason)
+            for (member, reason), chunks in sorted(outvoted.items())
+        ]
+
+    def _misbehaviour(self, average: Average, chunk: int) -> Iterator[tuple[PeerId, str]]:
+        if average.is_confirmed:
+            yield from self._state.outvoted(chunk, average)

@@ -1,0 +1,238 @@
+"""What a peer knows of one round, and which average of each chunk it takes.
+
+The exchange window of a round is divided like this::
+
+    time                   from then on
+    ---------------------  --------------------------------------------------------------
+    the window opens       leads collect updates
+    collecting ends        leads average what they have
+    1 grace period later   the next member acts in place of a silent one
+    2 grace periods later  a checker gives up an average that it cannot check, and leads
+    3 grace periods later  averages with one signature are fetched, to have at the deadline
+    5 grace periods later  the deadline
+
+If all members are on time, nobody waits for any of these times.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence, Set
+
+from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.reduce.committees import Signers
+from p2pfl_torrent.core.routes.reduce.tally import Average, Tally
+from p2pfl_torrent.core.transfer.downloader import Downloader
+from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+
+GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
+UNCONFIRMED_AFTER = 3  # grace periods after collecting
+
+Contributor = PeerId | int
+"""The source of one input: a member for an average, the number of a group for a total."""
+
+
+class RoundState:
+    """The facts of a round that decisions about its chunks depend on.
+
+    Args:
+        is_robust: whether the swarm's rule limits what one member can change.
+        is_last: whether the run ends with this round.
+
+    Attributes:
+        opened_at: when the round began here.
+        live: the live members, each with the round from which it takes part.
+        spread_seconds: the part of the exchange window after collecting.
+        collect_end: when leads stop waiting for updates; infinite until the window has opened.
+        grace_period: seconds for which a member that is alive but silent is waited for.
+        review_at: the next time at which ``has_passed`` will give another answer.
+    """
+
+    def __init__(
+        self,
+        *,
+        local: PeerId,
+        round: int,
+        opened_at: float,
+        registry: UpdateRegistry,
+        downloader: Downloader,
+        live: Mapping[PeerId, int],
+        committees: Signers,
+        spread_seconds: float,
+        grace_period: float,
+        is_robust: bool,
+        is_last: bool = False,
+    ) -> None:
+        self.local = local
+        self.is_robust = is_robust
+        self.is_last = is_last
+        self.spread_seconds = spread_seconds
+        self.round = round
+        self.opened_at = opened_at
+        self.registry = registry
+        self.downloader = downloader
+        self.live = live
+        self.committees = committees
+        self.tally = Tally()
+        self.collect_end = math.inf
+        self.grace_period = grace_period
+        self.review_at = math.inf
+        self._watched_since = math.inf
+        self._present: set[PeerId] = set()  # the members that were awaited ever since
+
+    def set_members(self, live: Mapping[PeerId, int], committees: Signers, now: float) -> None:
+        """Go on with other members or committees."""
+        self.live, self.committees = live, committees
+        self.tally.recount(committees, now)
+        self._present.intersection_update(self.awaited_members())
+
+    def watch_members(self, now: float) -> None:
+        """Note from now on which members are present, to tell whom leads have to wait for."""
+        self._watched_since, self._present = now, set(self.awaited_members())
+
+    def has_passed(self, time: float, now: float) -> bool:
+        """Whether a time has come. If not, ``review_at`` makes sure that this is asked again."""
+        if now < time:
+            self.review_at = min(self.review_at, time)
+        return now >= time
+
+    def is_overdue(self, since: float, periods: int, now: float) -> bool:
+        """Whether some grace periods have passed since a time, and since the end of collecting.
+
+        Like ``has_passed``, it plans a review.
+        """
+        return self.has_passed(max(since, self.collect_end) + periods * self.grace_period, now)
+
+    # --- updates -----------------------------------------------------------------------------
+
+    def awaited(self) -> Sequence[Contributor]:
+        """The contributors that should be in every average."""
+        return self.awaited_members()
+
+    def awaited_members(self) -> list[PeerId]:
+        """The members whose updates should be in every average."""
+        return [
+            peer
+            for peer, joined_round in self.live.items()
+            if joined_round <= self.round and not self.registry.has_equivocated(peer, self.round)
+        ]
+
+    def inputs(self, chunk: int) -> dict[Contributor, UpdateId]:
+        """The known updates that a lead is to average."""
+        found = (self.registry.find(p, self.round) for p in self.registry.publishers(self.round))
+        return {known.manifest.owner: known.manifest.update for known in found if known}
+
+    def contributor_of(self, update: UpdateId, chunk: int) -> Contributor | None:
+        """The member whose only update of this round has this id; None if none is known."""
+        owner = self.registry.owner_of(update)
+        known = None if owner is None else self.registry.find(owner, self.round)
+        return owner if known is not None and known.manifest.update == update else None
+
+    def offers(self, update: UpdateId, chunk: int, depth: int) -> bool:
+        """Whether a chunk of a known update can be read to a depth."""
+        return depth in self.registry[update].manifest.offered_depths(chunk)
+
+    def holds(self, update: UpdateId, chunk: int, depth: int = EXACT) -> bool:
+        """Whether a chunk of an update, or of a manifest of averages, is here to a depth."""
+        known = self.registry.get(update)
+        if known is None or not known.manifest.num_layers:
+            return known is not None and chunk in known.held
+        files, entries = known.manifest.files(chunk, depth), known.manifest.entries
+        return all(file in known.held and entries[file].size for file in files)
+
+    def held_depths(self, update: UpdateId, chunk: int) -> list[int]:
+        """The depths to which a chunk of a known update is here; the least first."""
+        offered = self.registry[update].manifest.offered_depths(chunk)
+        return [depth for depth in offered if self.holds(update, chunk, depth)]
+
+    def can_get(self, update: UpdateId, chunk: int, depth: int = EXACT) -> bool:
+        """Whether a chunk of a known update is here, or its owner or another peer can send it."""
+        known = self.registry[update]
+        return known.manifest.owner in self.live or all(
+            file in known.held or self.downloader.is_announced(update, file)
+            for file in known.manifest.files(chunk, depth)
+        )
+
+    # --- averages ----------------------------------------------------------------------------
+
+    def averages(self, chunk: int) -> list[Average]:
+        """The averages of a chunk, except those that were lost with their signers."""
+        return [
+            average
+            for average in self.tally.averages(chunk)
+            if any(self.can_get(update, chunk) for update in average.signatures.values())
+        ]
+
+    def is_premature(self, average: Average, chunk: int, lacking: Set[object]) -> bool:
+        """Whether an average lacks contributors for which its lead should still have waited.
+
+        Clocks differ a little, so the last grace period of collecting does not count.
+        """
+        return bool(lacking) and average.seen_at < self.collect_end - self.grace_period
+
+    def outvoted(self, chunk: int, confirmed: Average) -> Iterator[tuple[PeerId, str]]:
+        """Yield the members that have signed a worse average than the confirmed one, and why."""
+        return self.tally.outvoted(chunk, confirmed, self._was_due)
+
+    def _was_due(self, update: UpdateId, average: Average) -> bool:
+        """Whether this peer has seen an average signed too early, while an owner was present.
+
+        An honest lead does not wait for a member that is away, nor beyond the end of collecting.
+        """
+        is_early = self._watched_since <= average.seen_at < self.collect_end - self.grace_period
+        involved = {self.registry.owner_of(update), *average.signatures} - {None}
+        return is_early and involved <= self._present
+
+    def copy_of(self, average: Average, chunk: int) -> UpdateId:
+        """The manifest by which to read or fetch an average. Each signer has a copy."""
+        return max(
+            average.signatures.values(),
+            key=lambda update: (
+                self.holds(update, chunk),
+                self.downloader.is_announced(update, chunk),
+                self.can_get(update, chunk),
+            ),
+        )
+
+    def next_signers(self, chunk: int) -> list[PeerId]:
+        """The members of a committee that have not signed, in the order in which they should.
+
+        Members that were passed over because they were silent come last.
+        """
+        members, signers = self.committees.of(chunk), self.tally.signers(chunk)
+        after = max((place + 1 for place, peer in enumerate(members) if peer in signers), default=0)
+        return [peer for peer in (*members[after:], *members[:after]) if peer not in signers]
+
+    def choose(self, chunk: int, now: float) -> Average | None:
+        """The average of a chunk that goes into the model; None while it has none.
+
+        Peers that know the same signatures choose the same one.
+        """
+        averages = self.averages(chunk)
+        eligible = [average for average in averages if average.is_confirmed]
+        if averages and not eligible and self._may_take_unconfirmed(chunk, now):
+            eligible = [average for average in averages if self._is_credible(average, chunk)]
+        return min(eligible, key=lambda a: (-len(a.sources), a.blocks), default=None)
+
+    def _may_take_unconfirmed(self, chunk: int, now: float) -> bool:
+        if not self.next_signers(chunk):
+            return True
+        return not self.is_robust and self.is_overdue(self.collect_end, UNCONFIRMED_AFTER, now)
+
+    def _is_credible(self, average: Average, chunk: int) -> bool:
+        """Whether nothing that this peer knows speaks against an average with one signature."""
+        for other in self.tally.averages(chunk):
+            is_refuted = self.local in other.signatures and other.has_inputs_of(average)
+            has_same_signer = not other.signatures.keys().isdisjoint(average.signatures)
+            if other is not average and (is_refuted or has_same_signer):
+                return False
+        return self._has_known_sources(average, chunk)
+
+    def _has_known_sources(self, average: Average, chunk: int) -> bool:
+        return all(self.contributor_of(update, chunk) is not None for update in average.sources)
+
+    def is_final(self, average: Average, chunk: int) -> bool:
+        """Whether there is no reason to wait for another signature."""
+        return average.is_confirmed or not self.next_signers(chunk)

@@ -1,0 +1,114 @@
+"""Counts the signatures on the averages of a round."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.reduce.committees import Signers
+from p2pfl_torrent.core.transfer.manifest import Depths, Manifest, UpdateId
+
+SIGNATURES_NEEDED = 2  # so that no member decides alone, and no single death loses an average
+
+
+@dataclass(eq=False, slots=True)
+class Average:
+    """One value that members have signed as the average of a chunk.
+
+    Attributes:
+        blocks: the hashes of its file.
+        sources: the updates that it was computed from.
+        depths: with which they have counted.
+        file_depth: of its own file.
+        seen_at: when its first signer's first average of the chunk arrived. So a member gains no
+            time by signing one after another.
+        signatures: the members whose signatures count, each with its manifest, the earliest first.
+    """
+
+    blocks: bytes
+    sources: tuple[UpdateId, ...]
+    depths: Depths
+    file_depth: int
+    seen_at: float
+    signatures: dict[PeerId, UpdateId] = field(default_factory=dict)
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether enough members have signed it."""
+        return len(self.signatures) >= SIGNATURES_NEEDED
+
+    def has_inputs_of(self, other: Average) -> bool:
+        """Whether both were computed from the same values, and so must be equal."""
+        has_same_depths = (self.depths, self.file_depth) == (other.depths, other.file_depth)
+        return self.sources == other.sources and has_same_depths
+
+
+class Tally:
+    """The averages of each chunk, and who has signed them."""
+
+    def __init__(self) -> None:
+        self._first_at: defaultdict[int, dict[PeerId, float]] = defaultdict(dict)  # by signer
+        self._averages: defaultdict[int, list[Average]] = defaultdict(list)
+        self._uncounted: list[tuple[int, Manifest]] = []  # signers outside the chunk's committee
+
+    def add(self, manifest: Manifest, committees: Signers, now: float) -> None:
+        """Count the signatures in a manifest of averages."""
+        for chunk in manifest.sources:
+            self._add_signature(chunk, manifest, committees, now)
+
+    def recount(self, committees: Signers, now: float) -> None:
+        """Count the signatures of members that have moved up into a committee."""
+        uncounted, self._uncounted = self._uncounted, []
+        for chunk, manifest in uncounted:
+            self._add_signature(chunk, manifest, committees, now)
+
+    def _add_signature(
+        self, chunk: int, manifest: Manifest, committees: Signers, now: float
+    ) -> None:
+        if not committees.may_sign(manifest.owner, chunk):
+            self._uncounted.append((chunk, manifest))
+            return
+        first_at = self._first_at[chunk].setdefault(manifest.owner, now)
+        blocks, averages = manifest.entries[chunk].blocks, self._averages[chunk]
+        depths, file_depth = manifest.depths[chunk], manifest.file_depths[chunk]
+        new = Average(blocks, manifest.sources[chunk], depths, file_depth, first_at)
+        average = next((a for a in averages if a.blocks == blocks and a.has_inputs_of(new)), new)
+        if average is new:
+            averages.append(new)
+        average.signatures.setdefault(manifest.owner, manifest.update)
+
+    def averages(self, chunk: int) -> list[Average]:
+        """The averages of a chunk, the earliest first."""
+        return self._averages[chunk]
+
+    def signers(self, chunk: int) -> set[PeerId]:
+        """The members that have signed an average of a chunk."""
+        return set(self._first_at[chunk])
+
+    def last_signer_at(self, chunk: int) -> float:
+        """When the last of a chunk's signers signed for the first time."""
+        return max(self._first_at[chunk].values(), default=-math.inf)
+
+    def outvoted(
+        self, chunk: int, confirmed: Average, was_due: Callable[[UpdateId, Average], bool]
+    ) -> Iterator[tuple[PeerId, str]]:
+        """Yield the members that have signed a worse average than the confirmed one, and why.
+
+        Args:
+            was_due: whether the signers of an average should have waited for a source.
+        """
+        seen = set(confirmed.signatures)
+        for average in self._averages[chunk]:
+            left_out = set(confirmed.sources) - set(average.sources)
+            is_part = set(average.sources) < set(confirmed.sources)
+            for peer in average.signatures if average is not confirmed else ():
+                if peer in seen:
+                    yield peer, "it signed two different averages"
+                elif average.has_inputs_of(confirmed):
+                    yield peer, "two other members got another result from the same updates"
+                elif is_part and any(was_due(update, average) for update in left_out):
+                    yield peer, "it left out an update that two other members counted"
+                seen.add(peer)

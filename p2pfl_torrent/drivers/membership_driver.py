@@ -1,0 +1,354 @@
+"""Drives one membership machine: its timers, probes, synchronisation and gossip.
+
+The node that owns the driver reports what it receives on the chunk streams, and builds the overlay
+from the roster. All methods except ``run``, ``introduce`` and ``leave`` are synchronous, and none
+fails because of data from another peer, unless its docstring says so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
+
+import trio
+
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.genesis import Genesis, Terms, decode_terms, encode_terms
+from p2pfl_torrent.core.membership.member_messages import (
+    Alive,
+    Join,
+    MemberRequest,
+    MemberResponse,
+    Mismatch,
+    Probe,
+    Refused,
+    Statements,
+    Sync,
+    Welcome,
+    answer_sync,
+    check_terms,
+    first_sync,
+    has_other_schedule,
+    second_sync,
+)
+from p2pfl_torrent.core.membership.membership_effects import (
+    DuplicateIdentity,
+    GossipStatements,
+    Member,
+    MembershipEffect,
+    ReportMemberChange,
+    SyncWith,
+)
+from p2pfl_torrent.core.membership.membership_effects import ProbeMember as ProbeEffect
+from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import MemberChanged
+from p2pfl_torrent.drivers.exchange_driver import TaskStatus
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
+
+MAX_PROBES = 16  # at once; each may need a connection, whose handshake takes some 10 ms of CPU time
+MAX_SYNCS = 16
+MIN_CONCURRENT = 2  # limit of both on an overloaded peer
+MAX_QUEUED_SYNCS = 64  # peers to synchronise with, including those that wait; gossip carries the
+# same statements
+MAX_WAITING_GOSSIP = 64  # batches; synchronisation delivers the rest
+LEAVE_TIMEOUT = 2.0
+
+
+class MemberNetwork(Protocol):
+    """Sends requests and gossip to other members."""
+
+    async def request(
+        self, peer: PeerId, addrs: Sequence[str], request: MemberRequest, timeout: float
+    ) -> MemberResponse:
+        """Send a request on a new stream, connecting first if necessary, and return the response.
+
+        Raises:
+            EdgeClosedError: the peer cannot be reached, or did not respond within ``timeout``
+                seconds.
+            RemoteProtocolError: the response is malformed.
+        """
+        ...
+
+    async def gossip(self, data: bytes) -> None:
+        """Publish a batch of statements on the swarm's membership topic."""
+        ...
+
+
+def _ignore_other_swarm(welcome: Welcome, via: PeerId) -> None:
+    """Default of ``on_other_swarm``."""
+
+
+def _ignore_fault(peer: PeerId, reason: str) -> None:
+    """Default of ``on_fault``."""
+
+
+def _ignore_shared_identity(addrs: Sequence[str]) -> None:
+    """Default of ``on_shared_identity``."""
+
+
+class MembershipDriver:
+    """Runs the membership machine of one peer.
+
+    Args:
+        terms: those of the genesis, with the schedule that is configured now.
+        on_change: called for every change to report to the user. Must return quickly and not raise.
+        on_roster: called with every new roster. Must return quickly and not raise.
+        on_fault: called with a peer that violated the protocol, and the reason.
+        on_other_swarm: called when a peer is in, or knows, another swarm with compatible terms.
+        on_shared_identity: called with the addresses of another process that uses this peer's key.
+
+    Attributes:
+        machine: the membership machine. Read it freely, but change it only through this driver.
+        on_join: called with each request to join, and its sender. Must return quickly.
+    """
+
+    def __init__(
+        self,
+        machine: Membership,
+        genesis: Genesis,
+        network: MemberNetwork,
+        *,
+        terms: Terms | None = None,
+        on_change: Callable[[MemberChanged], None],
+        on_roster: Callable[[tuple[Member, ...]], None],
+        on_fault: Callable[[PeerId, str], None] = _ignore_fault,
+        on_other_swarm: Callable[[Welcome, PeerId], None] = _ignore_other_swarm,
+        on_shared_identity: Callable[[Sequence[str]], None] = _ignore_shared_identity,
+        clock: Callable[[], float] = trio.current_time,
+    ) -> None:
+        self.machine = machine
+        self.on_join: Callable[[Join, PeerId], None] = lambda join, sender: None
+        self._genesis = genesis
+        self._terms = terms or genesis.terms
+        self._network = network
+        self._on_change = on_change
+        self._on_roster = on_roster
+        self._on_fault = on_fault
+        self._on_other_swarm = on_other_swarm
+        self._on_shared_identity = on_shared_identity
+        self._clock = clock
+        self._nursery: trio.Nursery | None = None
+        self._deferred: list[MembershipEffect] = []
+        self._syncing: dict[PeerId, SyncWith | None] = {}
+        self._probe_limit = trio.CapacityLimiter(MAX_PROBES)
+        self._sync_limit = trio.CapacityLimiter(MAX_SYNCS)
+        self._gossip_sender, self._gossip_receiver = trio.open_memory_channel[bytes](
+            MAX_WAITING_GOSSIP
+        )
+
+    async def run(self, *, task_status: TaskStatus = trio.TASK_STATUS_IGNORED) -> None:
+        """Run the machine until cancelled. Effects wait until then."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            nursery.start_soon(self._publish)
+            deferred, self._deferred = self._deferred, []
+            self._apply(deferred)
+            task_status.started()
+            try:
+                while True:
+                    self._apply(self.machine.tick(self._clock()))
+                    await trio.sleep(self.machine.policy.tick)
+            finally:
+                self._nursery = None
+
+    async def leave(self) -> None:
+        """Announce that this peer leaves. Returns when some peers know, or after two seconds."""
+        effects = self.machine.leave()
+        with trio.move_on_after(LEAVE_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for effect in effects:
+                    if isinstance(effect, SyncWith):
+                        nursery.start_soon(self._synchronise_with, effect)
+                    elif isinstance(effect, GossipStatements):
+                        nursery.start_soon(self._network.gossip, effect.data)
+        self._apply(
+            [effect for effect in effects if not isinstance(effect, SyncWith | GossipStatements)]
+        )
+
+    # --- events from the node ------------------------------------------------------------------
+
+    def set_ready(self, joined_round: int) -> None:
+        """See ``Membership.set_ready``."""
+        self._apply(self.machine.set_ready(joined_round))
+
+    def moved(self, addrs: Sequence[str]) -> None:
+        """See ``Membership.moved``."""
+        self._apply(self.machine.moved(addrs))
+
+    async def introduce(self, node: PeerId, addrs: Sequence[str]) -> None:
+        """Send a bootstrap node the records that it lacks, and return when that is done."""
+        effect = SyncWith(node, tuple(addrs), self.machine.policy.sync_timeout)
+        for _ in range(2):  # the first time, it may only learn of the swarm
+            await self._synchronise_with(effect)
+
+    def round_changed(self, round: int) -> None:
+        """See ``Membership.round_changed``."""
+        self.machine.round_changed(round)
+
+    def watch(self, neighbours: Iterable[PeerId]) -> None:
+        """See ``Membership.watch``."""
+        self.machine.watch(neighbours, self._clock())
+
+    def mark_seen(self, peer: PeerId, round_trip: float | None = None) -> None:
+        """See ``Membership.mark_seen``."""
+        self.machine.mark_seen(peer, self._clock(), round_trip)
+
+    def admission_changed(self, peer: PeerId) -> None:
+        """See ``Membership.admission_changed``."""
+        self._apply(self.machine.admission_changed(peer))
+
+    def edge_lost(self, peer: PeerId) -> None:
+        """See ``Membership.edge_lost``."""
+        self._apply(self.machine.edge_lost(peer))
+
+    def gossip_received(self, data: bytes, via: PeerId) -> None:
+        """Handle statements from gossip; ``via`` signed the message that contained them."""
+        self._receive(data, via)
+
+    def record_received(self, data: bytes, sender: PeerId) -> None:
+        """Handle a peer's record from its Hello, or statements from a Welcome."""
+        self._receive(data, sender)
+
+    def answer(self, request: MemberRequest, sender: PeerId) -> MemberResponse:
+        """This member's response to a request of the members protocol.
+
+        Raises:
+            RemoteProtocolError: the request violates the protocol.
+        """
+        self.mark_seen(sender)
+        if isinstance(request, Join):
+            self.on_join(request, sender)
+            return self._answer_join(request, sender)
+        if request.swarm != self._genesis.swarm_id:
+            return Refused("this peer is in another swarm")
+        self._apply(self.machine.receive_statements(request.news, sender, self._clock()))
+        if isinstance(request, Sync):
+            return answer_sync(self.machine.member_table, request)
+        return Alive(self.machine.record())
+
+    def _answer_join(self, join: Join, sender: PeerId) -> MemberResponse:
+        refusal = check_terms(join, self._terms, self._genesis)
+        if not self._terms.is_compatible(decode_terms(join.terms)):
+            assert refusal is not None
+            return refusal
+        if join.genesis == self._genesis.encode():
+            self._apply(self.machine.receive_statements(join.record, sender, self._clock()))
+        elif join.record:  # a member of the other swarm, not a newcomer that proposes one
+            self._on_other_swarm(Welcome(join.genesis, join.record), sender)
+        return refusal or Welcome(self._genesis.encode(), self.machine.statements())
+
+    # --- applying effects ----------------------------------------------------------------------
+
+    def _receive(self, data: bytes, sender: PeerId) -> None:
+        try:
+            effects = self.machine.receive_statements(data, sender, self._clock())
+        except RemoteProtocolError as error:
+            self._on_fault(sender, error.reason)
+            return
+        self._apply(effects)
+
+    def _apply(self, effects: Iterable[MembershipEffect]) -> None:
+        for effect in effects:
+            if isinstance(effect, ReportMemberChange):
+                self._on_change(effect.event)
+            elif isinstance(effect, GossipStatements):
+                try:
+                    self._gossip_sender.send_nowait(effect.data)
+                except trio.WouldBlock:
+                    pass  # synchronisation delivers it to everybody
+            elif isinstance(effect, ProbeEffect | SyncWith):
+                self._start(effect)
+            elif isinstance(effect, DuplicateIdentity):
+                self._on_shared_identity(effect.addrs)
+            else:
+                self._on_roster(self.machine.roster())
+
+    def _start(self, effect: ProbeEffect | SyncWith) -> None:
+        if self._nursery is None:
+            self._deferred.append(effect)
+        elif isinstance(effect, ProbeEffect):
+            self._nursery.start_soon(self._probe, effect)
+        elif effect.peer in self._syncing:
+            self._syncing[effect.peer] = effect  # synchronise once more after the current run
+        elif len(self._syncing) < MAX_QUEUED_SYNCS:
+            self._syncing[effect.peer] = None
+            self._nursery.start_soon(self._sync, effect)
+
+    async def _publish(self) -> None:
+        async for data in self._gossip_receiver:
+            await self._network.gossip(data)
+
+    async def _probe(self, effect: ProbeEffect) -> None:
+        ok = False
+        async with self._probe_limit:
+            request = Probe(self._genesis.swarm_id, effect.news)
+            response = await self._request(effect.peer, effect.addrs, request, effect.timeout)
+        if isinstance(response, Alive):
+            ok = True
+            self._receive(response.record, effect.peer)
+        self._apply(self.machine.probe_finished(effect.peer, ok, self._clock()))
+
+    async def _sync(self, effect: SyncWith) -> None:
+        next_sync: SyncWith | None = effect
+        while next_sync is not None:
+            async with self._sync_limit:
+                await self._synchronise_with(next_sync)
+            next_sync, self._syncing[effect.peer] = self._syncing[effect.peer], None
+        del self._syncing[effect.peer]
+
+    async def _synchronise_with(self, effect: SyncWith) -> None:
+        """Exchange statements with a peer until both know the same. Takes one or two requests."""
+        swarm, table = self._genesis.swarm_id, self.machine.member_table
+        request: Sync | None = first_sync(swarm, table, effect.news)
+        while request is not None:
+            response = await self._request(effect.peer, effect.addrs, request, effect.timeout)
+            if not isinstance(response, Statements):
+                if isinstance(response, Refused) and effect.peer not in table:
+                    await self._register(effect)
+                return
+            self.mark_seen(effect.peer)
+            self._receive(response.news, effect.peer)
+            if request.fingerprints is not None:
+                return
+            try:
+                request = second_sync(swarm, table, response)
+            except RemoteProtocolError as error:
+                self._on_fault(effect.peer, error.reason)
+                return
+
+    def _limit_concurrency(self) -> None:
+        """Run fewer requests at once while responses arrive too late. Each timeout wastes work."""
+        multiplier = self.machine.health_multiplier
+        self._probe_limit.total_tokens = max(MIN_CONCURRENT, round(MAX_PROBES / multiplier))
+        self._sync_limit.total_tokens = max(MIN_CONCURRENT, round(MAX_SYNCS / multiplier))
+
+    async def _register(self, effect: SyncWith) -> None:
+        """Introduce the swarm to a bootstrap node that does not know it (any more)."""
+        genesis = self._genesis.encode()
+        join = Join(encode_terms(self._genesis.terms), genesis, self.machine.record())
+        response = await self._request(effect.peer, effect.addrs, join, effect.timeout)
+        if isinstance(response, Mismatch) and has_other_schedule(response, self._terms):
+            join = Join(response.terms, b"", b"")
+            response = await self._request(effect.peer, effect.addrs, join, effect.timeout)
+        if isinstance(response, Welcome):
+            if response.genesis == genesis:
+                self._receive(response.statements, effect.peer)
+            else:
+                self._on_other_swarm(response, effect.peer)
+
+    async def _request(
+        self, peer: PeerId, addrs: Sequence[str], request: MemberRequest, timeout: float
+    ) -> MemberResponse | None:
+        response: MemberResponse | None = None
+        with trio.move_on_after(timeout) as scope:
+            try:
+                response = await self._network.request(peer, addrs, request, timeout)
+            except EdgeClosedError:
+                pass  # the peer cannot be reached; the caller handles the missing response
+            except RemoteProtocolError as error:
+                self._on_fault(peer, error.reason)
+        late = scope.cancelled_caught or trio.current_time() >= scope.deadline
+        self.machine.request_finished(in_time=not late)
+        self._limit_concurrency()
+        return response

@@ -1,0 +1,32 @@
+"""Describes the way that a connection takes to the other peer."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+Endpoint = tuple[str, int]
+"""An IP address and a TCP port."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionPath:
+    """The way of one connection.
+
+    Attributes:
+        remote: where the connection comes from or leads to; None for a circuit or a proxy.
+        local: this side's end; None unless Noise runs directly on TCP, without a proxy.
+        relay: the peer that carries the connection as a circuit; empty if it is direct.
+        source: for an inbound circuit, the peer that requested it according to the relay.
+        is_limited: whether the relay ends the circuit too soon for chunks.
+    """
+
+    remote: Endpoint | None = None
+    local: Endpoint | None = None
+    relay: str = ""
+    source: str = ""
+    is_limited: bool = False
+
+    @property
+    def origin(self) -> str:
+        """The name under which inbound connections are counted: an IP address, if there is one."""
+        return self.remote[0] if self.remote else f"{self.source} through {self.relay}"

@@ -1,0 +1,371 @@
+"""Reads the weights to share from the user's torch model, and writes aggregates into it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
+from p2pfl_torrent.core.model.aggregators import make_aggregator
+from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.round.round_runner import ExchangeResult
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.architecture import architecture_of
+from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
+from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
+from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
+from p2pfl_torrent.learning.scaffold import Scaffold
+from p2pfl_torrent.learning.state import (
+    Module,
+    changing_names,
+    describe,
+    forgotten_names,
+    load_arrays,
+    local_names,
+    to_arrays,
+    weights_hash,
+)
+from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
+from p2pfl_torrent.peer.inputs import scores
+from p2pfl_torrent.peer.local.optimizer_checks import optimizer_warnings, state_warnings
+from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
+from p2pfl_torrent.peer.outputs.event_logging import log_event
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.swarm_member import FinalWeights
+from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store.spilled_arrays import copy_arrays
+from p2pfl_torrent.wording import some_of
+
+Evaluate = Callable[[Module], Mapping[str, float]]
+"""Scores a model. Reports show each score from before and after each merge."""
+
+CHANGED = (
+    "The model was changed after the last exchange, so it differs from the swarm's. To end with "
+    "the swarm's model, leave the loop right after exchange, and train further outside the block."
+)
+DISCARDED = (
+    "The model was changed after the last exchange. Epsilon does not cover that, so the swarm's "
+    "last weights were loaded again. To keep such changes, make them outside the block."
+)
+NOT_AVERAGED = (
+    "The last round has no average, so the model holds this site's own training, and differs from "
+    "the other sites' models. Start all peers again, with more rounds if none is left."
+)
+
+
+class LocalModel:
+    """The user's model, with the optimizer and everything else passed to the peer with it.
+
+    Args:
+        evaluate: called before and after each merge.
+        optimizer: required by ``federate.on_merge: reset``, which clears its state after a merge.
+        calibration: batches, required by ``chunk.norm_policy: recalibrate``: tensors, or tuples
+            that begin with the input.
+        controls: corrects the gradients, for ``federate.aggregator: scaffold``.
+        emit: takes warnings, in any thread.
+
+    Raises:
+        ConfigError: the configuration requires an argument that is missing.
+    """
+
+    def __init__(
+        self,
+        config: PeerConfig,
+        model: Module,
+        *,
+        evaluate: Evaluate | None,
+        optimizer: Optimizers | None,
+        calibration: Iterable[Any] | None,
+        controls: Scaffold | None = None,
+        emit: Callable[[WarningIssued], object] = log_event,
+    ) -> None:
+        aggregator = config.federate.aggregator
+        if make_aggregator(aggregator).has_controls != (controls is not None):
+            raise ConfigError(
+                f"federate.aggregator is {aggregator}: with scaffold, and only with it, pass "
+                "controls=Scaffold(model, optimizer) to the Peer."
+            )
+        if config.federate.on_merge == "reset" and optimizer is None:
+            raise ConfigError(
+                "federate.on_merge is reset: give the Peer your optimizer, as optimizer=..."
+            )
+        if config.chunk.norm_policy == "recalibrate" and calibration is None:
+            raise ConfigError(
+                "chunk.norm_policy is recalibrate: give the Peer batches, as calibration=..."
+            )
+        for warning in config_warnings(config):
+            warn_user(warning)
+        self.model = model
+        self._exchanged = _exchanged_module(config, model)
+        self._tasks = frozen_tasks(self._exchanged)
+        with _explained(self._exchanged):
+            self._unshared = UnsharedPart(config, self._trained, self._exchanged, self._run)
+            spec, self.architecture = self._describe(config.chunk)
+            self.spec = msgspec.structs.replace(spec, compared=self._unshared.watch())
+        self._check_left_out(config.chunk)
+        if optimizer is not None:
+            for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
+                warn_user(warning)
+        self._has_secure_sums = config.federate.secure_sums
+        self._state_dir = config.storage.state_dir
+        self._emit = emit
+        self._evaluate = evaluate
+        self._optimizer = optimizer
+        self._resets_optimizer = config.federate.on_merge == "reset"
+        self._calibration = calibration if config.chunk.norm_policy == "recalibrate" else None
+        self._controls = controls
+        self._given = b""  # hash of the weights that the user last got from the peer
+        self._loaded: tuple[Arrays, Arrays | None] | None = None  # the arguments of that `load`
+
+    @property
+    def _trained(self) -> Module:
+        """The module that the user trains, with the names of ``_exchanged``."""
+        return self._exchanged
+
+    def _run(self, task: str, names: Sequence[str]) -> Any:
+        """As ``RunTask``. A single process has nothing to gather."""
+        return None if task == "gather" else self._tasks[task](names)
+
+    def _describe(self, chunk: ChunkSection) -> tuple[ModelSpec, Architecture]:
+        """Describe the model's exchanged tensors and its architecture.
+
+        Raises:
+            ConfigError: the model cannot be exchanged.
+        """
+        model, earlier = self._exchanged, self._unshared.earlier_names
+        spec = describe(
+            model,
+            include=chunk.include,
+            exclude=chunk.exclude,
+            norm_policy=chunk.norm_policy,
+            frozen=self._unshared.frozen,
+            despite_policy=earlier or (),
+        )
+        return spec, architecture_of(model, spec, is_earlier_run=earlier is not None)
+
+    def _check_left_out(self, chunk: ChunkSection) -> None:
+        """Warn if the settings leave out other tensors than the user will expect."""
+        model, policy = self._exchanged, chunk.norm_policy
+        if names := forgotten_names(model, self.spec, chunk.include, chunk.exclude, policy):
+            warn_user(
+                f"chunk.include leaves out {some_of(names)}, which this site trains, so the sites' "
+                "models will differ. Use chunk.frozen: compare instead, or confirm this in "
+                "chunk.exclude."
+            )
+        local = local_names(model, policy)
+        if sent := [tensor.name for tensor in self.spec.tensors if tensor.name in local]:
+            warn_user(
+                f"This run has exchanged {some_of(sent)} from its start, and goes on doing so "
+                f"despite chunk.norm_policy: {policy}. To keep them at the sites, start a new run."
+            )
+        if policy == "local" and not local:
+            warn_user(
+                "chunk.norm_policy is local, but no layer with tensors is known as a norm layer, "
+                "so all are exchanged. List those that must stay here in chunk.exclude."
+            )
+
+    def arrays(self) -> dict[str, Array]:
+        """Return the exchanged tensors. CPU tensors are views of the model, not copies."""
+        arrays = to_arrays(self._exchanged, self.spec)
+        for warning in self._unshared.check(self.spec):
+            self._emit(warning)
+        if self._controls is None:
+            return arrays
+        if problem := self._controls.problem():
+            self._emit(WarningIssued("scaffold", problem))
+        return {**arrays, **self._controls.controls()}
+
+    def copy(self) -> dict[str, Array]:
+        """Return a copy of the exchanged tensors."""
+        return copy_arrays(self.spec, to_arrays(self._exchanged, self.spec), self._state_dir)
+
+    def begin(self, round: int, arrays: Arrays, own_controls: Arrays | None) -> None:
+        """Write the weights with which this peer joins into the model.
+
+        Args:
+            arrays: the weights, and the swarm's control variates if it has any.
+            own_controls: this peer's control variates; None for zeros.
+        """
+        self.load(arrays, own_controls)
+        self._unshared.record(self.spec)
+        if round == 1:
+            self._check_ranges()
+            return
+        self._recalibrate()
+        local = changing_names(self._trained, self.spec)
+        if self._calibration is not None:
+            local = [name for name in local if name.rpartition(".")[2] not in RUNNING_STATISTICS]
+        if local:
+            message = (
+                f"The model has the swarm's weights of round {round - 1}, except for "
+                f"{some_of(local)}: what is not exchanged is not restored. "
+                "Unless your program loads it from a file of its own, it has its initial values."
+            )
+            self._emit(WarningIssued("not restored", message))
+
+    def _check_ranges(self) -> None:
+        """Raise ConfigError now if secure sums would refuse the first update."""
+        paths = unset_ranges(self._exchanged) if self._has_secure_sums else []
+        names = map(name_unwrapper(self._exchanged), paths)
+        if unset := [name for name in names if name in self.spec.buffers]:
+            raise ConfigError(
+                f"The observers' buffers {some_of(unset)} begin at infinity, from which a secure "
+                "sum cannot carry a change: run the model once on made-up inputs before you create "
+                "the peer, or list them in chunk.exclude, at every site."
+            )
+
+    def restore(self, start: Arrays, own_controls: Arrays | None) -> bool:
+        """Write the weights that the user last got again; return whether the model had others.
+
+        Args: as ``begin``, for the current round. They are used after a round without an average.
+        """
+        if self._hash() == self._given:
+            return False
+        if self._loaded is None and model_hash(self.spec, start) != self._given:
+            return False  # those weights were only in the model
+        self.load(*self._loaded or (start, own_controls))
+        self._recalibrate()
+        return True
+
+    def end(self, final: FinalWeights, *, has_failed: bool) -> None:
+        """Write the swarm's last weights into the model, or warn that it holds others.
+
+        What the user has trained since the last exchange is kept, unless it lacks noise.
+
+        Args:
+            has_failed: whether the block raised an error, which tells the user enough.
+        """
+        if has_failed and not final.has_noise:
+            return
+        held = self._hash()
+        if held == model_hash(self.spec, final.weights):
+            return
+        is_changed = held != self._given
+        is_newer = is_changed or not final.is_average
+        if held is not None and (final.has_noise or not is_newer):
+            self.load(final.weights)
+            self._recalibrate()
+            if is_changed:
+                self._emit(WarningIssued("final model", DISCARDED))
+        else:
+            self._emit(WarningIssued("final model", CHANGED if is_changed else NOT_AVERAGED))
+
+    def load(self, arrays: Arrays, own_controls: Arrays | None = None) -> None:
+        """Write weights into the model, in place; the arguments are those of ``begin``."""
+        weights = {tensor.name: arrays[tensor.name] for tensor in self.spec.tensors}
+        load_arrays(self._exchanged, self.spec, weights)
+        self._given, self._loaded = model_hash(self.spec, weights), (arrays, own_controls)
+        if self._controls is not None:
+            self._controls.begin(arrays, own_controls)
+
+    def _hash(self) -> bytes | None:
+        """Return the hash of the model's weights; None if its tensors are no longer the swarm's."""
+        try:
+            return weights_hash(self._exchanged, self.spec)
+        except ConfigError:
+            return None
+
+    def _recalibrate(self) -> None:
+        if self._calibration is not None:
+            recalibrate(self.model, self._calibration)
+
+    def score(self) -> dict[str, float]:
+        """Return the results of the user's ``evaluate``."""
+        return {} if self._evaluate is None else scores(self._evaluate(self.model))
+
+    def apply_result(
+        self,
+        result: ExchangeResult,
+        before: Mapping[str, float],
+        on_report: Callable[[RoundReport], object],
+    ) -> RoundReport:
+        """Write an exchange's result into the model, and return its report with the scores.
+
+        Args:
+            before: the scores before the merge.
+            on_report: called with the report, even if the user's ``evaluate`` or batches raise an
+                error: the round is over all the same.
+        """
+        report = replace(
+            result.report,
+            loss_before=before.get("loss"),
+            accuracy_before=before.get("accuracy"),
+            scores_before=before,
+        )
+        try:
+            if result.weights is None:
+                self._given, self._loaded = self._hash() or b"", None
+            else:
+                self._prepare_optimizer()
+                try:
+                    report = self._score_aggregate(result, report)
+                finally:
+                    self.load(result.weights, result.own_controls)
+                self._recalibrate()
+                if result.aggregate is None:
+                    report = self._with_scores(report)
+        finally:
+            on_report(report)
+        return report
+
+    def _prepare_optimizer(self) -> None:
+        """Clear the optimizer's state, or warn if that state would undo the average."""
+        if self._resets_optimizer:
+            self._reset_optimizer()
+        for warning in state_warnings(self._optimizer):
+            self._emit(warning)
+
+    def _reset_optimizer(self) -> None:
+        reset_optimizers(self._optimizer)
+
+    def _score_aggregate(self, result: ExchangeResult, report: RoundReport) -> RoundReport:
+        """Score the round's aggregate, if the model gets other weights than that."""
+        if result.aggregate is None or self._evaluate is None:
+            return report
+        self.load(result.aggregate, result.own_controls)
+        self._recalibrate()
+        return self._with_scores(report)
+
+    def _with_scores(self, report: RoundReport) -> RoundReport:
+        after = self.score()
+        return replace(
+            report,
+            loss_after=after.get("loss"),
+            accuracy_after=after.get("accuracy"),
+            scores_after=after,
+        )
+
+
+@contextmanager
+def _explained(model: object) -> Iterator[None]:
+    """Raise ConfigError if this is no model, or if the block fails to read it."""
+    if not isinstance(model, Module):
+        raise ConfigError(f"The model is {quoted(model)}: it must be a torch.nn.Module.")
+    try:
+        yield
+    except P2PFLError:
+        raise
+    except Exception as error:  # a module's state_dict() may return anything
+        raise ConfigError(
+            f"This {type(model).__name__} cannot be exchanged ({type(error).__name__}: "
+            f"{shorten(str(error))}): give the module inside that holds the weights."
+        ) from error
+
+
+def _exchanged_module(config: PeerConfig, model: Module) -> Module:
+    """Return the model without the wrapper of Opacus, unless a stored run has it in its names."""
+    inner = without_opacus(model, [*config.chunk.include, *config.chunk.exclude])
+    if inner is not model and config.storage.state_dir:
+        with suppress(StoreError):  # reported when the peer starts
+            stored = load_genesis(Path(config.storage.state_dir))
+            if stored is not None and f'"{OPACUS_PREFIX}' in stored.terms.model:
+                return model
+    return inner

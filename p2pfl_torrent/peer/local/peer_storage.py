@@ -1,0 +1,232 @@
+"""The state directory and the worker threads, as the stages of a round use them."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+import trio
+
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.model.server_optimizers import SliceWriter
+from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.context import File, FileParts
+from p2pfl_torrent.core.round.plan import Plan
+from p2pfl_torrent.core.round.round_merger import MergedRound
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
+from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.peer.local.base_models import BaseModels
+from p2pfl_torrent.store import Checkpoints, Store, StoreError
+from p2pfl_torrent.store.kept_arrays import StoredArrays
+from p2pfl_torrent.store.old_remainder import delete_remainder
+from p2pfl_torrent.system.processes import usable_cores
+
+_T = TypeVar("_T")
+_Item = TypeVar("_Item")
+
+# Bytes of an update between two pauses for other tasks: some milliseconds. On a peer that is busy
+# receiving, each pause is long, and all members wait for this update.
+WRITTEN_AT_A_TIME = 4 << 20
+ENCODED_AT_A_TIME = 256 << 10  # bytes; for less, passing the work to a thread takes longer
+MIN_PARALLEL_BYTES = 512 << 10  # of a chunk; with less, threads mostly wait for Python's lock
+MAX_PARALLEL_BYTES = 128 << 20  # of the chunks in work; coding needs some ten times as much memory
+
+
+class PeerStorage:
+    """Implements ``core.round.context.Storage``, where the methods are described."""
+
+    def __init__(
+        self,
+        plan: Plan,
+        state_dir: Path,
+        store: Store,
+        checkpoints: Checkpoints,
+        exchange: ExchangeDriver,
+        bases: BaseModels,
+        emit: Callable[[PeerEvent], None],
+    ) -> None:
+        self._emit = emit
+        self._plan = plan
+        self._state_dir = state_dir
+        self._store = store
+        self._checkpoints = checkpoints
+        self._machine = exchange.machine
+        self._disk_writer = exchange.disk_writer
+        self._bases = bases
+
+    async def compute(self, function: Callable[[], _T], *, shield: bool = False) -> _T:
+        with trio.CancelScope(shield=shield):
+            return await trio.to_thread.run_sync(function)
+        raise AssertionError("nothing cancels the scope")
+
+    async def write(self, function: Callable[[], _T]) -> _T:
+        return await self._disk_writer.run_in_thread(function)
+
+    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+        largest = max(chunk.payload_bytes for chunk in self._plan.layout.chunks)
+        threads = min(usable_cores(), len(chunks), MAX_PARALLEL_BYTES // max(1, largest))
+        if threads < 2 or largest < MIN_PARALLEL_BYTES:
+            return list(map(function, chunks))
+        with ThreadPoolExecutor(threads, "p2pfl-torrent coding") as pool:
+            return list(pool.map(function, chunks))
+
+    def random_bytes(self, count: int) -> bytes:
+        return os.urandom(count)
+
+    def kept(self, name: str, spec: ModelSpec) -> StoredArrays:
+        return StoredArrays(self._state_dir, name, spec, self._warn_of_dropped)
+
+    def _warn_of_dropped(self, path: Path) -> None:
+        message = (
+            f"{path} was damaged, and has been dropped. The run goes on without what this peer "
+            "had kept in it for the next round. Check the disk."
+        )
+        self._emit(WarningIssued("damaged file", message))
+
+    # --- weights -----------------------------------------------------------------------------
+
+    def checkpoint(self, round: int) -> Arrays:
+        return self._checkpoints.load(round)
+
+    def has_checkpoint(self, round: int) -> bool:
+        return self._checkpoints.path(round).exists()
+
+    async def check_checkpoint(self, round: int, expected: bytes) -> None:
+        try:
+            await self.compute(partial(self._checkpoints.load, round, expected))
+        except StoreError:
+            others = self._machine.live.keys() - {self._machine.local}
+            state = await self.fetch_start(expected, others, is_patient=True) if others else None
+            if state is None:
+                raise
+            await self.write(partial(self._checkpoints.save, round, state))
+            path = self._checkpoints.path(round)
+            message = f"{path} was damaged, and has been downloaded again. Check the disk."
+            self._emit(WarningIssued("damaged checkpoint", message))
+
+    async def write_checkpoint(
+        self, round: int, fill: Callable[[SliceWriter], _T]
+    ) -> tuple[_T, bytes]:
+        def write() -> tuple[_T, bytes]:
+            with self._checkpoints.open_writer(round) as draft:
+                result = fill(draft.write_slice), draft.model_hash()
+            self._checkpoints.prune(self._plan.kept_checkpoints)
+            return result
+
+        await self._disk_writer.wait_until_written()
+        return await self.write(write)
+
+    async def bases(
+        self, manifests: Sequence[Manifest], *, fetch: bool
+    ) -> Mapping[UpdateId, Arrays | None]:
+        stored = await self._bases.load(manifests)
+        return await self._bases.fetch_missing(manifests, stored) if fetch else stored
+
+    async def fetch_start(
+        self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
+    ) -> Arrays | None:
+        seconds = self._machine.terms.exchange_timeout if is_patient else None
+        return await self._bases.fetch_start_weights(base_hash, owners, seconds)
+
+    async def record_round(
+        self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
+    ) -> None:
+        """Record a round as finished; see ``round_runner.RecordRound``."""
+        store, machine = self._store, self._machine
+        counted = [each.manifest.update for each in close.contributions] if close else []
+
+        def record() -> None:
+            store.record_merged(machine.registry.merged_before(machine.round))
+
+        await self._disk_writer.record(record)
+        stored = msgspec.json.encode({"members": report.members} if close else {})
+        new_hash = bytes.fromhex(report.model_hash)
+        await self._disk_writer.record(
+            partial(store.finish_round, report.round, report.closed_by, new_hash, stored, counted)
+        )
+
+    # --- updates and averages ----------------------------------------------------------------
+
+    def read(self, update: UpdateId, chunk: int) -> File:
+        return self._store.chunk(update, chunk)
+
+    async def hold(
+        self, chunks: Iterable[tuple[UpdateId, int]]
+    ) -> Mapping[tuple[UpdateId, int], File] | None:
+        await self._disk_writer.wait_until_written()
+        wanted = defaultdict(list)
+        for update, chunk in chunks:
+            wanted[update].append(chunk)
+        if not all(update in self._machine.registry for update in wanted):
+            return None
+        return {
+            (update, chunk): file
+            for update in wanted
+            for chunk, file in self._store.chunks(update, wanted[update]).items()
+        }
+
+    async def store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
+        await self._disk_writer.retry(partial(self._store_update, manifest, encode))
+        delete_remainder(self._state_dir)
+
+    async def _store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
+        store, update, since_pause = self._store, manifest.update, 0
+        are_views = self._plan.layout.compression.is_plain  # for which a thread would cost more
+        store.put_manifest(manifest)
+        try:
+            encoded: dict[int, FileParts] = {}
+            for index in range(len(manifest.entries)):
+                if not encoded:
+                    some = partial(_encode_some, manifest, encode, index)
+                    encoded = some() if are_views else await self.compute(some)
+                offset = 0
+                for part in encoded.pop(index):
+                    for begin in range(0, len(part), WRITTEN_AT_A_TIME):
+                        piece = part[begin : begin + WRITTEN_AT_A_TIME]
+                        store.write(update, index, offset + begin, piece)
+                        since_pause += len(piece)
+                        if since_pause >= WRITTEN_AT_A_TIME:
+                            since_pause = 0
+                            await trio.lowlevel.checkpoint()
+                    offset += len(part)
+                store.complete_chunk(update, index, manifest.owner)
+            store.flush()
+            await trio.to_thread.run_sync(store.publish, manifest)
+        except BaseException:
+            store.forget([update])  # nobody knows of it, and there may be another
+            raise
+
+    async def store_averages(
+        self, manifest: Manifest, averages: Mapping[int, AveragedChunk]
+    ) -> None:
+        async def save() -> None:  # does not wait, so no new round can delete them meanwhile
+            self._store.put_manifest(manifest)
+            for chunk, average in averages.items():
+                self._store.write(manifest.update, chunk, 0, average.file)
+                self._store.complete_chunk(manifest.update, chunk, manifest.owner)
+            self._store.flush()
+
+        await self._disk_writer.retry(save)
+
+
+def _encode_some(
+    manifest: Manifest, encode: Callable[[int], FileParts], first: int
+) -> dict[int, FileParts]:
+    """Encode the files from ``first`` on, as many as are worth passing to a thread."""
+    files, size = {}, 0
+    for index in range(first, len(manifest.entries)):
+        files[index] = encode(index)
+        size += manifest.entries[index].size
+        if size >= ENCODED_AT_A_TIME:
+            break
+    return files

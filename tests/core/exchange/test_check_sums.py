@@ -1,0 +1,84 @@
+"""Random sums accept a true weighted mean, and notice a slightly wrong one."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from p2pfl_torrent.core.model.averaging import average_slice
+from p2pfl_torrent.core.model.chunking import cut_model
+from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tiles import write_rounded
+from p2pfl_torrent.core.routes.reduce.check_sums import RandomSums
+
+SIZE, WEIGHTS = 3000, (10.0, 25.0, 1000.0, 3.0)
+SEEDS = [number.to_bytes(16, "big") for number in range(100)]
+
+
+def layout_of(dtype, size=SIZE):
+    return cut_model(ModelSpec((TensorSpec("w", dtype, (size,)),)), num_chunks=1, block_size=1024)
+
+
+def as_dtype(dtype, values):
+    array = np.empty(len(values), NUMPY_DTYPES[dtype])
+    write_rounded(array, values)
+    return array
+
+
+def mean_of(dtype, updates):
+    mean = np.empty_like(updates[0])
+    average_slice(dtype, list(zip(WEIGHTS, updates, strict=True)), mean)
+    return mean
+
+
+def passes(dtype, average, updates, seed=SEEDS[0]):
+    sums = RandomSums(layout_of(dtype, len(average)), seed)
+    owners = [(w, sums.of_chunk([update])) for w, update in zip(WEIGHTS, updates, strict=True)]
+    return sums.is_mean([average], owners)
+
+
+def trained(dtype, scale=1.0, size=SIZE):
+    """Return start weights, and updates that have changed them by about 3 %."""
+    rng = np.random.default_rng(0)
+    start = scale * rng.standard_normal(size)
+    return start, [as_dtype(dtype, start * (1 + 0.03 * rng.standard_normal(size))) for _ in WEIGHTS]
+
+
+@pytest.mark.parametrize("dtype", ["F64", "F32", "F16", "BF16"])
+@pytest.mark.parametrize("scale", [1e-6, 1.0])
+def test_a_true_mean_passes_with_any_seed(dtype, scale):
+    _, updates = trained(dtype, scale)
+    mean = mean_of(dtype, updates)
+    assert all(passes(dtype, mean, updates, seed) for seed in SEEDS)
+
+
+def test_a_ten_thousandth_of_the_rounds_change_is_noticed():
+    start, updates = trained("F32")
+    mean = mean_of("F32", updates)
+    shifted = as_dtype("F32", mean + 1e-4 * (mean - start))
+    assert not any(passes("F32", shifted, updates, seed) for seed in SEEDS)
+
+
+@pytest.mark.parametrize("wrong", [0.01, np.nan, np.inf, 3e38])
+def test_one_wrong_value_in_a_large_tensor_is_noticed(wrong):
+    _, updates = trained("F32", size=300_000)
+    mean = mean_of("F32", updates)
+    assert passes("F32", mean, updates)
+    mean[-1] += wrong
+    assert not passes("F32", mean, updates)
+
+
+def test_a_counter_and_a_mask_must_be_those_of_an_owner():
+    counters = [np.array([steps], np.int64) for steps in (3, 9, 4, 4)]
+    assert passes("I64", counters[1], counters)
+    assert not passes("I64", np.array([10], np.int64), counters)
+    masks = [np.array([0.0, -np.inf], np.float32)] * 4
+    assert passes("F32", masks[0], masks)
+    assert not passes("F32", masks[0], [masks[0], *[np.zeros(2, np.float32)] * 3])
+    assert not passes("F32", np.array([1.0, -np.inf], np.float32), masks)
+
+
+@pytest.mark.parametrize("answer", [b"", b"\xff" * 32, b"\0" * 33])
+def test_a_malformed_answer_fails_the_check(answer):
+    sums = RandomSums(layout_of("F32"), SEEDS[0])
+    assert not sums.is_mean([np.ones(SIZE, np.float32)], [(1.0, answer)])
