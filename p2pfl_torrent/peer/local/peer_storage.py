@@ -135,7 +135,7 @@ class PeerStorage:
     async def fetch_start(
         self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
     ) -> Arrays | None:
-        seconds = self._machine.terms.exchange_timeout if is_patient else None
+        seconds = self._machine.round_terms.exchange_timeout if is_patient else None
         return await self._bases.fetch_start_weights(base_hash, owners, seconds)
 
     async def record_round(
