@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from typing import get_args
 from wsgiref.simple_server import WSGIServer
 
 from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
@@ -15,12 +16,13 @@ from prometheus_client.core import (
 )
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.lifecycle.phases import PeerPhase
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished
 
 PREFIX = "p2pfl_torrent"
-PHASES = ("joining", "training", "exchanging", "aggregating", "seeding", "stopped")
+PHASES = get_args(PeerPhase)
 
 
 class MetricsError(P2PFLError):

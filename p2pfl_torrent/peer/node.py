@@ -183,7 +183,7 @@ class Node:
     def close(self, reason: str) -> None:
         """Report that this peer has stopped, and why."""
         if self._member is not None:
-            self._member.life.phase = "stopped"
+            self._member.life.stop()
         self.feed.emit(Left(reason))
 
     # --- called by the user's program --------------------------------------------------------

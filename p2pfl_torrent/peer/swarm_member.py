@@ -425,7 +425,7 @@ class SwarmMember:
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
         await self._user_rounds.drain()
-        self.life.phase = "seeding"
+        self.life.end_training()
         if self.life.is_networked and (self.was_finished or self._last_report is not None):
             await self._hand_over()
         await self.leave()

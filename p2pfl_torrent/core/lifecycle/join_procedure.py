@@ -46,29 +46,40 @@ class JoinProcedure:
         if self._own is not None and self._own.round > life.total:
             return self._resume(self._own)
         gatherer = life.gatherer(life.round_terms.join_timeout)
-        while True:
-            own_round = 0 if self._own is None else self._own.round
-            step = await gatherer.next_step(own_round)
-            if step is Step.BEGIN:
-                step = await self._begin_together(gatherer, own_round)
-            if step is Step.TAKE_OVER:
-                return await self._take_over(gatherer.furthest, is_expected=gatherer.is_restart)
-            if step is Step.RESUME:
-                assert self._own is not None
-                return self._resume(self._own)
-            if self._damage is not None and (step is Step.GIVE_UP or not self._has_bootstrap):
-                raise self._damage
-            if step is Step.GIVE_UP:
-                raise JoinError(self._too_few(gatherer))
-            if gatherer.is_restart:
-                self._announce_catching_up(gatherer.here(own_round))
-            is_new = self._damage is None and not gatherer.here(own_round).is_restart
-            if self._own is None and is_new:
-                self._own = await self._runtime.fetch_initial_state(gatherer.until)
-                if self._own is not None:
-                    self._runtime.set_ready(self._own.round)
-                    continue
-            await self._runtime.sleep(PAUSE)
+        while (step := await self._next_step(gatherer)) is Step.WAIT:
+            await self._use_waiting_time(gatherer)
+        if step is Step.GIVE_UP:
+            raise self._damage or JoinError(self._too_few(gatherer))
+        if step is Step.TAKE_OVER:
+            return await self._take_over(gatherer.furthest, is_expected=gatherer.is_restart)
+        assert self._own is not None  # only a peer with weights resumes
+        return self._resume(self._own)
+
+    @property
+    def _own_round(self) -> int:
+        """The round for which this peer has the start weights; 0 if it has none."""
+        return 0 if self._own is None else self._own.round
+
+    async def _next_step(self, gatherer: Gatherer) -> Step:
+        """Decide whether to resume, to take over the others' weights, to wait or to give up."""
+        step = await gatherer.next_step(self._own_round)
+        if step is Step.BEGIN:
+            step = await self._begin_together(gatherer, self._own_round)
+        # Damaged weights must come from another member, and this peer has nowhere to look for one.
+        is_hopeless = self._damage is not None and not self._has_bootstrap
+        return Step.GIVE_UP if step is Step.WAIT and is_hopeless else step
+
+    async def _use_waiting_time(self, gatherer: Gatherer) -> None:
+        """Become ready for a round if that is possible now. Otherwise pause."""
+        if gatherer.is_restart:
+            self._announce_catching_up(gatherer.here(self._own_round))
+        has_never_trained = self._own is None and self._damage is None
+        if has_never_trained and not gatherer.here(self._own_round).is_restart:
+            self._own = await self._runtime.fetch_initial_state(gatherer.until)
+            if self._own is not None:
+                self._runtime.set_ready(self._own.round)
+                return
+        await self._runtime.sleep(PAUSE)
 
     async def _begin_alone(self) -> None:
         if self._damage is not None:

@@ -1,19 +1,7 @@
-"""Takes a peer through the phases of a run.
+"""Takes a peer through the phases of a run, which ``phases.py`` lists.
 
-::
-
-    phase        ends when                                             next phase
-    -----------  ----------------------------------------------------  -----------
-    joining      enough members are ready, or the weights of the       training
-                 current round were downloaded
-    training     the user calls ``exchange``                           exchanging
-                 the same, but too few members are left                joining
-    exchanging   the round is closed or missed                         aggregating
-    aggregating  the updates are averaged or, after a missed round,    training
-                 the weights of a later one were downloaded
-                 the same, after the last round                        seeding
-
-A peer that waits for members in the middle of a run returns from joining to the phase it was in.
+``JoinProcedure`` begins the first round. In each round, ``RoundRunner`` calls ``prepare_exchange``,
+``begin_exchange``, ``wait_for_close`` and ``finish``. ``FinalHandover`` follows the last round.
 """
 
 from __future__ import annotations
@@ -31,6 +19,7 @@ from p2pfl_torrent.core.exchange.state_votes import (
 )
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
+from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.peers import PeerId
@@ -70,7 +59,6 @@ class Lifecycle:
         total: number of rounds in the run.
         round: number of the current round; 0 before the first, ``total`` + 1 after the last.
         base_hash: hash of the weights that the round starts from.
-        phase: as ``PeerStatistics.phase``.
         is_waiting: whether this peer waits for members to return in the middle of the run.
         closed_at: when the last exchange ended, before its updates were averaged.
         derivations: of the models of the last rounds that were merged here, by round.
@@ -101,16 +89,34 @@ class Lifecycle:
         self.is_networked = is_networked
         self.round = 0
         self.base_hash = bytes.fromhex(genesis.initial_hash)
-        self.phase = "joining"
         self.is_waiting = False
         self.closed_at = 0.0
         self.derivations: dict[int, Derivation] = {}
         self.last_members: Collection[PeerId] = ()
         self.most_members = 0
+        self._phase: PeerPhase = "joining"
         self._recent_members = recent_members
         self._is_published = False
         self._final: TakenState | None = None  # the result of a run that ended without this peer
         self._postponing_record = b""  # this peer's member record after `join_after`
+
+    # --- the phase ---------------------------------------------------------------------------
+
+    @property
+    def phase(self) -> PeerPhase:
+        """What this peer is doing."""
+        return self._phase
+
+    def end_training(self) -> None:
+        """Record that this peer trains no further round, also if the run has more."""
+        self._advance(PhaseEvent.TRAINING_ENDS)
+
+    def stop(self) -> None:
+        """Record that this peer has stopped."""
+        self._advance(PhaseEvent.PEER_STOPS)
+
+    def _advance(self, event: PhaseEvent) -> None:
+        self._phase = TRANSITIONS.get((self._phase, event), self._phase)
 
     # --- beginning a round -------------------------------------------------------------------
 
@@ -133,7 +139,7 @@ class Lifecycle:
         self._is_published, self._final = False, None
         self.last_members = self.machine.live
         self.membership.result = (self.total, base_hash) if round > self.total else None
-        self.phase = "training" if round <= self.total else "seeding"
+        self._advance(PhaseEvent.ROUND_BEGINS if round <= self.total else PhaseEvent.TRAINING_ENDS)
         if self.sums is not None:
             self.sums.machine.begin_round(round, base_hash)
         self.runtime.begin_round(ev.RoundOpened(round, (), caught_up, contained), base_hash)
@@ -149,25 +155,31 @@ class Lifecycle:
         runtime, pause = self.runtime, FIRST_PAUSE
         until = runtime.now() + patience
         while (left := until - runtime.now()) > 0:
-            asked = sorted(
-                runtime.others()
-            )  # so that all peers choose the same of two equal states
-            claims = await runtime.ask_claims(asked, min(ASK_PATIENCE, left))
-            for round, base_hash, attested in rank_states(
-                claims, at_least, asked, self.round_terms.quorum
-            ):
-                holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
-                arrays, contained = None, self.contained_at(holders)
-                runtime.feed(ev.FetchingState(is_fetching=True))
-                try:
-                    arrays = await runtime.fetch_state(holders.copy, base_hash, until)
-                finally:
-                    if arrays is None:
-                        runtime.feed(ev.FetchingState(is_fetching=False))
-                if arrays is not None:
-                    return TakenState(round, base_hash, arrays, attested, contained)
+            taken = await self._take_best_claimed(at_least, min(ASK_PATIENCE, left), until)
+            if taken is not None:
+                return taken
             await runtime.sleep(min(pause, max(0.0, until - runtime.now())))
             pause = min(MAX_PAUSE, 2 * pause)
+        return None
+
+    async def _take_best_claimed(
+        self, at_least: int, patience: float, until: float
+    ) -> TakenState | None:
+        """Ask the members for their weights once, and download the best ones that are provided."""
+        runtime, quorum = self.runtime, self.round_terms.quorum
+        asked = sorted(runtime.others())  # so that all peers choose the same of two equal states
+        claims = await runtime.ask_claims(asked, patience)
+        for round, base_hash, attested in rank_states(claims, at_least, asked, quorum):
+            holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
+            arrays, contained = None, self.contained_at(holders)
+            runtime.feed(ev.FetchingState(is_fetching=True))
+            try:
+                arrays = await runtime.fetch_state(holders.copy, base_hash, until)
+            finally:
+                if arrays is None:
+                    runtime.feed(ev.FetchingState(is_fetching=False))
+            if arrays is not None:
+                return TakenState(round, base_hash, arrays, attested, contained)
         return None
 
     def contained_at(self, holders: Iterable[PeerId]) -> tuple[bytes, ...]:
@@ -191,29 +203,38 @@ class Lifecycle:
     async def prepare_exchange(self, *, has_data: bool) -> None:
         """If too few members are left, wait for others before this peer publishes its update.
 
-        Members that return wait for each other, too, so that no few of them continue alone.
-
         Args:
             has_data: whether this peer has an update for the round. If not, it announces that the
                 others need not wait for one.
         """
         if self._needs_members:
-            phase, self.phase, self.is_waiting = self.phase, "joining", True
+            self._advance(PhaseEvent.WAIT_BEGINS)
             try:
-                gatherer = self.gatherer(self.patience.members)
-                step = await gatherer.wait(self.round)
-                await gatherer.until_ready(self.runtime.now() + self.patience.edges)
-                self.is_waiting = False
-                if step is not Step.TAKE_OVER:
-                    await self._wait_for_min_members(gatherer.until)
-                elif self._is_alone and gatherer.furthest > self.total:  # the others have finished
-                    await self._take_final_model()
+                await self._wait_for_members()
             finally:
-                self.phase, self.is_waiting = phase, False
-        if self._final is None and not self._is_published and await self._has_missed_the_end():
+                self._advance(PhaseEvent.WAIT_ENDS)
+        if not self._has_begun and await self._has_missed_the_end():
             await self._take_final_model()
         if not has_data:
             self._announce_no_update()
+
+    async def _wait_for_members(self) -> None:
+        """Wait for members to return, as all peers do when a stopped run is started again.
+
+        This peer does not continue with the first member that returns. Otherwise the two would
+        finish rounds before the other members are back.
+        """
+        self.is_waiting = True
+        try:
+            gatherer = self.gatherer(self.patience.members)
+            step = await gatherer.wait(self.round)
+            await gatherer.until_ready(self.runtime.now() + self.patience.edges)
+        finally:
+            self.is_waiting = False
+        if step is not Step.TAKE_OVER:
+            await self._wait_for_min_members(gatherer.until)
+        elif self._is_alone and gatherer.furthest > self.total:  # the others have finished
+            await self._take_final_model()
 
     async def _take_final_model(self) -> None:
         if self._final is None and self.machine.route.has_common_model:
@@ -259,9 +280,9 @@ class Lifecycle:
         In the last round, the update of a member that has left is enough, because members that
         have finished the run do not return.
         """
-        return self.machine.state.has_too_few_members and not (
-            self._is_last_round and self._has_others_update()
-        )
+        if not self.machine.state.has_too_few_members:
+            return False
+        return not (self._is_last_round and self._has_others_update())
 
     @property
     def _is_last_round(self) -> bool:
@@ -324,7 +345,8 @@ class Lifecycle:
         manifest = manifest or self._earlier_update()
         if manifest is None:
             self._announce_no_update()
-        self._is_published, self.phase = True, "exchanging"
+        self._is_published = True
+        self._advance(PhaseEvent.EXCHANGE_BEGINS)
         self.runtime.feed(ev.NoUpdate() if manifest is None else ev.UpdateReady(manifest))
 
     def _earlier_update(self) -> Manifest | None:
@@ -348,7 +370,8 @@ class Lifecycle:
             return final
         outcome = await self.runtime.outcome()
         if self.phase == "exchanging":
-            self.phase, self.closed_at = "aggregating", self.runtime.now()
+            self.closed_at = self.runtime.now()
+        self._advance(PhaseEvent.EXCHANGE_ENDS)
         if isinstance(outcome, ev.MissedRound):
             missed = self.round
             taken = await self.take(missed + 1, self.round_terms.exchange_timeout)
@@ -390,8 +413,7 @@ class Lifecycle:
         They wait in this round already if they are too few for a secure sum without it.
         """
         others = (each for each in self.membership.roster() if each.peer != self.machine.local)
-        is_needed = (
-            sum(each.joined_round <= round for each in others) < self.round_terms.min_members
-        )
-        self.runtime.set_ready(round if is_needed and self.sums is not None else round + 1)
+        num_ready = sum(each.joined_round <= round for each in others)
+        is_needed = self.sums is not None and num_ready < self.round_terms.min_members
+        self.runtime.set_ready(round if is_needed else round + 1)
         self._postponing_record = self.membership.record()

@@ -6,7 +6,8 @@ import itertools
 import re
 from collections.abc import Callable, Mapping, Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, get_args
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -15,10 +16,11 @@ import pytest
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import Claim
+from p2pfl_torrent.core.exchange.state_votes import Claim, Derivation
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import MAX_PAUSE, Lifecycle, Patience
+from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
@@ -176,7 +178,7 @@ async def test_a_peer_that_waits_for_min_members_is_joining() -> None:
     runtime.members = lambda: OTHERS[:1]
     life: Any = lifecycle(runtime)
     life.round_terms = msgspec.structs.replace(life.round_terms, client_num=2, min_members=3)
-    life.round, life.total, life.phase = 2, 5, "training"
+    life.round, life.total, life._phase = 2, 5, "training"
     life.machine.live = {PeerId("e"): 1, OTHERS[0]: 1}
     life.machine.state = SimpleNamespace(has_too_few_members=True)
     runtime.claims = {OTHERS[0]: (2, life.base_hash)}
@@ -185,3 +187,30 @@ async def test_a_peer_that_waits_for_min_members_is_joining() -> None:
     await life.prepare_exchange(has_data=True)
     assert seen[-1] == (2, "joining", False)  # it still gives its weights to members that return
     assert life.phase == "training"
+
+
+async def test_a_round_passes_through_the_phases_and_a_stopped_peer_stays_stopped():
+    close = mock.Mock(spec=ev.CloseRound)
+    runtime: Any = FakeRuntime()
+    runtime.begin_round, runtime.outcome = mock.Mock(), mock.AsyncMock(return_value=close)
+    life: Any = lifecycle(runtime)
+    life.total, life.machine.live = 2, {}
+    assert life.phase == "joining"
+    life.begin(1, b"start")
+    for after in ("training", "seeding"):
+        assert life.phase == "training"
+        life.begin_exchange(mock.Mock())
+        assert life.phase == "exchanging"
+        for _ in range(2):  # as after a cancelled call
+            assert await life.wait_for_close() is close
+            assert life.phase == "aggregating"
+        life.finish(Derivation(b"sources", b"start", b"result"))
+        assert life.phase == after
+    life.stop()
+    life.end_training()
+    assert life.phase == "stopped"
+
+
+def test_a_peer_can_stop_in_every_phase():
+    for phase in set(get_args(PeerPhase)) - {"stopped"}:
+        assert TRANSITIONS[phase, PhaseEvent.PEER_STOPS] == "stopped"
