@@ -101,7 +101,8 @@ def _described(name: str, value: Any) -> Entries:
     if name not in statistics.__all__ and not issubclass(value, Exception):
         yield from _parameters(name, value)
     ours = [kind for kind in value.__mro__ if kind.__module__.startswith("p2pfl_torrent")]
-    yield from ((f"{name} is a {kind.__name__}", "") for kind in ours[1:])
+    bases = (kind.__name__ for kind in ours[1:] if kind.__name__ in p2pfl_torrent.__all__)
+    yield from ((f"{name} is a {base}", "") for base in bases)
     members = {member for kind in ours for member in vars(kind)} | attributes(value).keys()
     if dataclasses.is_dataclass(value):
         members |= {field.name for field in dataclasses.fields(value)}

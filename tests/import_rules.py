@@ -11,6 +11,7 @@ import ast
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 PACKAGE = "p2pfl_torrent"
@@ -75,7 +76,7 @@ RULES = {
     "drivers": may_import("core", f"{TRIO} numpy msgspec"),
     "protocols": may_import("core drivers", f"{TRIO} libp2p multiaddr msgspec numpy"),
     "overlay": may_import(
-        "core drivers system",
+        "core drivers system version",
         f"{TRIO} libp2p multiaddr dns psutil base58 nacl cryptography noise google msgspec "
         "h11 wsproto zeroconf miniupnpc",
     ),  # libp2p uses those from base58 to google for keys, handshakes and messages
@@ -182,6 +183,29 @@ def everywhere_violations(root: Path, folders: tuple[str, ...]) -> list[Violatio
         for line, what in _unsafe_loading(tree, relative.parent.parts):
             found.append(Violation(where, line, what))
     return found
+
+
+def import_circle(root: Path) -> list[str]:
+    """Return modules of root/p2pfl_torrent that import each other in a circle; empty if none do.
+
+    Imports inside functions and under ``TYPE_CHECKING`` count. The first module is also the last.
+    """
+    files = {
+        path.relative_to(root).with_suffix(""): path for path in root.glob(f"{PACKAGE}/**/*.py")
+    }
+    names = {each: ".".join(each.parts).removesuffix(".__init__") for each in files}
+    modules, graph = set(names.values()), {}
+    for each, path in sorted(files.items()):
+        targets = set()
+        for item in imports(ast.parse(path.read_text(encoding="utf-8")), each.parent.parts):
+            submodule = f"{item.module}.{item.name}"
+            targets.add(submodule if submodule in modules else item.module)
+        graph[names[each]] = sorted(targets - {names[each]})
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return error.args[1][::-1]
+    return []
 
 
 def imports(tree: ast.AST, containing: tuple[str, ...]) -> Iterator[Import]:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import ast
-from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-from tests.import_rules import RULES, everywhere_violations, imports, package_violations
+from tests.import_rules import RULES, everywhere_violations, import_circle, package_violations
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("p2pfl_torrent", "testnet", "benchmarks", "scripts", "tests")
@@ -48,15 +46,28 @@ def test_no_packages_import_each_other_in_a_circle() -> None:
         below(name, ())
 
 
-def test_no_modules_of_the_simulation_import_each_other_in_a_circle() -> None:
-    package = ("p2pfl_torrent", "simulation")
-    graph = {
-        ".".join((*package, path.stem)): {
-            found.module for found in imports(ast.parse(path.read_text("utf-8")), package)
-        }
-        for path in ROOT.joinpath(*package).glob("*.py")
-    }
-    TopologicalSorter(graph).prepare()  # raises CycleError
+def test_no_modules_import_each_other_in_a_circle() -> None:
+    circle = import_circle(ROOT)
+    assert not circle, f"modules import each other: {' -> '.join(circle)}"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from p2pfl_torrent.core.a import x\n",
+        "from p2pfl_torrent.core import a\n",
+        "from p2pfl_torrent.core import x\n",
+        "def f():\n    import p2pfl_torrent.core.a\n",
+        "if TYPE_CHECKING:\n    from .a import x\n",
+    ],
+)
+def test_a_circle_of_imports_is_found(tmp_path: Path, source: str) -> None:
+    plant(tmp_path, "p2pfl_torrent/core/__init__.py", "from .a import x\n")
+    plant(tmp_path, "p2pfl_torrent/core/a.py", "from p2pfl_torrent.core.b import y\n")
+    plant(tmp_path, "p2pfl_torrent/core/b.py", "y = 1\n")
+    assert import_circle(tmp_path) == []
+    plant(tmp_path, "p2pfl_torrent/core/b.py", source)
+    assert {"p2pfl_torrent.core.a", "p2pfl_torrent.core.b"} <= set(import_circle(tmp_path))
 
 
 @pytest.mark.parametrize(

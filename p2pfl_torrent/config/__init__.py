@@ -1,11 +1,13 @@
 """A peer's configuration: its sections and keys, and how they are read from YAML and checked.
 
 config_schema     all sections and keys, with defaults, bounds, descriptions and reasons
+sections          the sections together, on which all checks work
 text_file         reads a text file in any Unicode encoding
 yaml_file         reads YAML into dictionaries and lists
 value_conversion  converts a value to the type of its key
 key_validation    rejects unknown keys and words type errors for users
 address_validation  rejects malformed addresses and PeerIds
+combination_checks  checks bounds, and which settings can be combined
 peer_config       PeerConfig, and the terms and layout that follow from it
 stages            what each setting needs, prevents and reads; refusals follow from that
 privacy_settings  checks the keys about privacy, and derives their terms

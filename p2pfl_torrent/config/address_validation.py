@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
+from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.config.peer_config import PeerConfig
 
 _PEER_ID = "[1-9A-HJ-NP-Za-km-z]{40,64}"  # base58
 _PEER_ID_AS_CID = "k[0-9a-z]{50,70}|b[2-7a-z]{50,70}"  # base36 and base32
@@ -23,7 +20,7 @@ _CID_PREFIX = b"\x01\x72"  # version 1, a libp2p key
 _IDENTITY, _SHA256 = 0x00, 0x12  # the multihashes of PeerIds
 
 
-def check_addresses(config: PeerConfig) -> None:
+def check_addresses(config: Sections) -> None:
     """Raise ConfigError for the first address or PeerId that is malformed."""
     network, security, peer_id = config.network, config.security, re.compile(_PEER_ID)
     _check_form("network.listen", network.listen, _ADDRESS, "/ip4/0.0.0.0/tcp/4001")

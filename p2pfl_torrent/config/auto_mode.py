@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import product
-from typing import TYPE_CHECKING, get_args, get_type_hints
+from typing import get_args, get_type_hints
 
+from p2pfl_torrent.config.combination_checks import check_config
 from p2pfl_torrent.config.config_schema import TopologySection
 from p2pfl_torrent.config.open_keys import AUTO, MODE, Settings, fill, is_auto, with_settings
+from p2pfl_torrent.config.sections import Config, Sections
 from p2pfl_torrent.config.stages import unread_keys
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import Terms
@@ -18,16 +20,13 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
 
-if TYPE_CHECKING:
-    from p2pfl_torrent.config.peer_config import PeerConfig
-
 OVERLAY, CODEC = "topology.type", "chunk.compression"
 
 MOST_PEERS_WITHOUT_GROUPS = 64
 PREFERRED_CODECS = ("progressive", "none")
 
 
-def choose(config: PeerConfig) -> PeerConfig:
+def choose(config: Config) -> Config:
     """Return the first valid candidate, of those that leave the fewest given keys without effect.
 
     Raises:
@@ -38,8 +37,9 @@ def choose(config: PeerConfig) -> PeerConfig:
         config = fill(config, {"chunk.frozen": "compare"})
     valid, reasons = [], {}
     for settings in _candidates(config):
+        candidate = fill(config, settings)
         try:
-            candidate = fill(config, settings).validated()
+            check_config(candidate)
         except ConfigError as error:
             reasons[settings[MODE]] = str(error)  # the last candidate of a mode demands the least
             continue
@@ -54,7 +54,7 @@ def choose(config: PeerConfig) -> PeerConfig:
     raise ConfigError(f"federate.mode is auto, and no mode fits the other settings. {listed}")
 
 
-def _candidates(config: PeerConfig) -> Iterator[Settings]:
+def _candidates(config: Sections) -> Iterator[Settings]:
     """Yield the possible choices, the best one first."""
     routes = [("reduce", "groups"), ("reduce", "full"), ("swarm", "mesh")]
     is_large = config.federate.client_num > MOST_PEERS_WITHOUT_GROUPS
@@ -66,12 +66,12 @@ def _candidates(config: PeerConfig) -> Iterator[Settings]:
         yield {MODE: mode, OVERLAY: overlay, CODEC: codec}
 
 
-def _count_unread(config: PeerConfig) -> int:
+def _count_unread(config: Sections) -> int:
     shared = with_settings(config, {"network.uplink": 0})  # a local key must not change the choice
     return len(list(unread_keys(shared, make_aggregator(config.federate.aggregator))))
 
 
-def adopt_choice(config: PeerConfig, theirs: Terms) -> PeerConfig:
+def adopt_choice(config: Config, theirs: Terms) -> Config:
     """Return the configuration with an existing swarm's choice in place of its own.
 
     Another version may have chosen otherwise. Given keys stay, and the configuration is returned
@@ -83,8 +83,9 @@ def adopt_choice(config: PeerConfig, theirs: Terms) -> PeerConfig:
         return config
     names = (part.partition(":")[0] for part in theirs.compression.split("+"))
     codec = next((name for name in names if name in CODECS), "none")
+    adopted = fill(config, {MODE: theirs.mode, OVERLAY: overlay, CODEC: codec})
     try:
-        adopted = fill(config, {MODE: theirs.mode, OVERLAY: overlay, CODEC: codec}).validated()
+        check_config(adopted)
     except ConfigError:
         return config
     if OVERLAY in config._origin.given and adopted.topology_type() != config.topology_type():
@@ -92,7 +93,7 @@ def adopt_choice(config: PeerConfig, theirs: Terms) -> PeerConfig:
     return adopted
 
 
-def describe_choice(config: PeerConfig) -> str:
+def describe_choice(config: Sections) -> str:
     """Return a sentence that says what ``auto`` has chosen; an empty string for other modes."""
     if not is_auto(config):
         return ""
@@ -102,7 +103,7 @@ def describe_choice(config: PeerConfig) -> str:
     return f"federate.mode: auto chose {config.federate.mode}{details}."
 
 
-def outgrown_warning(config: PeerConfig, members: int) -> str:
+def outgrown_warning(config: Sections, members: int) -> str:
     """Return a warning if ``auto`` would choose more groups for so many members, else ``""``."""
     if not is_auto(config) or members <= MOST_PEERS_WITHOUT_GROUPS:
         return ""

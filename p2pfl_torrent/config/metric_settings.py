@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.shared_metrics import MAX_METRIC_NAME, MetricTerms
 
-if TYPE_CHECKING:
-    from p2pfl_torrent.config.peer_config import PeerConfig
 
-
-def metric_terms(config: PeerConfig) -> MetricTerms | None:
+def metric_terms(config: Sections) -> MetricTerms | None:
     """Return the genesis's terms about shared metrics; None if there are none."""
     federate = config.federate
     names = tuple(sorted(set(federate.shared_metrics)))
@@ -20,7 +16,7 @@ def metric_terms(config: PeerConfig) -> MetricTerms | None:
     return MetricTerms(names, federate.best_metric, federate.greater_is_better, federate.patience)
 
 
-def check_metrics(config: PeerConfig) -> None:
+def check_metrics(config: Sections) -> None:
     """Raise ConfigError if the keys about shared metrics do not fit each other."""
     federate = config.federate
     shared, best = federate.shared_metrics, federate.best_metric

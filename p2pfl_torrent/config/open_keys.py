@@ -7,14 +7,12 @@ a copy with other settings gets new values for the rest.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from p2pfl_torrent.config.sections import Config, Origin, Sections
 from p2pfl_torrent.core.model.aggregators import defaults_of
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.config.peer_config import PeerConfig
 
 MODE, AUTO = "federate.mode", "auto"
 OPEN_KEYS = (
@@ -26,22 +24,6 @@ Settings = Mapping[str, Any]
 """Values by the dotted name of their key."""
 
 
-@dataclass(frozen=True, slots=True)
-class Origin:
-    """Where the values of the open keys come from.
-
-    Attributes:
-        given: the keys that the user has written.
-        filled: the keys that were filled in, with their values.
-        state_beside_file: where a relative ``storage.state_dir`` would be if it counted from the
-            file that names it; empty if that is the same directory.
-    """
-
-    given: frozenset[str] = frozenset()
-    filled: tuple[tuple[str, Any], ...] = ()
-    state_beside_file: str = ""
-
-
 def given_in(data: Mapping[str, Any]) -> Origin:
     """Return the origin of a configuration that is read from nested dictionaries."""
     parts = (key.split(".") for key in OPEN_KEYS)
@@ -49,12 +31,12 @@ def given_in(data: Mapping[str, Any]) -> Origin:
     return Origin(frozenset(given))
 
 
-def is_auto(config: PeerConfig) -> bool:
+def is_auto(config: Sections) -> bool:
     """Whether the configuration's mode is the choice of ``federate.mode: auto``."""
     return (MODE, config.federate.mode) in config._origin.filled
 
 
-def as_given(config: PeerConfig, data: dict[str, Any]) -> dict[str, Any]:
+def as_given(config: Sections, data: dict[str, Any]) -> dict[str, Any]:
     """Undo in the nested dictionaries of a configuration what was filled in, and return them."""
     if config._origin.filled and is_auto(config):
         data["federate"]["mode"] = AUTO
@@ -69,7 +51,7 @@ def as_given(config: PeerConfig, data: dict[str, Any]) -> dict[str, Any]:
     return data
 
 
-def with_settings(config: PeerConfig, settings: Settings) -> PeerConfig:
+def with_settings(config: Config, settings: Settings) -> Config:
     """Return a copy with other values, which are not checked."""
     for path, value in settings.items():
         name, key = path.split(".")
@@ -77,7 +59,7 @@ def with_settings(config: PeerConfig, settings: Settings) -> PeerConfig:
     return config
 
 
-def fill(config: PeerConfig, settings: Settings) -> PeerConfig:
+def fill(config: Config, settings: Settings) -> Config:
     """Return a copy with these values for the open keys that were not given."""
     origin = config._origin
     new = {path: value for path, value in settings.items() if path not in origin.given}

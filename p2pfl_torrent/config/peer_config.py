@@ -5,62 +5,39 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
-from operator import attrgetter
 from pathlib import Path
 from typing import Any, cast
 
 import msgspec
 import yaml
 
-from p2pfl_torrent.config.address_validation import check_addresses
 from p2pfl_torrent.config.auto_mode import choose
-from p2pfl_torrent.config.config_schema import (
-    BittorrentSection,
-    ChunkSection,
-    FederateSection,
-    MetricsSection,
-    NetworkSection,
-    PrivacySection,
-    SecuritySection,
-    StorageSection,
-    SwarmSection,
-    TaskSection,
-    TopologySection,
-    iterate_keys,
-    section,
-)
+from p2pfl_torrent.config.combination_checks import check_config
+from p2pfl_torrent.config.config_schema import ChunkSection
 from p2pfl_torrent.config.key_validation import check_keys, merge_keys, readable_error
-from p2pfl_torrent.config.metric_settings import check_metrics, metric_terms
+from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.config.open_keys import (
     AUTO,
-    Origin,
     aggregator_defaults,
     as_given,
     fill,
     given_in,
     is_auto,
 )
-from p2pfl_torrent.config.privacy_settings import (
-    check_privacy,
-    privacy_terms,
-    privacy_warnings,
-    secure_sum_terms,
-)
-from p2pfl_torrent.config.site_settings import check_sites, missing_members
-from p2pfl_torrent.config.stages import check_stages, unread_keys
+from p2pfl_torrent.config.privacy_settings import privacy_terms, privacy_warnings, secure_sum_terms
+from p2pfl_torrent.config.sections import Sections, aggregation_terms
+from p2pfl_torrent.config.site_settings import missing_members
+from p2pfl_torrent.config.stages import unread_keys
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import EVEN_CUT, LAYERS_2, RoundTerms, Terms, TopologyTerms
+from p2pfl_torrent.core.genesis import EVEN_CUT, LAYERS_2, RoundTerms, Terms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
-from p2pfl_torrent.core.membership.groups import count_groups
-from p2pfl_torrent.core.membership.overlay_topology import min_neighbours
-from p2pfl_torrent.core.membership.overlay_topology import validate_topology as validate_topology
-from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
+from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import (
     MAX_CHUNKS,
     MIN_CHUNK_BYTES,
@@ -71,7 +48,6 @@ from p2pfl_torrent.core.model.chunking import (
 )
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
 from p2pfl_torrent.core.model.compression import Compression
-from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
@@ -85,24 +61,11 @@ SMALL_OUTER_RATE = 0.1  # with less, even a momentum of 0.9 moves a model less t
 
 
 @dataclass(frozen=True, slots=True)
-class PeerConfig:
+class PeerConfig(Sections):
     """The configuration of a peer, built in code or loaded from YAML.
 
     With ``federate.mode: auto``, its attributes have the chosen values.
     """
-
-    swarm: SwarmSection = section(SwarmSection)
-    federate: FederateSection = section(FederateSection)
-    topology: TopologySection = section(TopologySection)
-    bittorrent: BittorrentSection = section(BittorrentSection)
-    chunk: ChunkSection = section(ChunkSection)
-    network: NetworkSection = section(NetworkSection)
-    security: SecuritySection = section(SecuritySection)
-    storage: StorageSection = section(StorageSection)
-    metrics: MetricsSection = section(MetricsSection)
-    task: TaskSection = section(TaskSection)
-    privacy: PrivacySection = section(PrivacySection)
-    _origin: Origin = field(default=Origin(), compare=False, repr=False, kw_only=True)
 
     @classmethod
     def load(cls, path: str | Path, *others: str | Path) -> PeerConfig:
@@ -166,134 +129,10 @@ class PeerConfig:
         """
         if self.federate.mode == AUTO:  # built from its sections
             return self.checked()
-        for path, item, _ in iterate_keys(PeerConfig):
-            value = attrgetter(path)(self)
-            bounds = item.metadata["bounds"]
-            if isinstance(value, (str, list, dict)):
-                if not bounds.contains(len(value)):
-                    unit = "characters" if isinstance(value, str) else "entries"
-                    raise ConfigError(f"{path} has {len(value)} {unit}: it may have {bounds}.")
-            elif not bounds.contains(value):
-                raise ConfigError(f"{path} is {quoted(value)}: it must be {bounds}.")
-        check_addresses(self)
-        check_sites(self)
-        self._check_admission()
-        check_importance_method(self.chunk.importance_method)
-        federate = self.federate
-        if federate.min_members > max(2, federate.client_num):
-            raise ConfigError(
-                f"federate.min_members is {federate.min_members}, above federate.client_num "
-                f"({federate.client_num}): the first rounds would merge nothing."
-            )
-        aggregator = make_aggregator(federate.aggregator, self._aggregation())
-        check_stages(self, aggregator)
-        self._check_topology()
-        if federate.client_num < aggregator.least:
-            raise ConfigError(
-                f"federate.aggregator is {federate.aggregator}, which needs federate.client_num of "
-                f"at least {aggregator.least}, not {federate.client_num}: with fewer updates it "
-                "cannot tell which one is bad. Raise that, or use fedavg."
-            )
-        needed = 2 * federate.byzantine + 3
-        if federate.aggregator in ("krum", "multi_krum") and federate.client_num < needed:
-            raise ConfigError(
-                f"federate.byzantine is {federate.byzantine}: for that {federate.aggregator} needs "
-                f"federate.client_num of at least {needed}, not {federate.client_num}; raise that, "
-                "or lower federate.byzantine."
-            )
-        self._check_num_updates(aggregator)
-        check_privacy(self)
-        if federate.secure_sums and (problem := missing_members(self)):
-            raise ConfigError(problem)
-        check_metrics(self)
+        check_config(self)
         return self
 
-    def _check_num_updates(self, aggregator: Aggregator) -> None:
-        """Check that each peer receives enough versions of a chunk for a robust aggregator."""
-        federate = self.federate
-        mode = MODES[federate.mode]
-        if mode.has_common_model:
-            return
-        near = min_neighbours(self.topology_terms(), federate.client_num)
-        share = federate.fragment_share
-        versions = 1 + mode.updates_per_round(near, federate.client_num, share)
-        needed = aggregator.least
-        if federate.aggregator in ("krum", "multi_krum"):
-            needed = 2 * federate.byzantine + 3
-        if versions < needed:
-            keys = "topology" if mode.fetches_whole_updates else "topology, federate.fragment_share"
-            raise ConfigError(
-                f"federate.aggregator: {aggregator.name} needs {needed} versions of a chunk, and "
-                f"with federate.mode: {federate.mode} a peer with {near} "
-                f"neighbour{'s' * (near != 1)} gets {versions:g}, its own included: give "
-                f"each more neighbours ({keys}), or choose another aggregator."
-            )
-
-    def _check_admission(self) -> None:
-        security = self.security
-        policy = security.admission
-        if policy == "allowlist" and not security.allow:
-            raise ConfigError(
-                "security.admission is allowlist, but security.allow is empty: list the PeerIds of "
-                "all peers there, this one's too ('p2pfl-torrent id DIR' prints it)."
-            )
-        if policy == "invitation" and not security.authorities:
-            raise ConfigError(
-                "security.admission is invitation, but security.authorities is empty: list the "
-                "PeerIds of the keys that may invite ('p2pfl-torrent id DIR' makes one)."
-            )
-        unread = {
-            "allow": security.allow and policy != "allowlist" and not self.federate.secure_sums,
-            "authorities": security.authorities and policy == "open",
-            "invitation": security.invitation and policy != "invitation",
-        }
-        for name, is_unread in unread.items():
-            if is_unread:
-                wanted = "allowlist" if name == "allow" else "invitation"
-                raise ConfigError(
-                    f"security.{name} is given, but security.admission is {policy}: make that "
-                    f"{wanted}, or remove it."
-                )
-
-    def _check_topology(self) -> None:
-        topology = self.topology
-        if (
-            topology.use
-            and topology.type != "custom"
-            and (topology.custom_graph or topology.members)
-        ):
-            unread = "custom_graph" if topology.custom_graph else "members"
-            raise ConfigError(
-                f"topology.{unread} is given, but topology.type is {topology.type}: make the type "
-                "custom, or remove it."
-            )
-        validate_topology(self.topology_terms(), self.federate.client_num)
-
     # --- terms and layout, as other packages need them -----------------------------------------
-
-    def topology_type(self) -> str:
-        """Return the type of the overlay. A mesh is full if the route needs direct links."""
-        is_full = self.topology.type == "mesh" and MODES[self.federate.mode].needs_direct_links
-        return "full" if is_full or not self.topology.use else self.topology.type
-
-    def topology_terms(self) -> TopologyTerms:
-        """Return the genesis's terms about the overlay."""
-        topology, groups, sections = self.topology, 1, 1
-        if topology.use and topology.type == "groups":
-            groups, sections = count_groups(self.federate.client_num, topology.group_size)
-        return TopologyTerms(
-            type=self.topology_type(),
-            connections=topology.connections,
-            arity=topology.arity,
-            custom_graph=tuple(
-                (place, tuple(sorted(others)))
-                for place, others in sorted(topology.custom_graph.items())
-            ),
-            members=tuple(topology.members),
-            redraw=topology.redraw,
-            groups=groups,
-            sections=sections,
-        )
 
     def admission_terms(self) -> AdmissionTerms:
         """Return the genesis's terms about who may join, with the hash of an allowlist."""
@@ -424,7 +263,7 @@ class PeerConfig:
             if MODES[federate.mode].fetches_whole_updates
             else federate.fragment_share,
             collect_share=federate.collect_share if is_reduced else 0.0,
-            aggregation=self._aggregation(),
+            aggregation=aggregation_terms(self),
             architecture=EVEN_CUT if layout.is_even else self.chunk.architecture,
             overlap=federate.overlap,
             clip_norm=federate.clip_norm,
@@ -442,7 +281,7 @@ class PeerConfig:
 
         Only then must peers agree on which tensors are buffers; otherwise the terms leave it out.
         """
-        aggregator = make_aggregator(self.federate.aggregator, self._aggregation())
+        aggregator = make_aggregator(self.federate.aggregator, aggregation_terms(self))
         return (
             compression.codec != "none"
             or compression.delta
@@ -451,18 +290,6 @@ class PeerConfig:
             or aggregator.choose is not None
             or self.federate.clip_norm > 0
             or self.bittorrent.fill == "recycle"
-        )
-
-    def _aggregation(self) -> AggregationTerms:
-        federate = self.federate
-        return AggregationTerms(
-            importance_weighting=federate.importance_weighting,
-            trim_share=federate.trim_share,
-            byzantine=federate.byzantine,
-            server_lr=federate.server_lr,
-            server_beta1=federate.server_beta1,
-            server_beta2=federate.server_beta2,
-            server_tau=federate.server_tau,
         )
 
     def new_run_id(self) -> str:

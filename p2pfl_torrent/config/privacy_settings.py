@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
+from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.membership.credentials import merkle_root
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
@@ -17,13 +17,10 @@ from p2pfl_torrent.core.secure_sums.sum_group import (
     max_conspirators,
 )
 
-if TYPE_CHECKING:
-    from p2pfl_torrent.config.peer_config import PeerConfig
-
 MIN_NOISE_MULTIPLIER = 0.001  # epsilon is half a million after one update
 
 
-def check_privacy(config: PeerConfig) -> None:
+def check_privacy(config: Sections) -> None:
     """Raise a ConfigError if noise or secure sums do not fit the other settings."""
     _check_noise(config)
     if config.federate.secure_sums:
@@ -31,7 +28,7 @@ def check_privacy(config: PeerConfig) -> None:
         _check_secure_numbers(config)
 
 
-def _check_noise(config: PeerConfig) -> None:
+def _check_noise(config: Sections) -> None:
     privacy = config.privacy
     if privacy.noise_multiplier and not privacy.clip_norm:
         raise ConfigError(
@@ -50,7 +47,7 @@ def _check_noise(config: PeerConfig) -> None:
         )
 
 
-def _check_secure_settings(config: PeerConfig) -> None:
+def _check_secure_settings(config: Sections) -> None:
     chunk, security = config.chunk, config.security
     is_listed = security.admission == "allowlist" and not security.authorities
     if not is_listed and not (security.admission == "invitation" and security.allow):
@@ -65,7 +62,7 @@ def _check_secure_settings(config: PeerConfig) -> None:
         )
 
 
-def _check_secure_numbers(config: PeerConfig) -> None:
+def _check_secure_numbers(config: Sections) -> None:
     federate, (members, needed) = config.federate, _members_and_needed(config)
     if not MIN_SUM_MEMBERS <= members <= MAX_SUM_MEMBERS:
         raise ConfigError(
@@ -94,12 +91,12 @@ def _check_secure_numbers(config: PeerConfig) -> None:
         )
 
 
-def _members_and_needed(config: PeerConfig) -> tuple[int, int]:
+def _members_and_needed(config: Sections) -> tuple[int, int]:
     members, absent = len(set(config.security.allow)), config.federate.secure_absent
     return members, default_needed(members) if absent < 0 else members - absent
 
 
-def privacy_warnings(config: PeerConfig) -> Iterator[str]:
+def privacy_warnings(config: Sections) -> Iterator[str]:
     """Yield a warning for each setting that protects less than a user may expect."""
     if config.privacy.noise_multiplier and not config.storage.state_dir:
         yield (
@@ -125,7 +122,7 @@ def privacy_warnings(config: PeerConfig) -> Iterator[str]:
         )
 
 
-def secure_sum_terms(config: PeerConfig) -> SecureSumTerms | None:
+def secure_sum_terms(config: Sections) -> SecureSumTerms | None:
     """Return the genesis's terms about secure sums; None if they are off."""
     if not config.federate.secure_sums:
         return None
@@ -137,7 +134,7 @@ def secure_sum_terms(config: PeerConfig) -> SecureSumTerms | None:
     return SecureSumTerms(_members_and_needed(config)[1], largest, members)
 
 
-def privacy_terms(config: PeerConfig) -> PrivacyTerms | None:
+def privacy_terms(config: Sections) -> PrivacyTerms | None:
     """Return the genesis's terms about differential privacy; None if it is off."""
     privacy = config.privacy
     if not privacy.clip_norm:

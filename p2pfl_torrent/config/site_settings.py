@@ -5,12 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from typing import TYPE_CHECKING
 
+from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.config.peer_config import PeerConfig
 
 MAX_SITE_NAME = 32  # characters; a name must fit into a column of the view
 
@@ -25,7 +22,7 @@ class SiteNames:
         by_id: each named PeerId with its name.
     """
 
-    def __init__(self, config: PeerConfig) -> None:
+    def __init__(self, config: Sections) -> None:
         self.by_id = {peer: name for name, peer in config.swarm.sites.items()}
 
     def of(self, peer: str) -> str:
@@ -48,7 +45,7 @@ class SiteNames:
         return _PEER_ID.sub(name, text) if self.by_id else text
 
 
-def check_sites(config: PeerConfig) -> None:
+def check_sites(config: Sections) -> None:
     """Raise ConfigError if the lists of sites contradict each other or the other keys."""
     swarm, security, storage = config.swarm, config.security, config.storage
     _check_names(config)
@@ -71,7 +68,7 @@ def check_sites(config: PeerConfig) -> None:
         )
 
 
-def _check_names(config: PeerConfig) -> None:
+def _check_names(config: Sections) -> None:
     swarm = config.swarm
     for name in swarm.sites:
         if not (name.strip() and name.isprintable() and len(name) <= MAX_SITE_NAME):
@@ -90,7 +87,7 @@ def _check_names(config: PeerConfig) -> None:
         )
 
 
-def missing_members(config: PeerConfig) -> str:
+def missing_members(config: Sections) -> str:
     """Return a sentence if a new run would wait for more members than may take part."""
     security, wanted = config.security, config.federate.client_num
     listed, state_dir = len(security.allow), config.storage.state_dir

@@ -10,15 +10,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
+from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import Aggregator, terms_read_by
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.config.peer_config import PeerConfig
 
 
 class Need(Enum):
@@ -85,7 +82,7 @@ READ_BY = {
 WRITTEN_BY_INIT = (("federate.secure_absent", 0),)  # for whoever turns on secure sums later
 
 
-def check_stages(config: PeerConfig, aggregator: Aggregator) -> None:
+def check_stages(config: Sections, aggregator: Aggregator) -> None:
     """Raise ConfigError if one setting needs what another prevents."""
     stages = list(_stages(config, aggregator))
     for stage in stages:
@@ -98,7 +95,7 @@ def check_stages(config: PeerConfig, aggregator: Aggregator) -> None:
                     )
 
 
-def unread_keys(config: PeerConfig, aggregator: Aggregator) -> Iterator[str]:
+def unread_keys(config: Sections, aggregator: Aggregator) -> Iterator[str]:
     """Yield a warning for each key that is set, and that no stage reads."""
     read, defaults = {key for s in _stages(config, aggregator) for key in s.reads}, type(config)()
     for key, condition in READ_BY.items():
@@ -108,7 +105,7 @@ def unread_keys(config: PeerConfig, aggregator: Aggregator) -> Iterator[str]:
             yield f"{key} is set, but has an effect only with {condition}: remove it, or set that."
 
 
-def _stages(config: PeerConfig, aggregator: Aggregator) -> Iterator[Stage]:
+def _stages(config: Sections, aggregator: Aggregator) -> Iterator[Stage]:
     yield from _change(config)
     yield from _protect(config)
     yield from _encode(config)
@@ -116,7 +113,7 @@ def _stages(config: PeerConfig, aggregator: Aggregator) -> Iterator[Stage]:
     yield from _combine(config, aggregator)
 
 
-def _change(config: PeerConfig) -> Iterator[Stage]:
+def _change(config: Sections) -> Iterator[Stage]:
     federate = config.federate
     if federate.overlap:
         yield Stage("federate.overlap", prevents={Need.TIMELY_MODEL: True})
@@ -127,7 +124,7 @@ def _change(config: PeerConfig) -> Iterator[Stage]:
         yield Stage("federate.best_metric", {Need.TIMELY_MODEL: True})
 
 
-def _protect(config: PeerConfig) -> Iterator[Stage]:
+def _protect(config: Sections) -> Iterator[Stage]:
     is_clipped = config.privacy.clip_norm > 0
     if is_clipped:
         reads = ("privacy.delta",) if config.privacy.noise_multiplier else ()
@@ -144,7 +141,7 @@ def _protect(config: PeerConfig) -> Iterator[Stage]:
         )
 
 
-def _encode(config: PeerConfig) -> Iterator[Stage]:
+def _encode(config: Sections) -> Iterator[Stage]:
     chunk, codec = config.chunk, CODECS[config.chunk.compression]
     needs = {
         Need.COMMON_MODEL: codec.needs_base or codec.keeps_rounding,
@@ -158,7 +155,7 @@ def _encode(config: PeerConfig) -> Iterator[Stage]:
         yield Stage("chunk.zstd_level", {Need.READABLE_VALUES: True, Need.WHOLE_FILES: True})
 
 
-def _route(config: PeerConfig) -> Iterator[Stage]:
+def _route(config: Sections) -> Iterator[Stage]:
     name, mode, kind = config.federate.mode, MODES[config.federate.mode], config.topology_type()
     shares = mode.has_committees
     reads: tuple[str, ...] = ("federate.collect_share", "network.uplink")
@@ -190,7 +187,7 @@ def _route(config: PeerConfig) -> Iterator[Stage]:
         yield Stage("topology.redraw", prevents={Need.FIXED_OVERLAY: True})
 
 
-def _combine(config: PeerConfig, aggregator: Aggregator) -> Iterator[Stage]:
+def _combine(config: Sections, aggregator: Aggregator) -> Iterator[Stage]:
     federate, chooses = config.federate, aggregator.choose is not None
     yield Stage(
         f"federate.aggregator: {aggregator.name}",

@@ -6,9 +6,9 @@ from libp2p.abc import IHost, INetStream
 from libp2p.identity.identify.identify import _mk_identify_protobuf, _remote_address_to_multiaddr
 from libp2p.utils import encode_varint_prefixed
 
-from p2pfl_torrent import __version__
+from p2pfl_torrent.version import current_version
 
-AGENT = f"p2pfl_torrent/{__version__}"
+AGENT = f"p2pfl_torrent/{current_version()}"
 
 
 async def answer_identify(host: IHost, stream: INetStream) -> None:

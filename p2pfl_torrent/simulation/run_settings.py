@@ -13,11 +13,11 @@ from p2pfl_torrent.config.auto_mode import CODEC, OVERLAY, choose
 from p2pfl_torrent.config.open_keys import (
     MODE,
     OPEN_KEYS,
-    Origin,
     aggregator_defaults,
     with_settings,
 )
 from p2pfl_torrent.config.open_keys import Settings as Settings
+from p2pfl_torrent.config.sections import Origin
 from p2pfl_torrent.config.stages import check_stages
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import make_aggregator

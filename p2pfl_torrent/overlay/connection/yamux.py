@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, cast
 
 import trio
-from libp2p.abc import IMuxedConn
 from libp2p.stream_muxer.exceptions import (
     MuxedConnUnavailable,
     MuxedStreamError,
@@ -36,7 +35,7 @@ from p2pfl_torrent.overlay.connection.send_queue import (
     WINDOW_UPDATE,
     SendQueue,
 )
-from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
+from p2pfl_torrent.overlay.connection.yamux_stream import StreamCarrier, YamuxStream
 from p2pfl_torrent.overlay.limits import (
     EMPTY_FRAME_BURST,
     EMPTY_FRAME_RATE,
@@ -89,7 +88,7 @@ class _EmptyFrameLimiter:
                 raise ProtocolError("too many frames without data")
 
 
-class YamuxConn(IMuxedConn):
+class YamuxConn(StreamCarrier):
     """The streams of one connection, with the limits of :mod:`p2pfl_torrent.overlay.limits`.
 
     Attributes:

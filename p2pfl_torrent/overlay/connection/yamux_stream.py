@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import trio
-from libp2p.abc import IMuxedStream
+from libp2p.abc import IMuxedConn, IMuxedStream
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
 
+from p2pfl_torrent.drivers.buffer_pool import BufferPool
+from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer
-from p2pfl_torrent.overlay.connection.send_queue import RST, WINDOW_UPDATE, Bytes
+from p2pfl_torrent.overlay.connection.reservations import Reservations
+from p2pfl_torrent.overlay.connection.send_queue import RST, WINDOW_UPDATE, Bytes, SendQueue
 from p2pfl_torrent.overlay.limits import (
     INITIAL_WINDOW,
     LARGE_WINDOW,
@@ -18,11 +21,31 @@ from p2pfl_torrent.overlay.limits import (
     STALL_TIMEOUT,
 )
 
-if TYPE_CHECKING:
-    from p2pfl_torrent.overlay.connection.yamux import YamuxConn
-
 MAX_SEND_WINDOW = 1 << 32  # larger values have no use
 DEFAULT_READ = 64 << 10  # bytes that ``read`` returns at most if the caller names no number
+
+
+class StreamCarrier(IMuxedConn):
+    """What a stream needs of its connection. ``YamuxConn`` implements and describes it."""
+
+    secured_conn: NoiseSession
+    event_shutting_down: trio.Event
+    send_queue: SendQueue
+    buffer_pool: BufferPool
+    reservations: Reservations
+    streams: dict[int, YamuxStream]
+
+    @abstractmethod
+    def record_unread(self, count: int) -> None: ...
+
+    @abstractmethod
+    def reserve_large_window(self) -> bool: ...
+
+    @abstractmethod
+    def discard_stream(self, stream: YamuxStream) -> None: ...
+
+    @abstractmethod
+    def get_remote_address(self) -> tuple[str, int] | None: ...
 
 
 class YamuxStream(IMuxedStream):
@@ -36,7 +59,7 @@ class YamuxStream(IMuxedStream):
         bytes_sent: bytes handed to the send queue so far.
     """
 
-    def __init__(self, stream_id: int, conn: YamuxConn, *, is_initiator: bool) -> None:
+    def __init__(self, stream_id: int, conn: StreamCarrier, *, is_initiator: bool) -> None:
         self.stream_id = stream_id
         self.conn = self.muxed_conn = conn
         self.is_initiator = is_initiator

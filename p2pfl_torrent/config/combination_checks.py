@@ -1,0 +1,126 @@
+"""Checks a whole configuration: the bounds of each value, and which settings can be combined."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from p2pfl_torrent.config.address_validation import check_addresses
+from p2pfl_torrent.config.config_schema import iterate_keys
+from p2pfl_torrent.config.metric_settings import check_metrics
+from p2pfl_torrent.config.privacy_settings import check_privacy
+from p2pfl_torrent.config.sections import Sections, aggregation_terms
+from p2pfl_torrent.config.site_settings import check_sites, missing_members
+from p2pfl_torrent.config.stages import check_stages
+from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.membership.overlay_topology import min_neighbours, validate_topology
+from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator
+from p2pfl_torrent.core.model.importance import check_importance_method
+from p2pfl_torrent.core.routes import MODES
+
+
+def check_config(config: Sections) -> None:
+    """Raise ConfigError if a value is out of bounds, or settings cannot be combined."""
+    _check_bounds(config)
+    check_addresses(config)
+    check_sites(config)
+    _check_admission(config)
+    check_importance_method(config.chunk.importance_method)
+    federate = config.federate
+    if federate.min_members > max(2, federate.client_num):
+        raise ConfigError(
+            f"federate.min_members is {federate.min_members}, above federate.client_num "
+            f"({federate.client_num}): the first rounds would merge nothing."
+        )
+    aggregator = make_aggregator(federate.aggregator, aggregation_terms(config))
+    check_stages(config, aggregator)
+    _check_topology(config)
+    if federate.client_num < aggregator.least:
+        raise ConfigError(
+            f"federate.aggregator is {federate.aggregator}, which needs federate.client_num of "
+            f"at least {aggregator.least}, not {federate.client_num}: with fewer updates it "
+            "cannot tell which one is bad. Raise that, or use fedavg."
+        )
+    needed = 2 * federate.byzantine + 3
+    if federate.aggregator in ("krum", "multi_krum") and federate.client_num < needed:
+        raise ConfigError(
+            f"federate.byzantine is {federate.byzantine}: for that {federate.aggregator} needs "
+            f"federate.client_num of at least {needed}, not {federate.client_num}; raise that, "
+            "or lower federate.byzantine."
+        )
+    _check_num_updates(config, aggregator)
+    check_privacy(config)
+    if federate.secure_sums and (problem := missing_members(config)):
+        raise ConfigError(problem)
+    check_metrics(config)
+
+
+def _check_bounds(config: Sections) -> None:
+    for path, item, _ in iterate_keys(Sections):
+        value = attrgetter(path)(config)
+        bounds = item.metadata["bounds"]
+        if isinstance(value, (str, list, dict)):
+            if not bounds.contains(len(value)):
+                unit = "characters" if isinstance(value, str) else "entries"
+                raise ConfigError(f"{path} has {len(value)} {unit}: it may have {bounds}.")
+        elif not bounds.contains(value):
+            raise ConfigError(f"{path} is {quoted(value)}: it must be {bounds}.")
+
+
+def _check_num_updates(config: Sections, aggregator: Aggregator) -> None:
+    """Check that each peer receives enough versions of a chunk for a robust aggregator."""
+    federate = config.federate
+    mode = MODES[federate.mode]
+    if mode.has_common_model:
+        return
+    near = min_neighbours(config.topology_terms(), federate.client_num)
+    share = federate.fragment_share
+    versions = 1 + mode.updates_per_round(near, federate.client_num, share)
+    needed = aggregator.least
+    if federate.aggregator in ("krum", "multi_krum"):
+        needed = 2 * federate.byzantine + 3
+    if versions < needed:
+        keys = "topology" if mode.fetches_whole_updates else "topology, federate.fragment_share"
+        raise ConfigError(
+            f"federate.aggregator: {aggregator.name} needs {needed} versions of a chunk, and "
+            f"with federate.mode: {federate.mode} a peer with {near} "
+            f"neighbour{'s' * (near != 1)} gets {versions:g}, its own included: give "
+            f"each more neighbours ({keys}), or choose another aggregator."
+        )
+
+
+def _check_admission(config: Sections) -> None:
+    security = config.security
+    policy = security.admission
+    if policy == "allowlist" and not security.allow:
+        raise ConfigError(
+            "security.admission is allowlist, but security.allow is empty: list the PeerIds of "
+            "all peers there, this one's too ('p2pfl-torrent id DIR' prints it)."
+        )
+    if policy == "invitation" and not security.authorities:
+        raise ConfigError(
+            "security.admission is invitation, but security.authorities is empty: list the "
+            "PeerIds of the keys that may invite ('p2pfl-torrent id DIR' makes one)."
+        )
+    unread = {
+        "allow": security.allow and policy != "allowlist" and not config.federate.secure_sums,
+        "authorities": security.authorities and policy == "open",
+        "invitation": security.invitation and policy != "invitation",
+    }
+    for name, is_unread in unread.items():
+        if is_unread:
+            wanted = "allowlist" if name == "allow" else "invitation"
+            raise ConfigError(
+                f"security.{name} is given, but security.admission is {policy}: make that "
+                f"{wanted}, or remove it."
+            )
+
+
+def _check_topology(config: Sections) -> None:
+    topology = config.topology
+    if topology.use and topology.type != "custom" and (topology.custom_graph or topology.members):
+        unread = "custom_graph" if topology.custom_graph else "members"
+        raise ConfigError(
+            f"topology.{unread} is given, but topology.type is {topology.type}: make the type "
+            "custom, or remove it."
+        )
+    validate_topology(config.topology_terms(), config.federate.client_num)
