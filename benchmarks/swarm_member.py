@@ -27,9 +27,9 @@ from benchmarks.systems.child import anonymous_bytes, cpu_seconds, print_json, r
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.user_events import EdgeChanged
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.event_feed import Subscription
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.peer_runner import run_peer
 
 ROWS = 1000
 LEAST_TENSOR = 4e-3  # 10^6 bytes: one column
@@ -138,10 +138,10 @@ async def member(spec: MemberSpec) -> None:
             sys.stdin.readline()  # blocks the event loop, so that nothing else runs meanwhile
         used = cpu_seconds()
 
-    node = Node(config, shapes, start, on_address=listening)
+    node = ArrayPeer(config, shapes, start, on_address=listening)
     events = node.feed.subscribe() if spec.waits else None
     del start
-    async with open_node(node):
+    async with run_peer(node):
         at = {"at": time.monotonic(), "cpu_seconds": cpu_seconds() - used}
         near = [neighbour.peer for neighbour in node.statistics().neighbours]
         seconds = link_seconds(events) if events else {}
@@ -169,11 +169,11 @@ def link_seconds(events: Subscription) -> dict[str, float]:
     return links
 
 
-async def _exchange(node: Node, update: dict[str, Array]) -> dict[str, object]:
+async def _exchange(node: ArrayPeer, update: dict[str, Array]) -> dict[str, object]:
     before, cpu = node.statistics(), cpu_seconds()
     began = trio.current_time()
     merged = await node.exchange(update, 100, {})
-    report, after, gossip = merged.report, node.statistics(), node.gossip_counters
+    report, after, gossip = merged.report, node.statistics(), node.local.gossip.counters
     return {
         "seconds": trio.current_time() - began,
         "exchange_seconds": report.exchange_seconds,

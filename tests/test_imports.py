@@ -31,7 +31,7 @@ def test_importing_a_package_imports_nothing_costly(module: str) -> None:
 
 
 def test_a_node_does_not_import_torch() -> None:
-    assert not loaded_by("p2pfl_torrent.peer.node_runner")
+    assert not loaded_by("p2pfl_torrent.peer.peer_runner")
 
 
 def test_training_a_recipe_does_not_import_torchs_compiler_and_sklearn() -> None:

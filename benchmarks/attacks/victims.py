@@ -26,9 +26,9 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.event_feed import Subscription
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.peer_runner import run_peer
 
 PEERS = 3
 CHUNKS = 8
@@ -105,7 +105,7 @@ def config(bootstrap: list[str]) -> PeerConfig:
 
 
 async def run_rounds(
-    node: Node, spec: ModelSpec, seed: int, pause: float, work: RoundTracker
+    node: ArrayPeer, spec: ModelSpec, seed: int, pause: float, work: RoundTracker
 ) -> None:
     """Run rounds without end; what is learned does not matter."""
     rng = np.random.default_rng(seed)
@@ -120,7 +120,7 @@ async def run_rounds(
 
 
 def look(
-    nodes: Sequence[Node], events: Sequence[Subscription], work: RoundTracker
+    nodes: Sequence[ArrayPeer], events: Sequence[Subscription], work: RoundTracker
 ) -> dict[str, object]:
     """Return what has happened to the peers."""
     told = [event for feed in events for event in feed.drain()]
@@ -142,14 +142,14 @@ async def main(kilobytes: float, pause: float) -> None:
     """Start the peers, and answer the lines on standard input."""
     spec, work = model(kilobytes), RoundTracker()
     start: dict[str, Array] = {t.name: np.zeros(t.shape, np.float32) for t in spec.tensors}
-    nodes: list[Node] = []
+    nodes: list[ArrayPeer] = []
     listening = trio.Event()
 
     async def one(index: int) -> None:
         addresses = list(nodes[0].addrs) if index else []
-        node = Node(config(addresses), spec, start, lambda _: listening.set())
+        node = ArrayPeer(config(addresses), spec, start, lambda _: listening.set())
         nodes.append(node)
-        async with open_node(node):
+        async with run_peer(node):
             await run_rounds(node, spec, index, pause, work)
 
     async with trio.open_nursery() as nursery:

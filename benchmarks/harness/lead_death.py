@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEvent
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
-from p2pfl_torrent.peer.node import Node
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 
 
-def chunks_led(node: Node) -> list[int]:
+def chunks_led(node: ArrayPeer) -> list[int]:
     """Return the chunks that a peer leads in its round; none in other modes than ``reduce``."""
     route = node.member.connection.exchange.machine.route
     return _chunks_led(route) if isinstance(route, CommitteeRoute) else []
@@ -45,7 +45,7 @@ PHASES: dict[str, Callable[[CommitteeRoute], bool]] = {
 """For each phase, whether a lead has reached it."""
 
 
-def die_in(node: Node, phase: str) -> None:
+def die_in(node: ArrayPeer, phase: str) -> None:
     """Kill this process when it has reached a phase, before it handles the next event."""
     driver = node.member.connection.exchange
     route, feed = driver.machine.route, driver.feed

@@ -23,9 +23,9 @@ from benchmarks.swarm_member import MemberSpec, next_line, noise_model, noise_we
 from benchmarks.systems.child import cpu_seconds, print_json
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen, PeerEvent
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.event_feed import Subscription
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.peer_runner import run_peer
 
 SO_MAX_PACING_RATE = 47  # on Linux; Python does not define it
 
@@ -73,9 +73,9 @@ async def main(spec: MemberSpec, bytes_per_second: int) -> None:
     rng = np.random.default_rng(spec.place + 1)
     config = PeerConfig.from_mapping(spec.config)
     start = noise_weights(shapes, np.random.default_rng(0))
-    node = Node(config, shapes, start, on_address=lambda address: print_json(address=address))
+    node = ArrayPeer(config, shapes, start, on_address=lambda address: print_json(address=address))
     events = node.feed.subscribe()
-    async with open_node(node):
+    async with run_peer(node):
         print_json(ready=node.peer_id)
         while line := (await next_line()).strip():
             if line.startswith("take"):

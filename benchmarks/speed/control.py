@@ -31,8 +31,8 @@ from benchmarks.swarm_member import MemberSpec, noise_model, noise_weights
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.transfer.messages import Message, Piece
 from p2pfl_torrent.overlay.pubsub.gossip import _BoundedPubsub
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.protocols import member_protocol as members_protocol
 from p2pfl_torrent.protocols.chunk_protocol import ChunkChannel
 
@@ -193,14 +193,14 @@ def purpose_of(frame: FrameType | None) -> str:
 
 
 @asynccontextmanager
-async def running_nodes(specs: Sequence[MemberSpec]) -> AsyncIterator[list[Node]]:
+async def running_nodes(specs: Sequence[MemberSpec]) -> AsyncIterator[list[ArrayPeer]]:
     """Run all peers of a swarm in this process. The block begins when all have joined."""
-    nodes: list[Node] = []
-    joined: list[Node] = []
+    nodes: list[ArrayPeer] = []
+    joined: list[ArrayPeer] = []
     listening, all_joined = trio.Event(), trio.Event()
 
-    async def run(node: Node) -> None:
-        async with open_node(node):
+    async def run(node: ArrayPeer) -> None:
+        async with run_peer(node):
             joined.append(node)
             if len(joined) == len(specs):
                 all_joined.set()
@@ -212,7 +212,7 @@ async def running_nodes(specs: Sequence[MemberSpec]) -> AsyncIterator[list[Node]
             config = PeerConfig.from_mapping({**spec.config, "network": network})
             shapes = noise_model(spec)
             start = noise_weights(shapes, np.random.default_rng(0))
-            nodes.append(Node(config, shapes, start, on_address=lambda _: listening.set()))
+            nodes.append(ArrayPeer(config, shapes, start, on_address=lambda _: listening.set()))
             nursery.start_soon(run, nodes[-1])
             await listening.wait()
         await all_joined.wait()
@@ -220,11 +220,11 @@ async def running_nodes(specs: Sequence[MemberSpec]) -> AsyncIterator[list[Node]
         nursery.cancel_scope.cancel()
 
 
-async def one_round(nodes: Sequence[Node], specs: Sequence[MemberSpec]) -> bool:
+async def one_round(nodes: Sequence[ArrayPeer], specs: Sequence[MemberSpec]) -> bool:
     """Let all peers exchange an update, and return whether their results are equal."""
     hashes: set[str] = set()
 
-    async def exchange(node: Node, spec: MemberSpec) -> None:
+    async def exchange(node: ArrayPeer, spec: MemberSpec) -> None:
         rng = np.random.default_rng([spec.place, node.round])
         merged = await node.exchange(noise_weights(noise_model(spec), rng), 100, {})
         hashes.add(merged.report.model_hash)
@@ -235,9 +235,9 @@ async def one_round(nodes: Sequence[Node], specs: Sequence[MemberSpec]) -> bool:
     return len(hashes) == 1
 
 
-def deliveries(nodes: Sequence[Node]) -> int:
+def deliveries(nodes: Sequence[ArrayPeer]) -> int:
     """Return how many gossip messages the peers have received so far."""
-    counters = [node.gossip_counters for node in nodes]
+    counters = [node.local.gossip.counters for node in nodes]
     return sum(each.delivered + each.duplicates for each in counters)
 
 

@@ -39,8 +39,8 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec
 from p2pfl_torrent.core.transfer.messages import encode_message
 from p2pfl_torrent.overlay.identity import Identity, key_file
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.peer_runner import run_peer
 
 ROUNDS = 8  # more than are measured, so that no peer leaves after the last one
 
@@ -88,10 +88,10 @@ class ConnectionControl:
     Meanwhile its membership protocol runs without probing anybody, since a probe would connect.
     """
 
-    def __init__(self, node: Node) -> None:
-        self._exchange = node._exchange
-        self._membership = node._driver
-        self._host = node._host
+    def __init__(self, node: ArrayPeer) -> None:
+        self._exchange = node.member.connection.exchange
+        self._membership = node.member.connection.membership
+        self._host = node.local.host
         self._wanted = dict(self._exchange.neighbours)
 
     async def close(self) -> int:
@@ -113,7 +113,7 @@ class ConnectionControl:
         self._membership.watch(self._wanted)
 
 
-async def one_round(node: Node, task: SystemTask, reduces: bool) -> bool:
+async def one_round(node: ArrayPeer, task: SystemTask, reduces: bool) -> bool:
     """Prepare and run one round. Return False if there is none."""
     line = await next_line()
     if not line:
@@ -178,8 +178,8 @@ async def main(task: SystemTask, reduces: bool, is_secure: bool) -> None:
     config = configuration(task, bootstrap, reduces)
     if is_secure:
         config = with_secure_sums(config, task)
-    node = Node(config, shapes, start, on_address=None if task.place else tell_address)
-    async with open_node(node):
+    node = ArrayPeer(config, shapes, start, on_address=None if task.place else tell_address)
+    async with run_peer(node):
         if not task.place:
             await next_line()  # the list of addresses, which the first peer does not need
         print_json(ready=True)

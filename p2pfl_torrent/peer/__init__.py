@@ -1,4 +1,4 @@
-"""`Peer` and `AsyncPeer`, and the node behind them, which connects all packages below."""
+"""`Peer` and `AsyncPeer`, and the `ArrayPeer` behind them, which connects all packages below."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    # Imported on first use: these modules import torch, which takes 135 MB and a second. A `Node`
-    # that is given arrays, as in the benchmarks, needs no torch.
+    # Imported on first use: these modules import torch, which takes 135 MB and a second. An
+    # `ArrayPeer`, as in the benchmarks, needs no torch.
     module: Any = None
     if name in ("Peer", "PeerStoppedError"):
         from p2pfl_torrent.peer import blocking_peer as module

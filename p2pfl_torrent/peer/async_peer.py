@@ -17,11 +17,11 @@ from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
 
 
@@ -74,7 +74,7 @@ class AsyncPeer:
             controls=controls,
             emit=feed.emit,
         )
-        self._node = Node(
+        self._inner = ArrayPeer(
             config,
             self._model.spec,
             self._model.copy(),
@@ -85,19 +85,19 @@ class AsyncPeer:
         )
         self._stack = AsyncExitStack()
         self._token: trio.lowlevel.TrioToken | None = None
-        self._output = ProgressOutput(self._node, lambda: self._token, is_on=show_progress)
+        self._output = ProgressOutput(self._inner, lambda: self._token, is_on=show_progress)
 
     async def __aenter__(self) -> AsyncPeer:
         self._token = trio.lowlevel.current_trio_token()
         await self._stack.__aenter__()
         try:
             with self._output.shown(JOINING):
-                await self._stack.enter_async_context(open_node(self._node))
-            node = self._node
+                await self._stack.enter_async_context(run_peer(self._inner))
+            inner = self._inner
             await trio.to_thread.run_sync(
-                self._model.begin, node.round, node.start_weights(), node.own_controls()
+                self._model.begin, inner.round, inner.start_weights(), inner.own_controls()
             )
-            self._node.feed.warnings.issue()
+            self._inner.feed.warnings.issue()
         except BaseException as error:
             # The block is never entered, so __aexit__ will not be called.
             await self._stack.__aexit__(type(error), error, error.__traceback__)
@@ -112,26 +112,26 @@ class AsyncPeer:
     ) -> bool | None:
         with self._output.shown(LEAVING if kind is None else ""):
             result = await self._stack.__aexit__(kind, error, trace)
-        if self._node.final_weights is not None:
-            end = partial(self._model.end, self._node.final_weights, has_failed=kind is not None)
+        if self._inner.final_weights is not None:
+            end = partial(self._model.end, self._inner.final_weights, has_failed=kind is not None)
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(end)
-        self._node.feed.warnings.issue()
+        self._inner.feed.warnings.issue()
         return result
 
     @property
     def peer_id(self) -> str:
         """This peer's libp2p id."""
-        return self._node.peer_id
+        return self._inner.peer_id
 
     @property
     def addrs(self) -> tuple[str, ...]:
         """This peer's multiaddrs, for the ``network.bootstrap`` of other peers."""
-        return self._node.addrs
+        return self._inner.addrs
 
     async def rounds(self) -> AsyncGenerator[int, None]:
         """Yield the number of each round to train; call ``exchange`` once for each."""
-        for round in self._node.rounds():
+        for round in self._inner.rounds():
             yield round
 
     async def exchange(
@@ -145,26 +145,26 @@ class AsyncPeer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = await trio.to_thread.run_sync(self._model.score)
         arrays = await trio.to_thread.run_sync(self._model.arrays)
-        self._node.feed.warnings.issue()  # before the update leaves
+        self._inner.feed.warnings.issue()  # before the update leaves
         with self._output.shown(EXCHANGING):
-            result = await self._node.exchange(arrays, samples, values)
-        finished = partial(trio.from_thread.run_sync, self._node.finished)
+            result = await self._inner.exchange(arrays, samples, values)
+        finished = partial(trio.from_thread.run_sync, self._inner.finished)
         with trio.CancelScope(shield=True):  # the next round has begun: the model needs its start
             report = await trio.to_thread.run_sync(
                 self._model.apply_result, result, before, finished
             )
         self._output.show_round(report)
-        self._node.feed.warnings.issue()
+        self._inner.feed.warnings.issue()
         return report
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""
-        self._node.progress(*training_steps(done, total, loss))
+        self._inner.progress(*training_steps(done, total, loss))
 
     def statistics(self) -> PeerStatistics:
         """Return a snapshot of this peer's current state."""
-        return self._node.statistics()
+        return self._inner.statistics()
 
     def events(self, backlog: int = DEFAULT_BACKLOG) -> Subscription:
         """Subscribe to all events. ``drain()`` never blocks; iterate only in another thread."""
-        return self._node.feed.subscribe(backlog)
+        return self._inner.feed.subscribe(backlog)

@@ -20,11 +20,11 @@ from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
 
 T = TypeVar("T")
@@ -92,7 +92,7 @@ class Peer:
             controls=controls,
             emit=feed.emit,
         )
-        self._node = Node(
+        self._inner = ArrayPeer(
             config,
             self._model.spec,
             self._model.copy(),
@@ -111,7 +111,7 @@ class Peer:
         self._scope = trio.CancelScope()
         self._error: BaseException | None = None
         self._progress_at = 0.0
-        self._output = ProgressOutput(self._node, lambda: self._token, is_on=show_progress)
+        self._output = ProgressOutput(self._inner, lambda: self._token, is_on=show_progress)
 
     def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
         return LocalModel(config, model, **options)
@@ -132,7 +132,7 @@ class Peer:
         with self._scope:
             if self._is_ending:
                 self._scope.cancel()
-            async with open_node(self._node):
+            async with run_peer(self._inner):
                 async with trio.open_nursery() as self._calls:
                     self._ready.set()
                     await self._stop.wait()
@@ -202,8 +202,8 @@ class Peer:
                 while not self._ready.wait(SIGNAL_LATENCY):
                     self._issue_warnings()  # joining can take a day
             if self._error is None:
-                node = self._node
-                self._model.begin(node.round, node.start_weights(), node.own_controls())
+                inner = self._inner
+                self._model.begin(inner.round, inner.start_weights(), inner.own_controls())
             self._issue_warnings()
         except BaseException:  # such as Ctrl-C; the block is not entered, so no __exit__ follows
             self._end(self._scope.cancel)
@@ -219,7 +219,7 @@ class Peer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._node.failure = error
+        self._inner.failure = error
         try:
             # After an error leave at once; otherwise upload first what the neighbours still need.
             with self._output.shown(LEAVING if kind is None else ""):
@@ -229,12 +229,12 @@ class Peer:
             raise
         if kind is None and self._error is not None:
             raise self._stopped_error() from self._error
-        if self._node.final_weights is not None:
-            self._model.end(self._node.final_weights, has_failed=kind is not None)
+        if self._inner.final_weights is not None:
+            self._model.end(self._inner.final_weights, has_failed=kind is not None)
         self._issue_warnings()
 
     def _issue_warnings(self) -> None:
-        self._node.feed.warnings.issue()
+        self._inner.feed.warnings.issue()
 
     def _end(self, stop: Callable[[], object]) -> None:
         """Stop the network's thread, and wait until everything is closed."""
@@ -251,12 +251,12 @@ class Peer:
     @property
     def peer_id(self) -> str:
         """This peer's libp2p id."""
-        return self._node.peer_id
+        return self._inner.peer_id
 
     @property
     def config(self) -> PeerConfig:
         """This peer's configuration."""
-        return self._node.config
+        return self._inner.config
 
     @property
     def model(self) -> Module:
@@ -266,7 +266,7 @@ class Peer:
     @property
     def addrs(self) -> tuple[str, ...]:
         """This peer's multiaddrs, for the ``network.bootstrap`` of other peers."""
-        return self._node.addrs
+        return self._inner.addrs
 
     def rounds(self) -> Iterator[int]:
         """Yield the number of each round to train, until the last. Call ``exchange`` once for each.
@@ -276,7 +276,7 @@ class Peer:
         or by ``federate.patience``.
         """
         self._running_token()
-        return self._node.rounds()
+        return self._inner.rounds()
 
     def exchange(self, num_samples: int, metrics: Mapping[str, float] | None = None) -> RoundReport:
         """Share the model's weights, and replace them in place by the swarm's aggregate.
@@ -305,9 +305,9 @@ class Peer:
         arrays = self._model.arrays()
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
-            result = self._call(self._node.exchange, arrays, samples, values)
+            result = self._call(self._inner.exchange, arrays, samples, values)
         report = self._model.apply_result(
-            result, before, partial(self._call_soon, self._node.finished)
+            result, before, partial(self._call_soon, self._inner.finished)
         )
         self._output.show_round(report)
         self._issue_warnings()
@@ -323,7 +323,7 @@ class Peer:
             Whether the model was changed.
         """
         self._running_token()
-        return self._model.restore(self._node.start_weights(), self._node.own_controls())
+        return self._model.restore(self._inner.start_weights(), self._inner.own_controls())
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> None:
         try:
@@ -338,13 +338,13 @@ class Peer:
         now = time.monotonic()
         if done >= total or now - self._progress_at >= PROGRESS_INTERVAL:
             self._progress_at = now
-            self._call_soon(self._node.progress, *training_steps(done, total, loss))
+            self._call_soon(self._inner.progress, *training_steps(done, total, loss))
 
     def statistics(self) -> PeerStatistics:
         """Return a snapshot of this peer's current state."""
         try:
             return trio.from_thread.run_sync(
-                self._node.statistics, trio_token=self._running_token()
+                self._inner.statistics, trio_token=self._running_token()
             )
         except (trio.RunFinishedError, trio.Cancelled):
             raise PeerStoppedError("This peer has stopped.") from None
@@ -360,7 +360,7 @@ class Peer:
 
     def events(self, backlog: int = DEFAULT_BACKLOG) -> Subscription:
         """Return all events from now on, as a blocking iterator to use in another thread."""
-        return self._node.feed.subscribe(backlog)
+        return self._inner.feed.subscribe(backlog)
 
 
 class _Flag:

@@ -13,7 +13,7 @@ from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import RoundFinished
-from p2pfl_torrent.peer.node import Node
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.progress.peer_progress import PeerProgress
 from p2pfl_torrent.progress.status_line import open_status_line
 
@@ -28,15 +28,15 @@ class ProgressOutput:
     """Prints only inside ``shown``, so that the program's own bars have the terminal otherwise.
 
     Args:
-        token: returns the token of the node's trio run; None before that has begun.
+        token: returns the token of the peer's trio run; None before that has begun.
     """
 
     def __init__(
-        self, node: Node, token: Callable[[], trio.lowlevel.TrioToken | None], *, is_on: bool
+        self, inner: ArrayPeer, token: Callable[[], trio.lowlevel.TrioToken | None], *, is_on: bool
     ) -> None:
-        self._node, self._token = node, token
-        self._events = node.feed.subscribe() if is_on else None
-        self._names = SiteNames(node.config).by_id
+        self._inner, self._token = inner, token
+        self._events = inner.feed.subscribe() if is_on else None
+        self._names = SiteNames(inner.config).by_id
         self._reported: set[str] = set()
         self._snapshot: PeerStatistics | None = None
 
@@ -53,7 +53,7 @@ class ProgressOutput:
         def run(progress: PeerProgress) -> None:
             while not stop.acquire(timeout=INTERVAL):
                 self._handle_events(progress, time.monotonic() - began)
-                if self._node.addrs:  # ``on_address`` prints first
+                if self._inner.addrs:  # ``on_address`` prints first
                     progress.show_status(self._snapshot, time.monotonic() - began)
                 if activity == EXCHANGING and (token := self._token()) is not None:
                     with suppress(trio.RunFinishedError):
@@ -85,4 +85,4 @@ class ProgressOutput:
             progress.handle_event(event, seconds)
 
     def _take_snapshot(self) -> None:
-        self._snapshot = self._node.snapshot()
+        self._snapshot = self._inner.snapshot()

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.peer.node import Node
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.swarm_member import SwarmMember
 
 TEST_TIMEOUT = 60.0  # seconds for any step, also on a busy machine
@@ -54,9 +54,9 @@ class Member:
         return PeerId(self.peer.peer_id)
 
     @property
-    def node(self) -> Node:
+    def node(self) -> ArrayPeer:
         """The node behind the peer, for tests that inject faults."""
-        return self.peer._node
+        return self.peer._inner
 
     @property
     def swarm_member(self) -> SwarmMember:

@@ -37,7 +37,7 @@ LastDelivered = Callable[[int], Sequence[Array]]
 
 
 class GradientSource(Protocol):
-    """The part of `GradientStats` that ranking uses. With this protocol, a node needs no torch."""
+    """The part of `GradientStats` that ranking uses. So an `ArrayPeer` needs no torch."""
 
     @property
     def has_samples(self) -> bool:

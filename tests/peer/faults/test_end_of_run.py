@@ -126,7 +126,7 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
     assert (
         first.reports[-1].round == ROUNDS - 1
     )  # it did not train the round that the other had finished
-    assert late._node.member.rounds.base_hash == again._node.member.rounds.base_hash
+    assert late._inner.member.rounds.base_hash == again._inner.member.rounds.base_hash
 
 
 @pytest.mark.slow

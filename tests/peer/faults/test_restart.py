@@ -23,9 +23,9 @@ from p2pfl_torrent.core.transfer.manifest import (
 )
 from p2pfl_torrent.learning.state import describe, to_arrays
 from p2pfl_torrent.overlay.identity import Identity, verify
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.store import Store, StoreError
 from tests.peer.disks import overwrite
 
@@ -56,7 +56,7 @@ async def one_round(state_dir: Path) -> None:
         nursery.start_soon(take_part, AsyncPeer(config([founder.addrs[0]]), nn.Linear(64, 64)))
 
 
-class Impatient(Node):
+class Impatient(ArrayPeer):
     """A node that does not wait for other members after a restart."""
 
     async def join(self, nursery: trio.Nursery, swarm: SwarmInfo) -> SwarmInfo | None:
@@ -65,7 +65,7 @@ class Impatient(Node):
             return await super().join(nursery, swarm)
 
 
-def restarted(state_dir: Path) -> Node:
+def restarted(state_dir: Path) -> ArrayPeer:
     model = nn.Linear(64, 64)
     spec = describe(model)
     return Impatient(config([], str(state_dir)), spec, to_arrays(model, spec))
@@ -114,7 +114,7 @@ def write_unpublished_update(state_dir: Path) -> Manifest:
 async def test_an_unpublished_update_is_deleted(tmp_path: Path) -> None:
     await one_round(tmp_path)
     manifest = write_unpublished_update(tmp_path)
-    async with open_node(restarted(tmp_path)) as node:
+    async with run_peer(restarted(tmp_path)) as node:
         assert node.round == 2
         # Otherwise it would get the first place in the roster when it is declared dead and returns.
         assert node.member.connection.membership.machine._round == 2
@@ -130,7 +130,7 @@ async def test_a_damaged_checkpoint_is_an_error(tmp_path: Path) -> None:
     data[-1] ^= 1
     overwrite(path, data)
     with pytest.raises(StoreError, match="holds other weights than were saved"):
-        async with open_node(restarted(tmp_path)):
+        async with run_peer(restarted(tmp_path)):
             raise AssertionError("must not resume")
 
 
@@ -139,5 +139,5 @@ async def test_a_damaged_genesis_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "genesis.json"
     overwrite(path, path.read_bytes()[:100])
     with pytest.raises(StoreError, match=r"genesis\.json is damaged"):
-        async with open_node(restarted(tmp_path)):
+        async with run_peer(restarted(tmp_path)):
             raise AssertionError("must not start another swarm in this state directory")

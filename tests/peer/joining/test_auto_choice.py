@@ -20,7 +20,7 @@ def model():
 
 
 def choice_of(site):
-    config = site.peer._node.config
+    config = site.peer._inner.config
     return config.federate.mode, config.topology_type(), config.chunk.compression
 
 

@@ -25,8 +25,8 @@ from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
 from p2pfl_torrent.peer.adapters import StreamAdapter
 from p2pfl_torrent.peer.joining.swarm_discovery import find_swarm
-from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.peer_identity import identity_of
+from p2pfl_torrent.peer.swarm_member import SwarmMember
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID, serve_members
 
@@ -112,17 +112,17 @@ async def test_a_bootstrap_node_that_does_not_know_the_swarm_starts_no_second_on
 def remaining(monkeypatch: pytest.MonkeyPatch) -> list[set[str]]:
     """The files and protocols that remain after each peer's switch to another swarm."""
     remaining_names: list[set[str]] = []
-    abandon_swarm = Node.abandon_swarm
+    abandon = SwarmMember.abandon
 
-    async def abandon_and_record(node: Node) -> None:
-        await abandon_swarm(node)
-        files = {path.name for path in node.local.state_dir.rglob("*") if path.is_file()}
-        served = set(map(str, node.local.host.libp2p.get_mux().handlers))
+    async def abandon_and_record(member: SwarmMember) -> None:
+        await abandon(member)
+        files = {path.name for path in member._local.state_dir.rglob("*") if path.is_file()}
+        served = set(map(str, member._local.host.libp2p.get_mux().handlers))
         remaining_names.append(
             files | {protocol for protocol in served if "p2pfl-torrent" in protocol}
         )
 
-    monkeypatch.setattr(Node, abandon_swarm.__name__, abandon_and_record)
+    monkeypatch.setattr(SwarmMember, abandon.__name__, abandon_and_record)
     return remaining_names
 
 

@@ -178,7 +178,7 @@ async def test_an_additional_manifest(name: str) -> None:
         if member.number != HOSTILE:
             return
         node, others = member.node, [other for other in members if other is not member]
-        statuses = [other.node.gossip_counters.delivered for other in others]
+        statuses = [other.node.local.gossip.counters.delivered for other in others]
         header = ManifestHeader(
             VERSION,
             node.member.genesis.swarm_id,
@@ -195,7 +195,7 @@ async def test_an_additional_manifest(name: str) -> None:
         )
         await until(
             lambda: all(
-                other.node.gossip_counters.delivered > before
+                other.node.local.gossip.counters.delivered > before
                 for other, before in zip(others, statuses, strict=True)
             )
         )

@@ -55,7 +55,7 @@ async def test_a_peer_that_cannot_read_the_layers_is_refused_by_name(tmp_path):
     sites, refusals = Sites(tmp_path, 2, REDUCE, TENTH), []
 
     async def greet_as_older_version(site, round):
-        connection = site.peer._node._member.connection
+        connection = site.peer._inner._member.connection
         hello = replace(connection.make_hello(True), revision=1)
         refusals.append(connection.check_hello("12D3KooWOld", hello))
 

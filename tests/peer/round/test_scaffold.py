@@ -13,8 +13,8 @@ from trio.testing import MockClock
 
 from p2pfl_torrent import AsyncPeer, ConfigError, PeerConfig, RoundReport, Scaffold
 from p2pfl_torrent.learning.state import describe, to_arrays
-from p2pfl_torrent.peer.node import Node
-from p2pfl_torrent.peer.node_runner import open_node
+from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.peer_runner import run_peer
 
 SIZE, LR, ROUNDS = 600, 0.1, 3
 STEPS = (1, 4, 7)
@@ -102,7 +102,7 @@ async def test_a_restarted_peer_continues_with_its_control_variates(
     clock.rate = 1000.0  # without the other members, it waits for them first
     model = nn.Linear(SIZE, 1, bias=False).double()
     spec = describe(model)
-    async with open_node(Node(config([], tmp_path), spec, to_arrays(model, spec))) as node:
+    async with run_peer(ArrayPeer(config([], tmp_path), spec, to_arrays(model, spec))) as node:
         assert node.round == 2
         own, start = node.own_controls(), node.start_weights()
         first = node.member.checkpoints.load(0)["weight"]

@@ -1,4 +1,4 @@
-"""Runs a node with its host, gossip, logs and metrics, from joining to leaving."""
+"""Runs a peer with its host, gossip, logs and metrics, from joining to leaving."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from exceptiongroup import BaseExceptionGroup
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.arithmetic_check import check_arithmetic
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.local_peer import open_local_peer
-from p2pfl_torrent.peer.node import Node
 from p2pfl_torrent.peer.outputs.run_outputs import export_metrics, record_run
 from p2pfl_torrent.peer.site_key import existing_key
 
@@ -22,52 +22,52 @@ T = TypeVar("T")
 
 
 @asynccontextmanager
-async def open_node(node: Node) -> AsyncIterator[Node]:
-    """Run a node: it has joined and is ready to train when the block starts, and leaves after it.
+async def run_peer(peer: ArrayPeer) -> AsyncIterator[ArrayPeer]:
+    """Run a peer: it has joined and is ready to train when the block starts, and leaves after it.
 
-    At the end of the block, the node first uploads what its neighbours still need. After an error
+    At the end of the block, the peer first uploads what its neighbours still need. After an error
     or a cancellation, it leaves at once. In both cases it announces that it leaves, so that other
     members do not wait until they detect that it is gone.
     """
     try:
-        existing_key(node.config)  # fails before any directory is made
+        existing_key(peer.config)  # fails before any directory is made
         async with (
-            record_run(node.config.storage.run_dir, node.feed, node.snapshot),
-            export_metrics(node.config.metrics, node.feed, node.snapshot),
-            _run(node),
+            record_run(peer.config.storage.run_dir, peer.feed, peer.snapshot),
+            export_metrics(peer.config.metrics, peer.feed, peer.snapshot),
+            _run(peer),
         ):
-            yield node
+            yield peer
     except P2PFLError as error:
         if len(error.args) == 1:
-            error.args = (SiteNames(node.config).in_text(str(error), keep_ids=True),)
+            error.args = (SiteNames(peer.config).in_text(str(error), keep_ids=True),)
         raise
     finally:
-        node.feed.end()
+        peer.feed.end()
 
 
 @asynccontextmanager
-async def _run(node: Node) -> AsyncIterator[None]:
+async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
     failure: BaseException | None = None
     reason = "finished"
     try:
         check_arithmetic()  # here: each thread can round in its own way
-        async with _not_cancelled_with_block(open_local_peer(node.config, node.feed)) as local:
-            swarm: SwarmInfo | None = await node.find_swarm(local)
+        async with _not_cancelled_with_block(open_local_peer(peer.config, peer.feed)) as local:
+            swarm: SwarmInfo | None = await peer.find_swarm(local)
             while swarm is not None:
                 async with trio.open_nursery() as nursery:
                     try:
-                        swarm = await node.join(nursery, swarm)
+                        swarm = await peer.join(nursery, swarm)
                         if swarm is None:
                             yield
-                            await node.finish()
+                            await peer.member.finish()
                     except BaseException as error:  # noqa: BLE001 - raised below, outside the nursery
                         failure, swarm = error, None
                         with trio.CancelScope(shield=True):
-                            await node.leave(error)
+                            await peer.leave(error)
                     finally:
                         nursery.cancel_scope.cancel()
                 if swarm is not None:
-                    await node.abandon_swarm()
+                    await peer.member.abandon()
             if failure is not None:
                 raise failure
     except BaseExceptionGroup as group:
@@ -78,7 +78,7 @@ async def _run(node: Node) -> AsyncIterator[None]:
         reason = _reason(error)
         raise
     finally:
-        node.close(reason)
+        peer.close(reason)
 
 
 @asynccontextmanager

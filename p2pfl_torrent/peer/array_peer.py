@@ -17,11 +17,7 @@ from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import with_metrics
 from p2pfl_torrent.core.user_events import Left, TrainingProgress, WarningIssued
-from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
-from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.addresses import is_loopback
-from p2pfl_torrent.overlay.host import Host
-from p2pfl_torrent.overlay.pubsub.gossip import GossipCounters
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.start_weights import continue_previous_run
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
@@ -39,10 +35,13 @@ NO_EXCHANGE = (
 )
 
 
-class Node:
-    """A peer that exchanges arrays. `Peer` and `AsyncPeer` use it with a torch model.
+class ArrayPeer:
+    """A peer that exchanges numpy arrays. `Peer` and `AsyncPeer` use it with a torch model.
 
-    Run it with ``open_node``, which calls the methods from ``find_swarm`` to ``close``::
+    It exists from the start of the program to its end. Its ``SwarmMember`` exists only while it is
+    in a swarm, and is replaced if the peer moves to another swarm before round 1.
+
+    Run it with ``run_peer``, which calls the methods from ``find_swarm`` to ``close``::
 
         LocalPeer      the key, the state directory and the host
         SwarmSearch    finds the swarm, or starts one
@@ -87,7 +86,7 @@ class Node:
     @property
     def local(self) -> LocalPeer:
         """This peer on the network, once it listens."""
-        assert self._local is not None, "the node does not run"
+        assert self._local is not None, "the peer does not run"
         return self._local
 
     @property
@@ -107,21 +106,7 @@ class Node:
         """The multiaddrs at which others can reach this peer; empty until it listens."""
         return () if self._local is None else self._local.addrs
 
-    # The benchmark of other systems closes connections through these three.
-
-    @property
-    def _exchange(self) -> ExchangeDriver:
-        return self.member.connection.exchange
-
-    @property
-    def _driver(self) -> MembershipDriver:
-        return self.member.connection.membership
-
-    @property
-    def _host(self) -> Host:
-        return self.local.host
-
-    # --- called by open_node -----------------------------------------------------------------
+    # --- called by run_peer -----------------------------------------------------------------
 
     async def find_swarm(self, local: LocalPeer) -> SwarmInfo:
         """Find the swarm to join, or start one; errors are those of ``SwarmSearch.run``."""
@@ -166,14 +151,6 @@ class Node:
         if all(map(is_loopback, self.addrs)):
             advice += " For other machines, set network.listen to /ip4/0.0.0.0/tcp/4001."
         return advice
-
-    async def abandon_swarm(self) -> None:
-        """Leave a swarm that has not started, so that another one can be joined."""
-        await self.member.abandon()
-
-    async def finish(self) -> None:
-        """Upload what the neighbours still need, then leave."""
-        await self.member.finish()
 
     async def leave(self, error: BaseException) -> None:
         """Announce that this peer leaves after an error. Takes two seconds at most."""
@@ -252,8 +229,3 @@ class Node:
     def snapshot(self) -> PeerStatistics | None:
         """``statistics``; None before the peer joins a swarm."""
         return None if self._member is None else self._member.statistics()
-
-    @property
-    def gossip_counters(self) -> GossipCounters:
-        """Counts of the gossip messages so far. They continue to change."""
-        return self.local.gossip.counters
