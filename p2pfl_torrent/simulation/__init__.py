@@ -1,19 +1,17 @@
 """Runs many peers in one process on virtual time, without sockets or files.
 
 Each peer has the exchange machine of a real peer, and a ``SimulatedNetwork`` carries its messages.
-Two programs use that:
+A ``TrainingPeer`` takes the place of a user's program and of ``p2pfl_torrent.Peer``: it trains, and
+runs the rounds of real peers. Two kinds of run use it:
 
-- ``LearningRun`` is for experiments on accuracy. Membership and training follow a simple loop.
-- ``simulated_run.SimulatedRun`` looks for bugs, for ``p2pfl-torrent simulate``. Its peers join,
-  fail, restart and catch up by the code of real peers, on a ``FaultyNetwork``.
+- ``LearningRun`` is for experiments on accuracy. Its peers train real models, and the run keeps the
+  roster for them.
+- ``simulated_run.SimulatedRun`` looks for bugs, for ``p2pfl-torrent simulate``. Each of its peers
+  is a ``VirtualPeer``, which also joins, detects failures and leaves by the code of real peers, on
+  a ``FaultyNetwork``.
 
-A peer of the second program consists of two objects:
-
-- ``SimulatedProcess`` takes the place of the network code: it has the machines for exchange and
-  membership, and connects them to the ``FaultyNetwork``. It extends ``SimulatedNode``, the peer of
-  the first program, which has no membership machine.
-- ``VirtualPeer`` takes the place of a user's program and of ``p2pfl_torrent.Peer``: it joins the
-  run, trains, exchanges and averages, as its ``Lifecycle`` decides.
+A ``SimulatedNode`` takes the place of a peer's network code and disk. ``SimulatedProcess`` extends
+it with a membership machine, for the ``VirtualPeer``.
 """
 
 from p2pfl_torrent.core.round.context import LastDelivered

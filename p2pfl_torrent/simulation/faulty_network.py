@@ -80,10 +80,8 @@ class FaultyNetwork(SimulatedNetwork):
     ) -> None:
         super().__init__(
             **others,
-            on_closed=lambda node, close: self.process(node.name).exchange_over(close),
-            on_missed=lambda node, round: self.process(node.name).exchange_over(
-                ev.MissedRound(round)
-            ),
+            on_closed=SimulatedNode.exchange_over,
+            on_missed=lambda node, round: node.exchange_over(ev.MissedRound(round)),
         )
         self._make_process = make_process
         self._gossip_faults = gossip_faults
@@ -152,19 +150,13 @@ class FaultyNetwork(SimulatedNetwork):
         for a, b, action in held_back:
             self.at(self.now + self.links.latency(a, b), action)
 
-    def run_in(self, process: SimulatedProcess, action: Callable[[], None]) -> None:
+    def run_in(self, node: SimulatedNode, action: Callable[[], None]) -> None:
         """Call a function in a process: later if it is frozen, and never if it was killed."""
-        if process.frozen:
-            process.waiting.append(action)
-        elif not process.killed:
+        assert isinstance(node, SimulatedProcess)
+        if node.frozen:
+            node.waiting.append(action)
+        elif not node.killed:
             action()
-
-    def later(self, process: SimulatedProcess, seconds: float, action: Callable[[], None]) -> None:
-        """Call a function in a process after some time."""
-        self.at(self.now + seconds, lambda: self.run_in(process, action))
-
-    def _in_process(self, node: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
-        self.later(self.process(node.name), seconds, action)
 
     def _job_done(self, node: SimulatedNode, event: ev.ExchangeEvent) -> None:
         process = self.process(node.name)

@@ -202,6 +202,14 @@ class SimulatedNetwork:
                 if not self.nodes[end].killed:
                     self.feed(end, event)
 
+    def is_linked(self, a: PeerId, b: PeerId) -> bool:
+        """Whether two peers have a connection."""
+        return (a, b) in self._streams
+
+    def is_answering(self, a: PeerId, b: PeerId) -> bool:
+        """Whether peer ``b`` answers requests of ``a``."""
+        return not self.nodes[b].killed
+
     def kill(self, peer: PeerId) -> None:
         """Kill a peer. Its neighbours notice that the connection is closed."""
         self.nodes[peer].killed = True
@@ -241,6 +249,15 @@ class SimulatedNetwork:
     def at(self, when: float, action: Callable[[], None]) -> None:
         """Call a function at a time."""
         heapq.heappush(self._queue, (when, next(self._order), action))
+
+    def later(self, node: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
+        """Call a function in a peer's process after some time."""
+        self.at(self.now + seconds, lambda: self.run_in(node, action))
+
+    def run_in(self, node: SimulatedNode, action: Callable[[], None]) -> None:
+        """Call a function in a peer's process, unless that was killed."""
+        if not node.killed:
+            action()
 
     def run_until(self, condition: Callable[[], bool], limit: float = 300.0) -> None:
         """Let time pass until a condition holds.
@@ -308,7 +325,7 @@ class SimulatedNetwork:
                 for event in await do_job(job, node, node.merger or self._plain_merger(node)):
                     self._job_done(node, event)
 
-        self._in_process(node, JOB_SECONDS, lambda: run_task(work()))
+        self.later(node, JOB_SECONDS, lambda: run_task(work()))
 
     def _job_done(self, node: SimulatedNode, event: ev.ExchangeEvent) -> None:
         self.feed(node.name, event)
@@ -342,10 +359,6 @@ class SimulatedNetwork:
             emit=node.events.append,
             sums=sums,
         )
-
-    def _in_process(self, node: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
-        """Call a function of a peer after some time; for subclasses, whose peers can freeze."""
-        self.at(self.now + seconds, action)
 
     def _drop(self, node: SimulatedNode, effect: ev.Drop) -> None:
         self.at(self.now, lambda: self.unlink(node.name, effect.peer))

@@ -5,18 +5,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.update_retention import expired
 from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.round_merger import RoundMerger
-from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId, block_hashes
 from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.simulation.coroutines import Wake
+from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk
 
 KEEP_ROUNDS = 2  # rounds whose updates are kept for others, the default of storage.keep_rounds
 
@@ -28,6 +32,10 @@ class SimulatedNode:
     Attributes:
         manifests, blocks, complete: its stored updates, which a restarted peer gets back. Chunk
             files are in ``blocks``, and ``complete`` lists the chunks that are complete.
+        disk: the rest of its state directory.
+        life: set by its ``TrainingPeer``, if it has one.
+        outcome: how the exchange of its round has ended; None if it has not.
+        on_outcome: wakes the program that waits for that.
         events: what the machine reported to the user.
         closed, closed_at: for each round that was closed here, the result and the time.
         missed: rounds that the others had finished before this peer published its update.
@@ -38,6 +46,7 @@ class SimulatedNode:
         start, start_hash: the weights that its round starts from; None if it has not begun one.
         merger: does its jobs; None until it has one.
         payload_bytes: received in pieces, with duplicates.
+        state_bytes_sent: of weights that others have downloaded.
         ahead: seconds by which its clock is ahead of the network's.
         tick_at: when the machine is called next; negative if no call is planned.
     """
@@ -47,6 +56,10 @@ class SimulatedNode:
     manifests: dict[UpdateId, Manifest] = field(default_factory=dict)
     blocks: dict[tuple[UpdateId, int], bytes | bytearray] = field(default_factory=dict)
     complete: dict[UpdateId, set[int]] = field(default_factory=dict)
+    disk: SimulatedDisk = field(default_factory=SimulatedDisk)
+    life: Lifecycle = field(init=False, repr=False, compare=False)
+    outcome: ev.CloseRound | ev.MissedRound | None = None
+    on_outcome: Wake | None = None
     events: list[PeerEvent] = field(default_factory=list)
     closed: dict[int, ev.CloseRound] = field(default_factory=dict)
     closed_at: dict[int, float] = field(default_factory=dict)
@@ -58,8 +71,16 @@ class SimulatedNode:
     start_hash: bytes = bytes(HASH_BYTES)
     merger: RoundMerger | None = None
     payload_bytes: int = 0
+    state_bytes_sent: int = 0
     ahead: float = 0.0
     tick_at: float = -1.0
+
+    def exchange_over(self, outcome: ev.CloseRound | ev.MissedRound) -> None:
+        """Record how the exchange has ended, and wake the program that waits for that."""
+        self.outcome = outcome
+        wake, self.on_outcome = self.on_outcome, None
+        if wake is not None:
+            wake(None)
 
     def keep(self, manifest: Manifest, files: Sequence[bytes]) -> None:
         """Store an update or averages of this peer, with the files of all chunks that it has."""
@@ -92,3 +113,26 @@ class SimulatedNode:
             for chunk in range(len(manifest.entries)):
                 self.blocks.pop((update, chunk), None)
         return deleted
+
+    def restore_from(self, old: SimulatedNode) -> Iterator[ev.Restarted | ev.Restored]:
+        """Take over the disk of the peer's previous process, and yield the machine's events."""
+        self.disk = disk = old.disk
+        if disk.finished:
+            yield ev.Restarted(max(disk.finished) + 1, disk.merged_in)
+        self.manifests, self.blocks, self.complete = old.manifests, old.blocks, old.complete
+        size = self.machine.layout.num_files
+        for update, manifest in list(self.manifests.items()):
+            held = Bitfield.from_indices(size, self.complete[update])
+            blocks = {chunk: self._verified_blocks(manifest, chunk) for chunk in range(size)}
+            yield ev.Restored(manifest, held, blocks, disk.merged_in.get(update))
+
+    def _verified_blocks(self, manifest: Manifest, chunk: int) -> Bitfield:
+        """Return the blocks of a stored chunk that match the hashes signed by the owner."""
+        size, entry = self.machine.layout.block_size, manifest.entries[chunk]
+        hashes = block_hashes(self.read(manifest.update, chunk), size)
+        verified = [
+            block
+            for block in range(entry.num_blocks)
+            if entry.block_hash(block) == hashes[HASH_BYTES * block : HASH_BYTES * (block + 1)]
+        ]
+        return Bitfield.from_indices(entry.num_blocks, verified)

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_effects import (
     DuplicateIdentity,
     GossipStatements,
@@ -27,8 +26,6 @@ from p2pfl_torrent.core.membership.membership_effects import (
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, Neighbours
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation.coroutines import Wake, suspend
-from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk, restore_updates
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 
 LEAVE_SECONDS = 1.0  # for which a leaving peer still runs, so that its farewell is sent
@@ -60,9 +57,6 @@ class SimulatedProcess(SimulatedNode):
     """One process of a peer that finds the other members by itself.
 
     Attributes:
-        life: set by the user's program when it starts.
-        outcome: how the exchange of its round has ended; None if it has not.
-        state_bytes_sent: of weights that others have downloaded.
         number: of the peer; each process of a peer has the same.
         round: that the peer trains for or exchanges; 0 before the first.
         thawed_at: when the process last continued after it was frozen, by the network's time.
@@ -81,10 +75,6 @@ class SimulatedProcess(SimulatedNode):
     network: ProcessNetwork
     rpc: ProcessRpc
     membership: Membership
-    life: Lifecycle = field(init=False)
-    disk: SimulatedDisk = field(default_factory=SimulatedDisk)
-    outcome: ev.CloseRound | ev.MissedRound | None = None
-    state_bytes_sent: int = 0
     rng: random.Random
     number: int
     round: int = 0
@@ -103,7 +93,6 @@ class SimulatedProcess(SimulatedNode):
     banned: dict[PeerId, float] = field(default_factory=dict)
     _overlay_neighbours: frozenset[PeerId] = frozenset()
     _former_neighbours: set[PeerId] = field(default_factory=set)
-    _wake_on_outcome: Wake | None = None
     _is_redraw_planned: bool = False
     _drawn_at: float = float("-inf")
 
@@ -125,32 +114,6 @@ class SimulatedProcess(SimulatedNode):
     def _tick(self) -> None:
         self.apply_effects(self.membership.tick(self.now))
         self.network.later(self, self.membership.policy.tick, self._tick)
-
-    def restore_from(self, old: SimulatedProcess) -> None:
-        """Take over the disk of the peer's previous process."""
-        self.disk = disk = old.disk
-        if disk.finished:
-            self.network.feed(self.name, ev.Restarted(max(disk.finished) + 1, disk.merged_in))
-        for event in restore_updates(self, old, disk):
-            self.network.feed(self.name, event)
-
-    async def sleep(self, seconds: float) -> None:
-        """Wait for some time in this process."""
-        await suspend(lambda wake: self.network.later(self, seconds, lambda: wake(None)))
-
-    async def wait_for_outcome(self) -> ev.CloseRound | ev.MissedRound:
-        """Wait until the exchange machine has closed or missed the round."""
-        if self.outcome is None:
-            await suspend(lambda wake: setattr(self, "_wake_on_outcome", wake))
-        assert self.outcome is not None
-        return self.outcome
-
-    def exchange_over(self, outcome: ev.CloseRound | ev.MissedRound) -> None:
-        """Wake the program that waits for the outcome."""
-        self.outcome = outcome
-        wake, self._wake_on_outcome = self._wake_on_outcome, None
-        if wake is not None:  # not at once: the effects of the machine are still being applied
-            self.network.later(self, 0.0, lambda: wake(None))
 
     def leave(self) -> None:
         """Announce that the peer leaves, and end the process a moment later."""

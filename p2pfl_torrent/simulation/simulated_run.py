@@ -221,7 +221,8 @@ class SimulatedRun:
         old = self.network.nodes.get(peer)
         process = self.network.process(self.network.add(peer).name)
         if isinstance(old, SimulatedProcess) and has_disk:
-            process.restore_from(old)
+            for event in process.restore_from(old):
+                self.network.feed(peer, event)
         self.checker.started(process)
         process.start_ticks()
         allowlist = tuple(map(PeerId, self._config.security.allow))

@@ -64,7 +64,7 @@ class SimulatedSums:
         until = self._process.now + seconds
         self._work()
         while not condition() and self._process.now < until:
-            await self._process.sleep(POLL_INTERVAL)
+            await self._process.life.runtime.sleep(POLL_INTERVAL)
             self._work()
 
     async def compute(self, function: Callable[[], _T]) -> _T:

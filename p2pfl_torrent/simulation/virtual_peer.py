@@ -1,8 +1,7 @@
-"""The program of a simulated user, and the part of the library that carries out its rounds.
+"""A simulated peer that joins, fails and leaves by itself, and whose every step is checked.
 
-A ``VirtualPeer`` joins, trains and exchanges with the ``Lifecycle`` and the rounds of real peers.
-Its methods are those that a ``Lifecycle`` needs, on virtual time. The ``SimulatedProcess`` that it
-runs in has the network connections and the other machines.
+A ``VirtualPeer`` is a ``TrainingPeer`` with the membership machine, the joining and the final
+handover of real peers. The ``SimulatedProcess`` that it runs in has the network connections.
 
 Training moves half of each weight towards values of this peer's own, so that a model shows which
 updates it contains.
@@ -10,47 +9,41 @@ updates it contains.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
-from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Claim, Derivation
+from p2pfl_torrent.core.exchange.state_votes import Claim
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
-from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
-from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.context import FETCH_SHARE, Context
-from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds
+from p2pfl_torrent.core.round.context import Context, LastDelivered
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RecordRound, RoundRunner
-from p2pfl_torrent.core.round_report import TAKEN, RoundReport
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
-from p2pfl_torrent.simulation.coroutines import run_task, start_task
+from p2pfl_torrent.simulation.coroutines import run_task
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
 from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-from p2pfl_torrent.simulation.simulated_storage import FunctionRanker, SimulatedStorage
+from p2pfl_torrent.simulation.training_peer import TrainingPeer
 
 POLL_INTERVAL = 0.2  # seconds between two checks of a condition that causes no event
 AVERAGING_SECONDS = 0.05
-PATIENCE = Patience(edges=30.0, members=120.0, linger=10.0)  # the configuration's defaults
 
 
-class VirtualPeer:
-    """The program in one process of a peer.
-
-    Implements ``core.lifecycle.runtime.Runtime``, where the methods are described.
+class VirtualPeer(TrainingPeer):
+    """The program in one process of a peer in a ``SimulatedRun``.
 
     Args:
         start: the initial weights of the run.
@@ -59,6 +52,8 @@ class VirtualPeer:
         leaves: whether the program ends after the last round.
         sums: masks its updates; None without secure sums.
     """
+
+    _network: FaultyNetwork
 
     def __init__(
         self,
@@ -73,27 +68,18 @@ class VirtualPeer:
         leaves: bool,
         sums: SecureRounds | None,
     ) -> None:
-        self.disk = process.disk
         self._process = process
-        self._network = network
         self._checker = checker
         self._bootstrap_node = bootstrap_node
-        self._start = start
         self._target = target
         self._training_seconds = training_seconds
         self._leaves = leaves
         self._called_at = 0.0  # when the program last called ``exchange``
-        self._contained: dict[PeerId, tuple[bytes, ...]] = {}
-        self._plan = self._network.plan
-        self.life = process.life = Lifecycle(
-            self,
-            process.machine,
-            process.membership,
-            self._network.genesis,
-            PATIENCE,
-            is_networked=True,
-            recent_members=self.disk.recent_members,
-            sums=sums,
+        super().__init__(process, network, process.membership, start, process.rng, sums)
+
+    def _make_rounds(self, context: Context) -> RoundRunner:
+        return _CheckedRounds(
+            context, self.life, self._record_round, self._process, self._network, self._checker
         )
 
     # --- the user's program ------------------------------------------------------------------
@@ -103,7 +89,7 @@ class VirtualPeer:
         run_task(self._program())
 
     async def _program(self) -> None:
-        life, own, rounds = self.life, self._stored_state(), self._make_rounds()
+        life, own = self.life, self._stored_state()
         if own is not None:
             self._process.apply_effects(self._process.membership.set_resumable(own.round))
         was_finished = own is not None and own.round > life.total
@@ -114,22 +100,10 @@ class VirtualPeer:
                 await JoinProcedure(life, own, has_bootstrap=True).run()
             except JoinError:
                 pass  # the user starts the program again
-        checker, process = self._checker, self._process
-        user_rounds = choose_rounds(rounds, start_task, lambda report: None)
-        model: Arrays = await rounds.resume()
-        checker.model_given(process, model)
-        while user_rounds.round <= life.total:
-            await self.sleep(self._training_seconds(user_rounds.round))
-            trained = self._trained(model, user_rounds.round)
-            checker.model_trained(process, trained)
-            self._called_at = self.now()
-            weight = 10 + process.number
-            result = await user_rounds.run(trained, weight, {}, self._called_at)
-            model = result.weights or trained
-            checker.model_given(process, model)
+        await self._train_all_rounds()
         await FinalHandover(life).run(is_restart=was_finished)
-        process.has_finished = True
-        checker.finished(process)
+        self._process.has_finished = True
+        self._checker.finished(self._process)
         if self._leaves:
             self._process.leave()
 
@@ -157,6 +131,16 @@ class VirtualPeer:
             process.membership.receive_statements(statements, bootstrap_node.name, process.now)
         )
 
+    def _model_given(self, model: Arrays) -> None:
+        self._checker.model_given(self._process, model)
+
+    async def _train(self, model: Arrays, round: int) -> tuple[Arrays, int]:
+        await self.sleep(self._training_seconds(round))
+        trained = self._trained(model, round)
+        self._checker.model_trained(self._process, trained)
+        self._called_at = self.now()
+        return trained, 10 + self._process.number
+
     def _trained(self, model: Arrays, round: int) -> dict[str, Array]:
         """Return the weights after this peer's training."""
         return {
@@ -164,57 +148,31 @@ class VirtualPeer:
             for name, target in self._target.items()
         }
 
-    def _make_rounds(self) -> RoundRunner:
-        """Create the stages of the round."""
-        process, layout = self._process, self._plan.layout
-        self._storage = SimulatedStorage(
-            self._plan,
-            process,
-            self.disk.weights,
-            self._fetch_start,
-            process.rng,
-            lambda: self.sleep(AVERAGING_SECONDS),
-        )
-
-        def shuffled(*_: object) -> list[int]:
-            ranks = list(range(len(layout.chunks)))
-            process.rng.shuffle(ranks)
-            return ranks
-
-        ranker = FunctionRanker(shuffled)
-        context = self._network.context(process, self._storage, ranker, self.life.sums)
-        rounds = _CheckedRounds(
-            context, self.life, self._record_round, process, self._network, self._checker
-        )
-        process.merger = rounds.merger
-        return rounds
+    def _ranks(self, trained: Arrays, last: LastDelivered) -> list[int]:
+        ranks = list(range(len(self._plan.layout.chunks)))
+        self._rng.shuffle(ranks)
+        return ranks
 
     # --- time and members --------------------------------------------------------------------
 
-    def now(self) -> float:
-        """See ``Runtime.now``."""
-        return self._process.now
+    async def _averaging(self) -> None:
+        await self.sleep(AVERAGING_SECONDS)
 
-    async def sleep(self, seconds: float) -> None:
-        """See ``Runtime.sleep``."""
-        await self._process.sleep(seconds)
+    async def _answers(self, asked: Sequence[PeerId], patience: float) -> None:
+        network, local = self._network, self._process.name
+        is_silent = any(network.is_silent(local, peer) for peer in asked)
+        latency = max((network.links.latency(local, peer) for peer in asked), default=0.0)
+        await self.sleep(patience if is_silent else min(patience, 4 * latency))
 
-    def emit(self, event: PeerEvent) -> None:
-        """See ``Runtime.emit``."""
-        if isinstance(event, WarningIssued) and event.topic == OTHER_RESULT:
-            raise InvariantViolation(f"{self._process.name} reports a fault: {event.message}")
-        self._process.events.append(event)
-
-    def others(self) -> list[PeerId]:
-        """See ``Runtime.others``."""
-        connected = self._network.connected.get(self._process.name, {})
-        others = self._process.members.keys() - {self._process.name}
-        return sorted(others, key=lambda peer: (peer not in connected, peer))
-
-    def neighbours(self) -> list[PeerId]:
-        """See ``Runtime.neighbours``."""
-        connected = self._network.connected.get(self._process.name, {})
-        return [peer for peer in self.others() if peer in connected]
+    async def _download(self, holder: PeerId, until: float) -> bool:
+        network, local = self._network, self._process.name
+        if not network.is_answering(local, holder):
+            await self.sleep(4 * network.links.latency(local, holder))
+            return False
+        _, arrives = network.links.carry(holder, local, self._plan.state.nbytes, network.now)
+        seconds, left = arrives - network.now, until - self.now()
+        await self.sleep(min(seconds, left))
+        return seconds <= left
 
     def set_ready(self, round: int) -> None:
         """See ``Runtime.set_ready``."""
@@ -234,147 +192,42 @@ class VirtualPeer:
         self, members: Sequence[PeerId], patience: float
     ) -> Mapping[PeerId, Claim]:
         """See ``Runtime.ask_claims``."""
-        network = self._network
-        asked = self._process.rng.sample(members, min(MAX_ASKED, len(members)))
-        lives = await self._ask(asked, patience)
-        found = {
-            peer: (life.round, life.base_hash)
-            for peer, life in lives.items()
-            if not life.is_waiting
-        }
-        self._process.has_found_round |= any(round for round, _ in found.values())
-        for peer in found:
-            self._contained[peer] = network.process(peer).machine.contained_updates()
-        return found
+        claims = await super().ask_claims(members, patience)
+        self._process.has_found_round |= any(round for round, _ in claims.values())
+        return claims
 
-    async def ask_derivations(
-        self, members: Sequence[PeerId], round: int, patience: float
-    ) -> Mapping[PeerId, Derivation]:
-        """See ``Runtime.ask_derivations``."""
-        lives = (await self._ask(members, patience)).items()
-        return {peer: life.derivations[round] for peer, life in lives if round in life.derivations}
+    # --- rounds ------------------------------------------------------------------------------
 
-    async def _ask(self, asked: Sequence[PeerId], patience: float) -> dict[PeerId, Lifecycle]:
-        """Return the members that answer. If any does not, this takes ``patience``."""
-        network, local = self._network, self._process.name
-        is_silent = any(network.is_silent(local, peer) for peer in asked)
-        latency = max((network.links.latency(local, peer) for peer in asked), default=0.0)
-        await self.sleep(patience if is_silent else min(patience, 4 * latency))
-        return {
-            peer: network.process(peer).life for peer in asked if network.is_answering(local, peer)
-        }
+    def emit(self, event: PeerEvent) -> None:
+        """See ``Runtime.emit``."""
+        if isinstance(event, WarningIssued) and event.topic == OTHER_RESULT:
+            raise InvariantViolation(f"{self._process.name} reports a fault: {event.message}")
+        super().emit(event)
 
-    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
-        """See ``Runtime.contained_at``."""
-        return self._contained.get(member, ())
+    def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
+        """See ``Runtime.begin_round``."""
+        super().begin_round(opened, base_hash)
+        self._process.round_begun()
 
-    # --- weights from other members ----------------------------------------------------------
+    def _round_begins(self, round: int) -> None:
+        self._checker.round_begins(self._process, round)
+        self._process.round = round
+        self._process.membership.round_changed(round)
 
-    async def fetch_state(
-        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
-    ) -> dict[str, Array] | None:
-        """See ``Runtime.fetch_state``. Tries one holder after the other."""
-        for peer in holders():
-            if self.now() < until:
-                state = await self._fetch_from(peer, base_hash, until)
-                if state is not None:
-                    return dict(state)
-        return None
-
-    async def _fetch_start(
-        self, base_hash: bytes, owners: Collection[PeerId], is_patient: bool
-    ) -> Arrays | None:
-        seconds = self.life.round_terms.exchange_timeout * (1 if is_patient else FETCH_SHARE)
-        others = [owner for owner in owners if owner != self._process.name]
-        return await self.fetch_state(lambda: others, base_hash, self.now() + seconds)
-
-    async def _fetch_from(self, peer: PeerId, base_hash: bytes, until: float) -> Arrays | None:
-        """Fetch weights from one member; None if it lacks them, or fails during the download."""
-        network, local = self._network, self._process.name
-        other = network.process(peer)
-        if not network.is_answering(local, peer):
-            await self.sleep(4 * network.links.latency(local, peer))
-            return None
-        state = other.disk.weights.find(base_hash)
-        _, arrives = network.links.carry(peer, local, self._plan.state.nbytes, network.now)
-        seconds, left = arrives - network.now, until - self.now()
-        await self.sleep(min(seconds, left))
-        if state is None or seconds > left or not network.is_answering(local, peer):
-            return None
-        other.state_bytes_sent += self._plan.state.nbytes
-        return state
-
-    def bytes_sent(self) -> int:
-        """See ``Runtime.bytes_sent``."""
-        return self._process.machine.uploader.bytes_uploaded + self._process.state_bytes_sent
-
-    # --- the disk ----------------------------------------------------------------------------
-
-    def _stored_state(self) -> OwnState | None:
-        last = max(self.disk.finished, default=0)
-        if not last:
-            return None
-        closed_by, base_hash = self.disk.finished[last]
-        return OwnState(last + 1, base_hash, closed_by == TAKEN)
+    def feed(self, event: ev.ExchangeEvent) -> None:
+        """See ``Runtime.feed``."""
+        if isinstance(event, ev.UpdateReady):
+            self._checker.update_published(self._process, event.manifest)
+        super().feed(event)
 
     async def _record_round(
         self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
     ) -> None:
-        """See ``round_runner.RecordRound``."""
-        checker, disk = self._checker, self.disk
         if close is None or merged is None:
-            checker.finishes_alone(self._process, self.now() - self._called_at)
+            self._checker.finishes_alone(self._process, self.now() - self._called_at)
         else:
-            checker.merged(self._process, close, merged)
-            disk.members[close.round] = close.members
-            disk.merged_in.update(
-                {each.manifest.update: close.round for each in close.contributions}
-            )
-        disk.finished[report.round] = report.closed_by, bytes.fromhex(report.model_hash)
-        await self.record_merged()
-
-    async def fetch_initial_state(self, until: float) -> OwnState | None:
-        """See ``Runtime.fetch_initial_state``. Every simulated user has the same weights."""
-        start = self._plan.aggregator.first_state(self._plan.layout.spec, self._start)
-        return OwnState(1, self._storage.save(0, start))
-
-    async def store_taken(self, taken: TakenState) -> None:
-        """See ``Runtime.store_taken``."""
-        last = taken.round - 1
-        self.disk.finished[last] = TAKEN, self._storage.save(last, taken.arrays)
-        self.disk.merged_in.update(dict.fromkeys(map(UpdateId, taken.contained), taken.round - 1))
-
-    async def record_merged(self) -> None:
-        """See ``Runtime.record_merged``."""
-        machine = self._process.machine
-        self.disk.merged_in.update(machine.registry.merged_before(machine.round))
-
-    # --- rounds ------------------------------------------------------------------------------
-
-    def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
-        """See ``Runtime.begin_round``."""
-        process, round = self._process, opened.round
-        deleted = process.prune(round, self._network.genesis.terms.rounds)
-        self._checker.round_begins(process, round)
-        process.round, process.start_hash = round, base_hash
-        process.start = self._storage.checkpoint(round - 1)
-        process.membership.round_changed(round)
-        process.outcome = None
-        self.feed(replace(opened, removed=deleted))
-        process.round_begun()
-
-    def feed(self, event: ev.ExchangeEvent) -> None:
-        """See ``Runtime.feed``."""
-        process = self._process
-        if process.killed:
-            return  # Python closes the coroutine of a killed process, which runs its `finally`
-        if isinstance(event, ev.UpdateReady):
-            self._checker.update_published(process, event.manifest)
-        self._network.feed(process.name, event)
-
-    async def outcome(self) -> ev.CloseRound | ev.MissedRound:
-        """See ``Runtime.outcome``."""
-        return await self._process.wait_for_outcome()
+            self._checker.merged(self._process, close, merged)
+        await super()._record_round(report, close, merged)
 
 
 class _CheckedRounds(RoundRunner):

@@ -373,6 +373,18 @@ def test_with_overlap_a_peer_that_trains_slowly_delays_nobody() -> None:
     assert max(others) < 5 * (5.0 + 10.0) + 10.0
 
 
+@pytest.mark.parametrize("mode", ["swarm", "reduce"])
+@pytest.mark.parametrize(("diverged", "mean"), [("d", 1.0), ("abcd", 0.0)])
+def test_a_peer_whose_training_diverges_has_no_update_and_delays_nobody(mode, diverged, mean):
+    run = federation("abcd", rounds=2, mode=mode, fill="renormalise")
+    for name in diverged:
+        run.learners[name].number = float("nan")
+    run.run()
+    assert set(run.rounds.values()) == {3}
+    assert all(np.allclose(model["t0"], 2 * mean) for model in run.models.values())
+    assert max(outcome.at for outcome in run.outcomes) < 10.0
+
+
 def test_a_server_optimizer_keeps_its_moments_between_rounds() -> None:
     run = federation("abcd", rounds=3, aggregator="fedadam")
     run.run()

@@ -189,7 +189,7 @@ def test_what_a_member_has_learned_apart_from_the_others_counts(share):
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": share}
     run = unstarted([Link(SLOW, 4 * SLOW)] * 4, settings, rounds=2, learning_rounds=0)
     apart = {"w": run.learners["3"].change}
-    run._states["3"] = run._disks["3"].checkpoints[0] = model_hash(MODEL, apart), apart
+    run.world.nodes["3"].disk.weights.checkpoints[0] = model_hash(MODEL, apart), apart
 
     run.run()
 

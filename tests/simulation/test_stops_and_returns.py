@@ -13,7 +13,7 @@ from p2pfl_torrent.core.user_events import ManifestSeen, WaitingForMembers
 from p2pfl_torrent.simulation.simulated_network import verify
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
-from p2pfl_torrent.simulation.virtual_peer import PATIENCE
+from p2pfl_torrent.simulation.training_peer import PATIENCE
 
 HOUR = 3600.0
 

@@ -1,0 +1,284 @@
+"""The training loop of a simulated user, and the runtime with which its rounds run on virtual time.
+
+Every simulated peer that trains is a ``TrainingPeer``. Its rounds, their overlap and its catching
+up are the code of real peers. Subclasses decide what it learns, and how it knows the other members.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping, Sequence
+from random import Random
+
+from msgspec.structs import replace
+
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Claim, Derivation
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
+from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
+from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.context import FETCH_SHARE, Context, LastDelivered
+from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds
+from p2pfl_torrent.core.round.round_merger import MergedRound
+from p2pfl_torrent.core.round.round_runner import RoundRunner
+from p2pfl_torrent.core.round_report import TAKEN, RoundReport
+from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
+from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.simulation.coroutines import start_task, suspend
+from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
+from p2pfl_torrent.simulation.simulated_node import SimulatedNode
+from p2pfl_torrent.simulation.simulated_storage import FunctionRanker, SimulatedStorage
+
+PATIENCE = Patience(edges=30.0, members=120.0, linger=10.0)  # the configuration's defaults
+
+
+class TrainingPeer(ABC):
+    """The program in one process of a peer.
+
+    Implements ``core.lifecycle.runtime.Runtime``, where the methods are described.
+
+    Args:
+        start: the initial weights of the run.
+        rng: for noise, and for the choice of members to ask.
+        sums: masks its updates; None without secure sums.
+    """
+
+    def __init__(
+        self,
+        node: SimulatedNode,
+        network: SimulatedNetwork,
+        membership: Membership,
+        start: Arrays,
+        rng: Random,
+        sums: SecureRounds | None = None,
+    ) -> None:
+        self.node = node
+        self.disk = node.disk
+        self._network = network
+        self._plan = network.plan
+        self._start = start
+        self._rng = rng
+        self._contained: dict[PeerId, tuple[bytes, ...]] = {}
+        self.life = node.life = Lifecycle(
+            self,
+            node.machine,
+            membership,
+            network.genesis,
+            PATIENCE,
+            is_networked=True,
+            recent_members=self.disk.recent_members,
+            sums=sums,
+        )
+        self._storage = SimulatedStorage(
+            self._plan, node, self.disk.weights, self._fetch_start, rng, self._averaging
+        )
+        context = network.context(node, self._storage, FunctionRanker(self._ranks), sums)
+        self._rounds = self._make_rounds(context)
+        node.merger = self._rounds.merger
+
+    def _make_rounds(self, context: Context) -> RoundRunner:
+        return RoundRunner(context, self.life, self._record_round)
+
+    # --- the user's program ------------------------------------------------------------------
+
+    async def _train_all_rounds(self) -> None:
+        """Train and exchange, from the round that has begun to the end of the run."""
+        rounds = choose_rounds(self._rounds, start_task, lambda report: None)
+        model: Arrays = await self._rounds.resume()
+        self._model_given(model)
+        while rounds.round <= self.life.total:
+            trained, num_samples = await self._train(model, rounds.round)
+            result = await rounds.run(trained, num_samples, {}, self.now())
+            model = result.weights or trained
+            self._model_given(model)
+
+    def _model_given(self, model: Arrays) -> None:  # noqa: B027 - only checks need it
+        """Called with the weights to train on from."""
+
+    @abstractmethod
+    async def _train(self, model: Arrays, round: int) -> tuple[Arrays, int]:
+        """Spend the time of a round's training; return its weights and the number of samples."""
+
+    @abstractmethod
+    def _ranks(self, trained: Arrays, last: LastDelivered) -> list[int]:
+        """Return the importance of each chunk as a rank; 0 is the least important."""
+
+    # --- time --------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        """See ``Runtime.now``."""
+        return self._network.clock(self.node)
+
+    async def sleep(self, seconds: float) -> None:
+        """See ``Runtime.sleep``."""
+        await suspend(lambda wake: self._network.later(self.node, seconds, lambda: wake(None)))
+
+    def emit(self, event: PeerEvent) -> None:
+        """See ``Runtime.emit``."""
+        self.node.events.append(event)
+
+    @abstractmethod
+    async def _averaging(self) -> None:
+        """Spend the time that computing a round's new weights takes."""
+
+    @abstractmethod
+    async def _answers(self, asked: Sequence[PeerId], patience: float) -> None:
+        """Spend the time until these members have answered a request, ``patience`` at most."""
+
+    @abstractmethod
+    async def _download(self, holder: PeerId, until: float) -> bool:
+        """Spend the time of a download of all weights; return whether it has ended in time."""
+
+    # --- members -----------------------------------------------------------------------------
+
+    @abstractmethod
+    def set_ready(self, round: int) -> None:
+        """See ``Runtime.set_ready``."""
+
+    @abstractmethod
+    async def open_edges(self, until: float) -> None:
+        """See ``Runtime.open_edges``."""
+
+    def others(self) -> list[PeerId]:
+        """See ``Runtime.others``."""
+        local, is_linked = self.node.name, self._network.is_linked
+        others = (member.peer for member in self.life.membership.roster() if member.peer != local)
+        return sorted(others, key=lambda peer: (not is_linked(local, peer), peer))
+
+    def neighbours(self) -> list[PeerId]:
+        """See ``Runtime.neighbours``."""
+        return [peer for peer in self.others() if self._network.is_linked(self.node.name, peer)]
+
+    async def ask_claims(
+        self, members: Sequence[PeerId], patience: float
+    ) -> Mapping[PeerId, Claim]:
+        """See ``Runtime.ask_claims``."""
+        asked = self._rng.sample(members, min(MAX_ASKED, len(members)))
+        claims = {}
+        for peer, life in (await self._ask(asked, patience)).items():
+            if not life.is_waiting:
+                claims[peer] = life.round, life.base_hash
+                self._contained[peer] = life.machine.contained_updates()
+        return claims
+
+    async def ask_derivations(
+        self, members: Sequence[PeerId], round: int, patience: float
+    ) -> Mapping[PeerId, Derivation]:
+        """See ``Runtime.ask_derivations``."""
+        lives = (await self._ask(members, patience)).items()
+        return {peer: life.derivations[round] for peer, life in lives if round in life.derivations}
+
+    async def _ask(self, asked: Sequence[PeerId], patience: float) -> dict[PeerId, Lifecycle]:
+        """Return the members that answer a request."""
+        network, local = self._network, self.node.name
+        await self._answers(asked, patience)
+        return {p: network.nodes[p].life for p in asked if network.is_answering(local, p)}
+
+    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
+        """See ``Runtime.contained_at``."""
+        return self._contained.get(member, ())
+
+    # --- weights from other members ----------------------------------------------------------
+
+    async def fetch_state(
+        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
+    ) -> dict[str, Array] | None:
+        """See ``Runtime.fetch_state``. Tries one holder after the other."""
+        for peer in holders():
+            if self.now() < until:
+                state = await self._fetch_from(peer, base_hash, until)
+                if state is not None:
+                    return dict(state)
+        return None
+
+    async def _fetch_start(
+        self, base_hash: bytes, owners: Collection[PeerId], is_patient: bool
+    ) -> Arrays | None:
+        seconds = self.life.round_terms.exchange_timeout * (1 if is_patient else FETCH_SHARE)
+        others = [owner for owner in owners if owner != self.node.name]
+        return await self.fetch_state(lambda: others, base_hash, self.now() + seconds)
+
+    async def _fetch_from(self, peer: PeerId, base_hash: bytes, until: float) -> Arrays | None:
+        """Fetch weights from one member; None if it lacks them, or fails during the download."""
+        network, local = self._network, self.node.name
+        other = network.nodes[peer]
+        state = other.disk.weights.find(base_hash)
+        is_in_time = await self._download(peer, until)
+        if state is None or not is_in_time or not network.is_answering(local, peer):
+            return None
+        other.state_bytes_sent += self._plan.state.nbytes
+        return state
+
+    def bytes_sent(self) -> int:
+        """See ``Runtime.bytes_sent``."""
+        return self.node.machine.uploader.bytes_uploaded + self.node.state_bytes_sent
+
+    # --- the disk ----------------------------------------------------------------------------
+
+    def _stored_state(self) -> OwnState | None:
+        """Return the result of the last round that this peer has finished; None before round 1."""
+        last = max(self.disk.finished, default=0)
+        if not last:
+            return None
+        closed_by, base_hash = self.disk.finished[last]
+        return OwnState(last + 1, base_hash, closed_by == TAKEN)
+
+    async def _record_round(
+        self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
+    ) -> None:
+        """See ``round_runner.RecordRound``."""
+        if close is not None:
+            self.disk.members[close.round] = close.members
+            self.disk.merged_in.update(
+                {each.manifest.update: close.round for each in close.contributions}
+            )
+        self.disk.finished[report.round] = report.closed_by, bytes.fromhex(report.model_hash)
+        await self.record_merged()
+
+    async def fetch_initial_state(self, until: float) -> OwnState:
+        """See ``Runtime.fetch_initial_state``. Every simulated user has the same weights."""
+        start = self._plan.aggregator.first_state(self._plan.layout.spec, self._start)
+        return OwnState(1, self._storage.save(0, start))
+
+    async def store_taken(self, taken: TakenState) -> None:
+        """See ``Runtime.store_taken``."""
+        last = taken.round - 1
+        self.disk.finished[last] = TAKEN, self._storage.save(last, taken.arrays)
+        self.disk.merged_in.update(dict.fromkeys(map(UpdateId, taken.contained), last))
+
+    async def record_merged(self) -> None:
+        """See ``Runtime.record_merged``."""
+        machine = self.node.machine
+        self.disk.merged_in.update(machine.registry.merged_before(machine.round))
+
+    # --- rounds ------------------------------------------------------------------------------
+
+    def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
+        """See ``Runtime.begin_round``."""
+        node, round = self.node, opened.round
+        deleted = node.prune(round, self._plan.terms.rounds)
+        self._round_begins(round)
+        node.start, node.start_hash = self._storage.checkpoint(round - 1), base_hash
+        node.outcome = None
+        self.feed(replace(opened, removed=deleted))
+
+    @abstractmethod
+    def _round_begins(self, round: int) -> None:
+        """Called before the exchange machine learns of a new round."""
+
+    def feed(self, event: ev.ExchangeEvent) -> None:
+        """See ``Runtime.feed``."""
+        if not self.node.killed:  # Python closes a killed coroutine, which runs its `finally`
+            self._network.feed(self.node.name, event)
+
+    async def outcome(self) -> ev.CloseRound | ev.MissedRound:
+        """See ``Runtime.outcome``."""
+        node = self.node
+        if node.outcome is None:
+            await suspend(lambda wake: setattr(node, "on_outcome", wake))
+            await self.sleep(0.0)  # the effects of the machine are still being applied
+        assert node.outcome is not None
+        return node.outcome
