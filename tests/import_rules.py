@@ -68,9 +68,7 @@ TRIO = "trio outcome exceptiongroup"
 BELOW_PEER = "config core drivers learning metrics overlay protocols runlog statistics store"
 
 RULES = {
-    "core": may_import(
-        "", "blake3 cryptography numpy networkx safetensors msgspec zstandard", pure=True
-    ),
+    "core": may_import("", "blake3 cryptography numpy safetensors msgspec zstandard", pure=True),
     "system": may_import("", "psutil"),
     "store": may_import("core system", "blake3 numpy safetensors msgspec"),
     "drivers": may_import("core", f"{TRIO} numpy msgspec"),

@@ -364,8 +364,7 @@ async def send_admission_request(
     try:
         return await request_admission(stream, request)
     finally:
-        with trio.CancelScope(shield=True):
-            await stream.reset()
+        await stream.reset()
 
 
 async def ask_refusal_reason(host: Host, peer: PeerId, swarm: str) -> str | None:

@@ -30,10 +30,9 @@ from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy
 from p2pfl_torrent.core.user_events import StorageChanged
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
-from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
+from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
 from p2pfl_torrent.peer.local.importance_scorer import (
     GradientHistory,
@@ -147,7 +146,7 @@ def make_membership_machine(
         known_members: members' addresses from before a restart.
         next_round: the first round that this peer has not finished.
     """
-    entry_points = group_by_peer(parse_bootstrap(local.config.network.bootstrap)).items()
+    entry_points = parse_nodes(local.config.network.bootstrap).items()
     admission = local.admission.machine
     machine = Membership(
         local=local.id,

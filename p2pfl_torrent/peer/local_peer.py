@@ -11,7 +11,7 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.overlay.addresses import group_by_peer, with_peer_id
+from p2pfl_torrent.overlay.addresses import with_peer_id
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip, open_gossip
@@ -21,7 +21,7 @@ from p2pfl_torrent.overlay.reach.nat_traversal import NatTraversal, open_nat_tra
 from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
-from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
+from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.router_port import open_router_port
 from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
 from p2pfl_torrent.store import StoreError, check_format, locked
@@ -78,8 +78,8 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
         if config.storage.previous_dir:
             inherit_account(Path(config.storage.previous_dir), state_dir)
         identity = Identity.load_or_create(state_dir / KEY_FILE, key)
-        bootstrap_nodes = group_by_peer(parse_bootstrap(config.network.bootstrap))
-        relays = group_by_peer(parse_bootstrap(config.network.relay_nodes))
+        bootstrap_nodes = parse_nodes(config.network.bootstrap)
+        relays = parse_nodes(config.network.relay_nodes)
         local = PeerId(identity.peer_id)
         admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays)
         announced = with_peer_id(config.network.announce, local)

@@ -13,7 +13,7 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.state_votes import Claim, Derivation
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
-from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.core.transfer.manifest import UpdateId
@@ -66,33 +66,26 @@ class PeerRuntime:
         self._contained: dict[PeerId, tuple[bytes, ...]] = {}
 
     def now(self) -> float:
-        """As ``Runtime.now``."""
         return trio.current_time()
 
     async def sleep(self, seconds: float) -> None:
-        """As ``Runtime.sleep``."""
         await trio.sleep(seconds)
 
     def emit(self, event: PeerEvent) -> None:
-        """As ``Runtime.emit``."""
         self._emit(event)
 
     # --- other members -----------------------------------------------------------------------
 
     def others(self) -> list[PeerId]:
-        """As ``Runtime.others``."""
         return self._connection.neighbourhood.others()
 
     def neighbours(self) -> list[PeerId]:
-        """As ``Runtime.neighbours``."""
         return [peer for peer in self.others() if peer in self._exchange.edges]
 
     def set_ready(self, round: int) -> None:
-        """As ``Runtime.set_ready``."""
         self._connection.membership.set_ready(round)
 
     async def open_edges(self, until: float) -> None:
-        """As ``Runtime.open_edges``."""
         # Members that have just joined must be included.
         self._connection.neighbourhood.choose_neighbours()
         with trio.move_on_at(until):
@@ -107,7 +100,6 @@ class PeerRuntime:
     async def ask_claims(
         self, members: Sequence[PeerId], patience: float
     ) -> Mapping[PeerId, Claim]:
-        """As ``Runtime.ask_claims``."""
         claims = await self._state_fetcher.ask_claims(members, patience)
         self._contained.update({peer: claim.contained for peer, claim in claims.items()})
         return {peer: (claim.round, claim.base_hash) for peer, claim in claims.items()}
@@ -115,17 +107,14 @@ class PeerRuntime:
     async def ask_derivations(
         self, members: Sequence[PeerId], round: int, patience: float
     ) -> Mapping[PeerId, Derivation]:
-        """As ``Runtime.ask_derivations``."""
         return await self._state_fetcher.ask_derivations(members, round, patience)
 
     def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
-        """As ``Runtime.contained_at``."""
         return self._contained.get(member, ())
 
     async def fetch_state(
         self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
     ) -> dict[str, Array] | None:
-        """As ``Runtime.fetch_state``."""
         if self._start_weights is not None and self._start_weights.hash == base_hash:
             return self._start_weights.weights
         if base_hash == self._initial:
@@ -134,7 +123,6 @@ class PeerRuntime:
         return await self._state_fetcher.fetch_from_all(holders, base_hash, until)
 
     def bytes_sent(self) -> int:
-        """As ``Runtime.bytes_sent``."""
         return self._bytes_sent()
 
     # --- what is stored ----------------------------------------------------------------------
@@ -170,7 +158,6 @@ class PeerRuntime:
         )
 
     async def fetch_initial_state(self, until: float) -> OwnState | None:
-        """As ``Runtime.fetch_initial_state``."""
         assert self._start_weights is not None
         weights: dict[str, Array] | None
         weights, initial = self._start_weights.weights, self._start_weights.hash
@@ -185,26 +172,20 @@ class PeerRuntime:
     def _holders_of_initial(self) -> list[PeerId]:
         return self.others() or list(self._connection.membership.machine.joining())
 
-    async def keep(self, round: int, arrays: Arrays) -> None:
-        """Store the weights that a round ended with, and delete old checkpoints."""
+    async def store_taken(self, taken: TakenState) -> None:
+        before = taken.round - 1
+        contained = [UpdateId(short_id) for short_id in taken.contained]
 
         def save() -> None:
-            self._checkpoints.save(round, arrays)
+            self._checkpoints.save(before, taken.arrays)
             self._checkpoints.prune(self._num_checkpoints)
 
         await self._disk_writer.run_in_thread(save)
-
-    async def store_taken(self, taken: TakenState) -> None:
-        """As ``Runtime.store_taken``."""
-        before = taken.round - 1
-        contained = [UpdateId(short_id) for short_id in taken.contained]
-        await self.keep(before, taken.arrays)
         await self._disk_writer.record(
             partial(self._store.finish_round, before, TAKEN, taken.base_hash, b"{}", contained)
         )
 
     async def record_merged(self) -> None:
-        """As ``Runtime.record_merged``."""
         await self._disk_writer.record(self._record_merged)
 
     def _record_merged(self) -> None:
@@ -214,7 +195,6 @@ class PeerRuntime:
     # --- rounds ------------------------------------------------------------------------------
 
     def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
-        """As ``Runtime.begin_round``."""
         self._start_weights = None  # the checkpoint holds the weights from here on
         round = opened.round
         self._exchange.start_round(replace(opened, removed=tuple(self._store.prune(round))))
@@ -224,9 +204,7 @@ class PeerRuntime:
         self._connection.round_changed()
 
     def feed(self, stimulus: ev.ExchangeEvent) -> None:
-        """As ``Runtime.feed``."""
         self._exchange.feed(stimulus)
 
     async def outcome(self) -> ev.CloseRound | ev.MissedRound:
-        """As ``Runtime.outcome``."""
         return await self._exchange.wait_for_outcome()

@@ -15,7 +15,6 @@ from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.member_messages import Join, MemberResponse, Mismatch, Refused
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.pubsub.gossip import open_gossip
@@ -26,7 +25,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
     NOT_STARTED,
     ask_all,
     mismatch_error,
-    parse_bootstrap,
+    parse_nodes,
 )
 from p2pfl_torrent.peer.site_key import existing_key
 from p2pfl_torrent.store import StoreError, has_finished_round, load_genesis, locked
@@ -47,7 +46,7 @@ def check_admission(config: PeerConfig) -> str:
 
 
 def _admission(config: PeerConfig, identity: Identity) -> AdmissionController:
-    nodes = group_by_peer(parse_bootstrap(config.network.bootstrap))
+    nodes = parse_nodes(config.network.bootstrap)
     return AdmissionController(
         config, PeerId(identity.peer_id), nodes, Path(config.storage.state_dir)
     )
@@ -106,8 +105,7 @@ def compare_with_members(config: PeerConfig) -> dict[str, str]:
 async def _ask(config: PeerConfig) -> dict[str, MemberResponse]:
     identity = existing_key(config) or Identity.ephemeral()
     admission = _admission(config, identity)
-    listed = group_by_peer(parse_bootstrap(config.network.bootstrap))
-    nodes = [node for node in listed.items() if node[0] != identity.peer_id]
+    nodes = list(parse_nodes(config.network.bootstrap, without=identity.peer_id).items())
     request = Join(encode_terms(replace(_terms(config), model=NO_MODEL)), b"", b"")
     async with (
         open_host(identity, [], access_policy=admission) as host,

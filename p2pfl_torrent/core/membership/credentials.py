@@ -15,7 +15,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
 from p2pfl_torrent.core.transfer.manifest import MAX_SIGNATURE_BYTES, Hash
@@ -105,7 +105,6 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_wire = msgspec.msgpack.Decoder(prepared(_Wire)).decode
 _decode_credential = msgspec.msgpack.Decoder(prepared(Invitation | AllowlistProof)).decode
 _decode_revocation = msgspec.msgpack.Decoder(prepared(Revocation)).decode
-_MALFORMED = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 class CredentialError(P2PFLError):
@@ -183,7 +182,7 @@ def _decode(credential: bytes) -> tuple[Invitation | AllowlistProof, _Wire]:
     try:
         wire = _decode_wire(credential)
         statement: Invitation | AllowlistProof = _decode_credential(wire.raw)
-    except _MALFORMED as error:
+    except MALFORMED as error:
         raise CredentialError(_NO_INVITATION) from error
     if _encode(statement) != wire.raw or _encode(wire) != credential:
         raise CredentialError(_NO_INVITATION)
@@ -345,7 +344,7 @@ def read_revocation(
     try:
         wire = _decode_wire(data)
         revocation: Revocation = _decode_revocation(wire.raw)
-    except _MALFORMED as error:
+    except MALFORMED as error:
         raise RemoteProtocolError(f"malformed revocation ({error})") from error
     if _encode(revocation) != wire.raw or _encode(wire) != data:
         raise RemoteProtocolError("revocation that is not in canonical form")

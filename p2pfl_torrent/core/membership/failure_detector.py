@@ -117,10 +117,6 @@ class FailureDetector:
         for peer in sorted(peers_to_watch - self._watched.keys()):
             self._watched[peer] = _Watched(since=now)
 
-    def watched(self) -> list[PeerId]:
-        """The watched peers, in canonical order."""
-        return sorted(self._watched)
-
     def is_watched(self, peer: PeerId) -> bool:
         return peer in self._watched
 
@@ -231,8 +227,7 @@ class FailureDetector:
 
     def peers_to_probe(self, now: float) -> Iterator[PeerId]:
         """Watched peers that have been silent long enough to be probed."""
-        for peer in self.watched():
-            watched = self._watched[peer]
+        for peer, watched in sorted(self._watched.items()):
             allowed = self._allowed_silence(self._policy.probe_after, peer, watched)
             overdue = self.silence(peer, now) >= allowed or watched.edge_lost
             if overdue and now >= watched.next_probe and peer not in self._probing:

@@ -85,11 +85,8 @@ class FailureVotes:
             return bool(witnesses)
         return not any(self._eligible(subject))
 
-    def eligible_confirmers(self, subject: PeerId) -> list[PeerId]:
-        """Members that could confirm the suspicion of a subject, in the same order at all peers."""
-        return sorted(self._eligible(subject), key=partial(_confirmer_order, subject))
-
     def _eligible(self, subject: PeerId) -> Iterator[PeerId]:
+        """Yield the members that could confirm the suspicion of a subject."""
         witnesses = self._member_table.witnesses(subject)
         for record in self._member_table:
             peer = PeerId(record.peer)
@@ -100,7 +97,8 @@ class FailureVotes:
 
     def confirmers(self, subject: PeerId, state: SuspicionState) -> list[PeerId]:
         """The members that should probe the subject now: two, and two more after each retry."""
-        return self.eligible_confirmers(subject)[: NUM_CONFIRMERS * (state.num_retries + 1)]
+        in_order = sorted(self._eligible(subject), key=partial(_confirmer_order, subject))
+        return in_order[: NUM_CONFIRMERS * (state.num_retries + 1)]
 
     def is_confirmer(self, subject: PeerId, state: SuspicionState) -> bool:
         """Whether this peer is one of the ``confirmers``.

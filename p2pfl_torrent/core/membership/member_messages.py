@@ -7,11 +7,11 @@ alive.
 
 from __future__ import annotations
 
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
     MAX_GENESIS_BYTES,
@@ -124,22 +124,6 @@ _decode_request = msgspec.msgpack.Decoder(prepared(MemberRequest)).decode
 _decode_response = msgspec.msgpack.Decoder(prepared(MemberResponse)).decode
 
 
-class ComparableStatements(Protocol):
-    """Statements that can be synchronised with another peer's; ``MemberTable`` implements it."""
-
-    def digest(self) -> bytes:
-        """Digest of all statements."""
-        ...
-
-    def fingerprints(self) -> bytes:
-        """Fingerprints of all statements, sorted."""
-        ...
-
-    def delta_for(self, fingerprints: bytes) -> bytes:
-        """Encode the statements that are not among the fingerprints."""
-        ...
-
-
 def encode_member_message(message: MemberRequest | MemberResponse) -> bytes:
     """Encode a message, without the length that precedes it on a stream."""
     return _encode(message)
@@ -149,7 +133,7 @@ def decode_member_request(data: bytes | bytearray) -> MemberRequest:
     """Decode a request; RemoteProtocolError for anything else."""
     try:
         request: MemberRequest = _decode_request(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except MALFORMED as error:
         raise RemoteProtocolError(f"malformed request about members ({error})") from error
     return request
 
@@ -158,7 +142,7 @@ def decode_member_response(data: bytes | bytearray) -> MemberResponse:
     """Decode a response; RemoteProtocolError for anything else."""
     try:
         response: MemberResponse = _decode_response(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except MALFORMED as error:
         raise RemoteProtocolError(f"malformed response about members ({error})") from error
     return response
 
@@ -215,14 +199,12 @@ def replaces(new: Genesis, new_rank: SwarmRank, old: Genesis, old_rank: SwarmRan
     return not has_begun and new_rank < old_rank and (new_has_begun or new.terms == old.terms)
 
 
-def first_sync(swarm: bytes, member_table: ComparableStatements, news: bytes) -> Sync:
+def first_sync(swarm: bytes, member_table: MemberTable, news: bytes) -> Sync:
     """Create the first request of a synchronisation. It has no fingerprints, so it is short."""
     return Sync(swarm, member_table.digest(), None, news)
 
 
-def second_sync(
-    swarm: bytes, member_table: ComparableStatements, response: Statements
-) -> Sync | None:
+def second_sync(swarm: bytes, member_table: MemberTable, response: Statements) -> Sync | None:
     """Create the second request, with the statements that the other peer lacks.
 
     Returns None if both peers have the same statements.
@@ -233,7 +215,7 @@ def second_sync(
     return Sync(swarm, member_table.digest(), member_table.fingerprints(), news)
 
 
-def answer_sync(member_table: ComparableStatements, sync: Sync) -> Statements:
+def answer_sync(member_table: MemberTable, sync: Sync) -> Statements:
     """Create the response to a Sync request, after its ``news`` were merged."""
     if sync.digest == member_table.digest():
         return Statements(sync.digest, b"", b"")

@@ -91,10 +91,6 @@ class MemberTable:
         signed = self._records.get(peer)
         return b"" if signed is None else encode_batch([signed])
 
-    def suspected_peers(self) -> list[PeerId]:
-        """Peers whose current incarnation is suspected by another member."""
-        return list(self._suspicions)
-
     def is_suspected(self, peer: PeerId) -> bool:
         """Whether another member suspects the peer's current incarnation."""
         return peer in self._suspicions

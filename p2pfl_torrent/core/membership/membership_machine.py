@@ -167,10 +167,6 @@ class Membership:
         """Peers that have joined but are not ready yet."""
         return self._roster.with_status("joining")
 
-    def suspected(self) -> frozenset[PeerId]:
-        """Live members that at least one member suspects."""
-        return self._roster.with_status("suspected")
-
     def addrs(self, peer: PeerId) -> tuple[str, ...]:
         """The addresses at which a peer can be dialled; empty if they are unknown."""
         record = self.member_table.get(peer)
@@ -183,10 +179,6 @@ class Membership:
     def statements(self) -> bytes:
         """All statements, for a peer that joins."""
         return self.member_table.delta_for(b"")
-
-    def digest(self) -> bytes:
-        """Digest of all statements. Two peers with the same statements have the same digest."""
-        return self.member_table.digest()
 
     # --- actions of this peer ------------------------------------------------------------------
 

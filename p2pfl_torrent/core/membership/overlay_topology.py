@@ -13,16 +13,12 @@ import hashlib
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.peers import PeerId
-
-if TYPE_CHECKING:
-    import networkx as nx
 
 MESH_WINDOW = 8  # positions on a hash ring searched for a missing edge: nearly always enough
 
@@ -148,14 +144,6 @@ def diameter(overlay: Mapping[PeerId, Iterable[PeerId]]) -> int:
             reached |= frontier
         most_hops = max(most_hops, hops)
     return most_hops
-
-
-def to_networkx(overlay: Mapping[PeerId, Iterable[PeerId]]) -> nx.Graph:
-    """Convert the overlay to an undirected networkx graph."""
-    # Imported only here, because it takes 11 MB and peers do not need it.
-    import networkx as nx
-
-    return nx.Graph({peer: sorted(others) for peer, others in overlay.items()})
 
 
 # --- the topologies --------------------------------------------------------------------------
@@ -331,7 +319,6 @@ _BUILDERS: dict[str, Callable[[Sequence[PeerId], TopologyTerms, int], list[_Edge
     "groups": _groups,
     "custom": _custom,
 }
-TOPOLOGY_TYPES = tuple(_BUILDERS)
 
 
 def _unknown_type(name: str) -> str:

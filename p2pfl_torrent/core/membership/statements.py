@@ -16,10 +16,10 @@ from typing import Annotated
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
-from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES
-from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
+from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES, Name
+from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND, MAX_SIGNATURE_BYTES, Hash
 from p2pfl_torrent.core.transfer.messages import MAX_RECORD_BYTES
 
@@ -35,7 +35,6 @@ FINGERPRINT_BYTES = 8  # finding another statement with the same fingerprint tak
 JOINING, ACTIVE, LEFT = range(3)  # a record's status
 RESULT = "/result/"  # begins an entry among a record's addresses that is none; see ``result_entry``
 
-Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_PEER_ID)]
 Incarnation = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
 
 
@@ -217,7 +216,7 @@ def decode_batch(data: bytes, swarm: bytes) -> list[SignedStatement]:
         raise RemoteProtocolError(f"{len(data)} bytes of member statements are too many")
     try:
         return [_decode_one(wire, swarm) for wire in _decode_batch(data)]
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except MALFORMED as error:
         raise RemoteProtocolError(f"malformed member statement ({error})") from error
 
 

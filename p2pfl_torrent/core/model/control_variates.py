@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
 CONTROL_SUFFIX = ":c"  # follows the tensor's name in the name of its control variate
 
@@ -50,8 +50,3 @@ def without_controls(spec: ModelSpec) -> ModelSpec:
     names = {tensor.name for tensor in controls_spec(spec).tensors}
     tensors = tuple(t for t in spec.tensors if t.name not in names)
     return replace(spec, tensors=tensors)
-
-
-def control_arrays(arrays: Arrays, spec: ModelSpec) -> dict[str, Array]:
-    """Return the arrays of ``controls_spec(spec)``."""
-    return {tensor.name: arrays[tensor.name] for tensor in controls_spec(spec).tensors}

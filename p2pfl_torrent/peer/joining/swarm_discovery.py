@@ -144,8 +144,7 @@ async def ask_peer(
         try:
             return await request_members(stream, request, timeout)
         finally:
-            with trio.CancelScope(shield=True):
-                await stream.reset()
+            await stream.reset()
     raise EdgeClosedError(f"no answer in {timeout:g} s")
 
 
@@ -170,6 +169,11 @@ def parse_bootstrap(addrs: Sequence[str]) -> list[tuple[PeerId, str]]:
             )
         result.append((PeerId(peer), text))
     return result
+
+
+def parse_nodes(addrs: Sequence[str], without: str = "") -> dict[PeerId, tuple[str, ...]]:
+    """Return the addresses of each peer in a list like ``network.bootstrap``, except one peer's."""
+    return group_by_peer(node for node in parse_bootstrap(addrs) if node[0] != without)
 
 
 def load_known_members(state_dir: Path) -> dict[PeerId, list[str]]:
@@ -236,9 +240,30 @@ async def find_swarm(
         GenesisMismatchError: the swarm with this name has other terms.
         JoinError: no bootstrap node answered, all refused, or two such swarms have started.
     """
-    if is_restart:
-        return await _find_known(host, bootstrap, terms, proposed)
-    return await _find_new(host, bootstrap, terms, proposed, attempts)
+    listed = parse_nodes(bootstrap)
+    # Sorted, so that peers which propose a swarm at the same time do so at the same bootstrap node.
+    nodes = sorted(node for node in listed.items() if node[0] != host.peer_id)
+    request = Join(encode_terms(terms), b"", b"")
+    failures: dict[str, str] = {}
+    answers: dict[_BootstrapNode, MemberResponse] = {}
+    found: list[SwarmInfo] = []
+    for attempt in range(1 if is_restart else attempts):
+        if attempt:
+            await trio.sleep(RETRY_PAUSE * 2 ** (attempt - 1))
+        answers = await _ask_with_any_schedule(host, nodes, request, failures)
+        found = _swarms_in(answers, terms, failures)
+        if found or len(answers) == len(nodes):
+            break
+    may_be_first = is_restart or host.peer_id in listed  # the others will find this peer
+    if nodes and not answers and not may_be_first:
+        raise BootstrapUnreachableError(_unreachable_message(failures, attempts))
+    own = [swarm for swarm in found if is_restart and swarm.genesis == proposed]
+    if found:
+        swarm = _lowest_ranked(own or found)
+    else:
+        swarm = await _propose(host, list(answers), terms, proposed)
+    keeps_own = is_restart and swarm.genesis != proposed and not swarm.has_started
+    return new_swarm(proposed) if keeps_own else swarm
 
 
 async def find_started_swarm(
@@ -250,8 +275,7 @@ async def find_started_swarm(
         GenesisMismatchError: the swarm with this name has other terms.
         JoinError: every node that answers refuses to admit this peer.
     """
-    listed = group_by_peer(parse_bootstrap(bootstrap))
-    nodes = [node for node in listed.items() if node[0] != host.peer_id]
+    nodes = list(parse_nodes(bootstrap, without=host.peer_id).items())
     answers = await _ask_with_any_schedule(host, nodes, Join(encode_terms(terms), b"", b""), {})
     refusals: dict[str, str] = {}
     found = _swarms_in(answers, terms, refusals)
@@ -264,48 +288,6 @@ def _refused_message(refusals: Mapping[str, str]) -> str:
     """Give each reason once, with the first node that has sent it."""
     first = {reason: address for address, reason in reversed(list(refusals.items()))}
     return "; ".join(f"{address} refused: {reason}" for reason, address in reversed(first.items()))
-
-
-async def _find_known(
-    host: Host, addresses: Sequence[str], terms: Terms, known: Genesis
-) -> SwarmInfo:
-    try:
-        found = await _find_new(host, addresses, terms, known, attempts=1, is_restart=True)
-    except BootstrapUnreachableError:
-        return new_swarm(known)
-    return found if found.genesis == known or found.has_started else new_swarm(known)
-
-
-async def _find_new(
-    host: Host,
-    bootstrap: Sequence[str],
-    terms: Terms,
-    proposed: Genesis,
-    attempts: int,
-    *,
-    is_restart: bool = False,
-) -> SwarmInfo:
-    listed = group_by_peer(parse_bootstrap(bootstrap))
-    # Sorted, so that peers which propose a swarm at the same time do so at the same bootstrap node.
-    nodes = sorted(node for node in listed.items() if node[0] != host.peer_id)
-    request = Join(encode_terms(terms), b"", b"")
-    failures: dict[str, str] = {}
-    reached: list[_BootstrapNode] = []
-    for attempt in range(attempts):
-        if attempt:
-            await trio.sleep(RETRY_PAUSE * 2 ** (attempt - 1))
-        answers = await _ask_with_any_schedule(host, nodes, request, failures)
-        found = _swarms_in(answers, terms, failures)
-        own = [swarm for swarm in found if is_restart and swarm.genesis == proposed]
-        if found:
-            return _lowest_ranked(own or found)
-        reached = list(answers)
-        if len(reached) == len(nodes):
-            break
-    may_be_first = host.peer_id in listed  # this peer is listed: others will find it
-    if nodes and not reached and not may_be_first:
-        raise BootstrapUnreachableError(_unreachable_message(failures, attempts))
-    return await _propose(host, reached, terms, proposed)
 
 
 def _unreachable_message(failures: Mapping[str, str], attempts: int) -> str:

@@ -65,7 +65,7 @@ class BaseModels:
         share of that time, and each owner a share of its base's. So an owner that names a base
         which nobody has, or sends one slowly, does not keep others from being fetched.
         """
-        missing = updates_without_base(bases)
+        missing = {update for update, base in bases.items() if base is None}
         owners: defaultdict[bytes, set[PeerId]] = defaultdict(set)
         for manifest in manifests:
             if manifest.update in missing:
@@ -79,7 +79,7 @@ class BaseModels:
                 base_hash = queue.popleft()
                 self._fairness.record_slot(owners[base_hash])
                 timeout = self._timeout / bases_per_slot
-                base = await self._fetch_one(base_hash, owners[base_hash], timeout)
+                base = await self.fetch_start_weights(base_hash, owners[base_hash], timeout)
                 if base is not None:
                     fetched[base_hash] = base
                     return
@@ -95,14 +95,10 @@ class BaseModels:
         }
 
     async def fetch_start_weights(
-        self, start: bytes, owners: Collection[PeerId], timeout: float | None = None
+        self, base_hash: bytes, owners: Collection[PeerId], timeout: float | None = None
     ) -> Arrays | None:
         """Fetch start weights from the peers that trained from them; None if that fails."""
-        return await self._fetch_one(start, owners, timeout or self._timeout)
-
-    async def _fetch_one(
-        self, base_hash: bytes, owners: Collection[PeerId], timeout: float
-    ) -> Arrays | None:
+        timeout = timeout or self._timeout
         timeout_per_owner = timeout / min(len(owners), MAX_OWNER_SHARES)
         with trio.move_on_after(timeout):
             for owner in self._fairness.by_last_failure(owners):
@@ -168,8 +164,3 @@ class _FetchFairness:
     def record_success(self, owner: PeerId) -> None:
         """Note that an owner sent a base: earlier failures no longer count."""
         self._last_failure.pop(owner, None)
-
-
-def updates_without_base(bases: Mapping[UpdateId, Arrays | None]) -> set[UpdateId]:
-    """Return the updates that cannot be decoded, because their base is missing."""
-    return {update for update, base in bases.items() if base is None}

@@ -28,12 +28,10 @@ from p2pfl_torrent.core.model.importance import (
     rank_scores,
     registered_scores,
 )
-from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.model.training_phase import TrainingPhaseDetector
+from p2pfl_torrent.core.round.context import LastDelivered
 from p2pfl_torrent.store import replace_file
-
-LastDelivered = Callable[[int], Sequence[Array]]
-"""Returns a chunk's slices, by its index, as other peers last received them from this peer."""
 
 
 class GradientSource(Protocol):

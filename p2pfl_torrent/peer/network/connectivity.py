@@ -16,11 +16,10 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
-from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.reach.relay_server import HOP, serve_relay
 from p2pfl_torrent.overlay.unused_connections import ConnectionTrimmer
 from p2pfl_torrent.peer.adapters import HostDialer
-from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
+from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.local_peer import LocalPeer
 
 CHECK_INTERVAL = 0.5  # seconds between two looks at the edges
@@ -60,8 +59,8 @@ class Connectivity:
         self._membership = membership
         self._dialer = dialer
         self._report = report
-        self._bootstrap_nodes = group_by_peer(parse_bootstrap(network.bootstrap))
-        self._nodes = self._bootstrap_nodes | group_by_peer(parse_bootstrap(network.relay_nodes))
+        self._bootstrap_nodes = parse_nodes(network.bootstrap)
+        self._nodes = self._bootstrap_nodes | parse_nodes(network.relay_nodes)
         self._reported = ReachabilityChanged("untested")
         self._missing_since: dict[PeerId, float] = {}
 

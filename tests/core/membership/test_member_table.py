@@ -46,6 +46,10 @@ from tests.core.membership.test_membership_machine import record, suspicion
 VECTORS = Path(__file__).parents[2] / "vectors" / "membership.json"
 
 
+def suspected(table):
+    return {record.peer for record in table if table.is_suspected(record.peer)}
+
+
 def make_table(*statements: SignedStatement) -> MemberTable:
     result = MemberTable(SWARM, verify)
     result.merge(encode_batch(statements))
@@ -80,7 +84,7 @@ def test_tables_are_equal_after_a_sync_in_any_order_of_arrival(
         one.merge(other.delta_for(one.fingerprints()))
         other.merge(one.delta_for(other.fingerprints()))
     assert one.digest() == other.digest()
-    assert sorted(one.suspected_peers()) == sorted(other.suspected_peers())
+    assert suspected(one) == suspected(other)
     assert not one.merge(other.delta_for(b""))
 
 
@@ -94,7 +98,7 @@ def test_leaving_voids_the_suspicions_of_the_same_incarnation() -> None:
     for signed in batch:
         early.merge(encode_batch([signed]))
     assert early.digest() == late.digest()
-    assert not early.suspected_peers()
+    assert not suspected(early)
 
 
 @given(ours=statements, theirs=statements)

@@ -102,9 +102,9 @@ class Chaos(RuleBasedStateMachine):
             network.run(PEACE, until=lambda: network.agree_on(alive))
             network.run(30)
             assert network.agree_on(alive)
-            assert len({node.machine.digest() for node in network.running()}) == 1
+            assert len({node.machine.member_table.digest() for node in network.running()}) == 1
             for node in network.running():
-                assert not node.machine.suspected()
+                assert not node.machine._roster.with_status("suspected")
         assert network.messages - before < 100 * len(NAMES)
         assert network.largest < 16_384  # what one gossip message may carry
 

@@ -155,7 +155,7 @@ def test_a_record_with_a_lower_incarnation_is_ignored() -> None:
 def test_one_witness_suspects_and_two_declare_dead_after_the_grace_time() -> None:
     m = swarm_of("abcd")
     assert "b suspected" in receive(m, suspicion("c", "b"))
-    assert m.suspected() == {B}
+    assert m._roster.with_status("suspected") == {B}
     tick_until(m, 0, 0.5)
     assert roster(m) == "abcd"
     receive(m, suspicion("d", "b"), now=0.5)
@@ -179,7 +179,7 @@ def test_a_suspicion_of_an_old_incarnation_is_ignored() -> None:
     m = swarm_of("abcd")
     receive(m, record("b", 2))
     assert receive(m, suspicion("c", "b", 1), suspicion("d", "b", 1)) == ""
-    assert not m.suspected()
+    assert not m._roster.with_status("suspected")
 
 
 def test_one_witness_is_enough_without_other_members() -> None:
@@ -287,7 +287,7 @@ def test_a_silent_neighbour_is_probed_before_it_is_suspected() -> None:
         assert "probe" not in describe(m.tick(quarter * 0.25))
     assert "probe b" in describe(m.tick(2.5))
     assert describe(m.probe_finished(B, True, 2.6)) == ""
-    assert not m.suspected()
+    assert not m._roster.with_status("suspected")
     m.tick(4.0)
     assert "probe b" in describe(m.tick(5.25))
     assert describe(m.probe_finished(B, False, 7.25)).startswith("gossip, sync")

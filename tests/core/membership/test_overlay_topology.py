@@ -12,18 +12,23 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import (
+    _BUILDERS,
     MAX_ADDED_EDGES,
-    TOPOLOGY_TYPES,
     Neighbours,
     min_neighbours,
     neighbours,
     seeded_hash,
-    to_networkx,
     validate_topology,
 )
 from p2pfl_torrent.core.peers import PeerId
 
 SEED_GRAPH = ((1, (2, 3, 4)), (2, (1, 5)), (3, (1, 4, 5)), (4, (1, 3)), (5, (2, 3)))
+
+TOPOLOGY_TYPES = tuple(_BUILDERS)
+
+
+def to_networkx(overlay):
+    return nx.Graph({peer: sorted(others) for peer, others in overlay.items()})
 
 
 def terms(
