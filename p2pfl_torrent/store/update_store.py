@@ -82,6 +82,7 @@ class Store:
         self._complete: dict[UpdateId, Bitfield] = {}
         self._files = UpdateFiles(state_dir / "updates", layout.block_size)
         self._num_unwritten = 0  # complete chunks that are not in the database yet
+        self._unwritten_manifests: set[UpdateId] = set()
         self.published: UpdateId | None = None
         self._is_published_durable = False  # whether the directory entry of PUBLISHED is on disk
         self._db = Database(state_dir, swarm)
@@ -146,6 +147,7 @@ class Store:
             self._load_update(manifest)
             row = (manifest.update, manifest.round, manifest.owner, manifest.encode())
             self._db.enqueue("INSERT OR IGNORE INTO manifests VALUES (?, ?, ?, ?)", *row)
+            self._unwritten_manifests.add(manifest.update)
 
     def _load_update(self, manifest: Manifest) -> None:
         """Add an update to the index in memory, without any complete chunk."""
@@ -162,6 +164,7 @@ class Store:
         """
         self._db.flush()
         self._num_unwritten = 0
+        self._unwritten_manifests.clear()
 
     # --- manifests ---------------------------------------------------------------------------
 
@@ -169,7 +172,8 @@ class Store:
         """Store a manifest. This must precede all other calls for the update.
 
         That of an update is on disk when this returns. A round has hundreds of manifests of
-        averages, with a few chunks each: they are written with the next transaction.
+        averages, with a few chunks each: they are written together, before the first bytes of any
+        of them.
         """
         self._add_manifest(manifest)
         if not manifest.has_averages:
@@ -216,6 +220,9 @@ class Store:
             DiskFullError: the disk is full; write them again later.
             StoreError: the disk fails.
         """
+        if update in self._unwritten_manifests:  # after a kill, a file without one is deleted
+            with suppress(DiskFullError):  # it stays queued, and the bytes may still fit
+                self.flush()
         self._files.write(update, chunk, offset, data)
 
     def read(self, update: UpdateId, chunk: int, offset: int, into: memoryview) -> None:

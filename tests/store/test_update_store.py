@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import re
+import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -398,6 +399,27 @@ def test_the_file_of_a_pruned_update_is_reused(tmp_path: Path) -> None:
         assert store.chunk(new.id, 0) == new.files[0]
         assert not store.verified_blocks(new.id, 1).complete  # the old bytes match no hash
     assert files_in(tmp_path) == {new.id.hex()}
+
+
+def test_a_kill_loses_no_average_that_has_arrived(tmp_path: Path) -> None:
+    update = Update("anna", 1)
+    averages = make_average_manifest(
+        {0: AveragedChunk(update.files[0], (update.id,))},
+        layout=LAYOUT,
+        swarm=SWARM,
+        round=1,
+        signer=PeerId("anna"),
+        base_hash=bytes(32),
+        sign=lambda message: b"signed by anna",
+    )
+    with opened(tmp_path / "running") as store:
+        store.put_manifest(averages)
+        store.write(averages.update, 0, 0, update.files[0])
+        shutil.copytree(tmp_path / "running", tmp_path / "killed")
+    options = {"swarm": SWARM, "keep_rounds": 2, "fill_max_age": 0}
+    with Store(tmp_path / "killed", LAYOUT, decode=lambda data: averages, **options) as store:
+        assert store.manifests() == [averages]
+        assert store.verified_blocks(averages.update, 0).complete
 
 
 def test_averages_and_updates_reuse_the_files_of_their_own_size(tmp_path: Path) -> None:
