@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress
 from typing import Any, TypeVar
 
@@ -122,6 +122,20 @@ class SpreadModel:
         apart = [not _is_close(ours, self._from_first_rank(ours)) for ours in wholes]
         return list(compress(names, self._group.at_any_rank(apart)))
 
+    def not_replicated(self) -> set[str]:
+        """Return the plain tensors that torch is told not to keep equal at all ranks.
+
+        These are what DDP ignores, what it copies among some ranks only, and the shards that
+        tensor parallelism leaves for DDP.
+        """
+        unwrapped = name_unwrapper(self.model)
+        paths = [path for path, each in self.model.named_parameters() if hasattr(each, "_st_info")]
+        for prefix, ddp in _ddp_wrappers(self.model):
+            is_partial = ddp.process_group.size() < count_ranks()
+            names = ddp.module.state_dict() if is_partial else ddp.parameters_to_ignore
+            paths += [prefix + name for name in names]
+        return set(map(unwrapped, paths))
+
     def at_any_rank(self, found: Iterable[str], names: Sequence[str]) -> list[str]:
         """Return those of the names that any rank has found."""
         own = set(found)
@@ -162,12 +176,19 @@ def _broadcast_buffers(model: nn.Module) -> set[str]:
     """Return the names of the buffers that DDP overwrites with those of rank 0."""
     unwrapped = name_unwrapper(model)
     return {
-        unwrapped(f"{path}.module.{name}".removeprefix("."))
-        for path, part in model.named_modules()
-        if isinstance(part, nn.parallel.DistributedDataParallel) and part.broadcast_buffers
-        for name, _ in part.module.named_buffers()
-        if name not in part.parameters_to_ignore
+        unwrapped(prefix + name)
+        for prefix, ddp in _ddp_wrappers(model)
+        if ddp.broadcast_buffers
+        for name, _ in ddp.module.named_buffers()
+        if name not in ddp.parameters_to_ignore
     }
+
+
+def _ddp_wrappers(model: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield each DDP wrapper in a model, after the prefix of the paths inside it."""
+    for path, part in model.named_modules():
+        if isinstance(part, nn.parallel.DistributedDataParallel):
+            yield f"{path}.module.".removeprefix("."), part
 
 
 def _is_close(ours: torch.Tensor, first: torch.Tensor) -> bool:

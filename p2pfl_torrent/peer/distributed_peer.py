@@ -40,7 +40,7 @@ class DistributedPeer:
 
     Raises:
         ConfigError: as ``Peer``; or the model is sharded by FSDP1 or DeepSpeed, the ranks have
-            different values in a tensor that is not a DTensor, they cannot connect, or the
+            different values in a tensor that DDP leaves alone, they cannot connect, or the
             configuration needs ``gradients`` or ``controls``.
     """
 

@@ -21,6 +21,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.site_ranks import SiteRanks, Task
 from p2pfl_torrent.peer.swarm_member import FinalWeights
 from p2pfl_torrent.wording import some_of
@@ -101,7 +102,16 @@ class _SiteModel(LocalModel):
     def _describe(self, chunk: ChunkSection) -> tuple[ModelSpec, Architecture]:
         spec = super()._describe(chunk)[0]
         if names := self._run_on("differing", spec):
-            raise ConfigError(_describe_difference(names))
+            # Copies with different seeds look like experts. But joining makes copies equal for
+            # good, while experts differ again at the first exchange, and are refused then.
+            own = self._spread.not_replicated()
+            if refused := [name for name in names if name in own]:
+                raise ConfigError(_describe_difference(refused))
+            warn_user(
+                f"The ranks of this site start with different values in {some_of(names)}, and "
+                "joining gives them all the same. If these are experts or shards, make them "
+                "DTensors, or list them in chunk.exclude. Otherwise use one seed at all ranks."
+            )
         self._run_on("gather", spec)
         return super()._describe(chunk)  # which tensors are masks depends on their values
 
@@ -147,6 +157,6 @@ class _SiteModel(LocalModel):
 def _describe_difference(names: Sequence[str]) -> str:
     return (
         f"The ranks of this site have different values in {some_of(names)}, and an exchange would "
-        "overwrite them with those of rank 0. Keep copies equal, with one seed and DDP. Make "
+        "overwrite them with those of rank 0. Keep copies equal, for example with DDP. Make "
         "experts and shards DTensors, or list them in chunk.exclude."
     )

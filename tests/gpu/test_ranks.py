@@ -2,8 +2,9 @@
 
 import queue
 import threading
-import time
 import warnings
+from datetime import timedelta
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pfl_torrent import ConfigError, DistributedPeer, Peer, PeerConfig
-from p2pfl_torrent.learning import gloo_group
+from p2pfl_torrent.learning import gloo_group, rank_group
 from tests.gpu.processes import alone, gpu, in_ranks, needs_the_device
 from tests.peer.sites import mean, weights
 
@@ -157,6 +158,40 @@ def test_experts_of_a_rank_are_refused_by_name_or_kept():
     in_ranks(2, own_experts)
 
 
+def shards_under_ddp():
+    from torch.distributed.tensor.parallel.ddp import _pre_dp_module_transform
+
+    both = init_device_mesh("cpu", (1, 2), mesh_dim_names=("data", "tensor"))
+    shards, by_hand = split(network(), both["tensor"]), network(seed=dist.get_rank())
+    _pre_dp_module_transform(shards)
+    for model in (shards, DistributedDataParallel(by_hand, process_group=both["data"].get_group())):
+        with pytest.raises(ConfigError, match=r"different values in 0\.weight, "):
+            DistributedPeer(alone(), model)
+
+
+def test_plain_shards_under_ddp_are_refused_before_they_are_overwritten():
+    in_ranks(2, shards_under_ddp, backend="gloo")
+
+
+def with_different_seeds(layout):
+    model = LAYOUTS[layout][1](network(seed=dist.get_rank()).to(gpu()))
+    if layout == "ddp":  # as if only rank 0 had loaded a checkpoint
+        nn.init.constant_(model.module[0].weight, dist.get_rank())
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        with DistributedPeer(alone(), model) as peer:
+            for _ in peer.rounds():
+                peer.exchange(1)
+    return whole(model)["0.weight"].tolist(), " ".join(str(each.message) for each in caught)
+
+
+@pytest.mark.parametrize("layout", ["replicas", "ddp", "hsdp"])
+def test_joining_makes_copies_equal_and_names_those_that_differed(layout):
+    (first, warned), *others = in_ranks(LAYOUTS[layout][0], with_different_seeds, layout)
+    assert all(values == first for values, _ in others)
+    assert "start with different values in 0.weight" in warned
+
+
 def drifting_apart(layout):
     model = LAYOUTS[layout][1](network().to(gpu()))
     values = model[2].weight.detach()
@@ -243,19 +278,29 @@ def test_fsdp1_is_refused_by_its_name():
 def after_a_restart():
     """The job's store still has the keys of an attempt that died while its ranks connected."""
     store = dist.PrefixStore("p2pfl-torrent", dist.distributed_c10d._get_default_store())
-    gloo_group.CONNECT_TIMEOUT = 2
-    for late in (0, 1):
-        if dist.get_rank():
-            store.set("hello/1", "dead")
-        dist.barrier()
-        time.sleep(0.3 * (dist.get_rank() == late))
+    if dist.get_rank():
+        store.set("hello/1", "dead")
+        store.wait(["welcome/dead"])  # rank 0 has answered the dead process
+    for _ in range(2):  # the second group finds all keys of the first
         with DistributedPeer(alone(), network()) as peer:
-            time.sleep(2.5 * (dist.get_rank() and late))  # longer than they may take to connect
             peer.exchange(1)
 
 
-def test_ranks_connect_despite_old_keys_and_then_wait_without_a_limit():
+def test_ranks_connect_despite_old_keys():
     in_ranks(2, after_a_restart)
+
+
+def time_limits_of_collectives():
+    group = Mock(wraps=gloo_group.connect_ranks())
+    with patch.object(rank_group, "connect_ranks", lambda: group):
+        with DistributedPeer(alone(), network()) as peer:
+            peer.exchange(1)
+    return [options.timeout for _, (_, options), _ in group.method_calls]
+
+
+def test_ranks_wait_for_each_other_far_longer_than_they_may_take_to_connect():
+    for limits in in_ranks(2, time_limits_of_collectives):
+        assert min(limits) > timedelta(days=30)
 
 
 def pipeline_stages():
