@@ -114,9 +114,10 @@ def _check_libp2p() -> CheckResult:
 
 def _check_arithmetic() -> CheckResult:
     from p2pfl_torrent.core.arithmetic_check import check_arithmetic  # loads all codecs
+    from p2pfl_torrent.learning.subnormals import call_with_subnormals
 
     try:
-        check_arithmetic()
+        call_with_subnormals(check_arithmetic)
     except JoinError as error:
         return CheckResult("arithmetic", "broken", str(error))
     return CheckResult("arithmetic", "works", f"NumPy {version('numpy')} computes the right bits")

@@ -7,6 +7,7 @@ small vector, and compares the hashes with ``arithmetic_hashes``.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import get_args
@@ -41,10 +42,10 @@ SIZE = SHAPE[0] * SHAPE[1]
 
 def check_arithmetic() -> None:
     """Raise JoinError if the calling thread computes other bits than it must."""
-    if _flushes_to_zero():
+    if flushes_to_zero():
         raise JoinError(
             "This process rounds very small numbers to zero, so its model would differ from the "
-            "others': call torch.set_flush_denormal(False) before you create the peer."
+            "others': do not load libraries that were compiled with -ffast-math."
         )
     computed = compute_hashes()
     if wrong := [part for part, expected in HASHES.items() if computed.get(part) != expected]:
@@ -79,9 +80,9 @@ def compute_hashes() -> dict[str, str]:
     return hashes
 
 
-def _flushes_to_zero() -> bool:
-    smallest = np.ones(1, np.uint32).view(np.float32)
-    return not (smallest + smallest).view(np.uint32)[0]
+def flushes_to_zero() -> bool:
+    """Return whether the calling thread rounds subnormal numbers to zero."""
+    return sys.float_info.min / 2 == 0
 
 
 def _values(dtype: str, seed: int) -> Array:

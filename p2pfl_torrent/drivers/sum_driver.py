@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import trio
 
@@ -27,6 +27,7 @@ class SumDriver:
         ask: sends a request to a member. It raises EdgeClosedError or RemoteProtocolError.
         save_round: writes a round durably to the disk.
         on_violation: called when a member has broken the protocol.
+        calculate: calls a function, and makes the calling thread round as all members do.
     """
 
     def __init__(
@@ -35,11 +36,13 @@ class SumDriver:
         ask: Callable[[PeerId, SumRequest], Awaitable[SumResponse]],
         save_round: Callable[[int], Awaitable[None]],
         on_violation: Callable[[RemoteProtocolError], object],
+        calculate: Callable[[Callable[[], Any]], Any],
     ) -> None:
         self.machine = machine
         self._ask = ask
         self._save_round = save_round
         self._on_violation = on_violation
+        self._calculate = calculate
         self._changed = trio.Event()
         self._pauses: dict[int, trio.CancelScope] = {}  # before a request is repeated, by member
 
@@ -70,7 +73,8 @@ class SumDriver:
 
     async def compute(self, function: Callable[[], _T]) -> _T:
         """Run a function in a worker thread."""
-        return await trio.to_thread.run_sync(function)
+        result: _T = await trio.to_thread.run_sync(self._calculate, function)
+        return result
 
     def _notify(self) -> None:
         self._changed.set()

@@ -23,6 +23,7 @@
     sgd                 stochastic gradient descent that loads faster than torch's
     recipes             tuned settings of the demo and the benchmarks
     tensorboard         writes learning curves
+    subnormals          suspends torch.set_flush_denormal while a peer computes
     torch_installation  the installed torch, and the GPU memory that it has reserved
 
 This module imports nothing, so that `datasets` and `partition` can be used without torch.

@@ -17,6 +17,7 @@ from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.learning.subnormals import keeping_subnormals
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
@@ -146,7 +147,8 @@ class AsyncPeer:
         before = await trio.to_thread.run_sync(self._model.score)
         arrays = await trio.to_thread.run_sync(self._model.arrays)
         self._inner.feed.warnings.issue()  # before the update leaves
-        with self._output.shown(EXCHANGING):
+        # The program shares this thread, and may have changed how it rounds since the peer joined.
+        with self._output.shown(EXCHANGING), keeping_subnormals():
             result = await self._inner.exchange(arrays, samples, values)
         finished = partial(trio.from_thread.run_sync, self._inner.finished)
         with trio.CancelScope(shield=True):  # the next round has begun: the model needs its start

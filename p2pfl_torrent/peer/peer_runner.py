@@ -12,6 +12,7 @@ from exceptiongroup import BaseExceptionGroup
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.arithmetic_check import check_arithmetic
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.learning.subnormals import keeping_subnormals
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.local_peer import open_local_peer
@@ -31,12 +32,13 @@ async def run_peer(peer: ArrayPeer) -> AsyncIterator[ArrayPeer]:
     """
     try:
         existing_key(peer.config)  # fails before any directory is made
-        async with (
-            record_run(peer.config.storage.run_dir, peer.feed, peer.snapshot),
-            export_metrics(peer.config.metrics, peer.feed, peer.snapshot),
-            _run(peer),
-        ):
-            yield peer
+        with keeping_subnormals():
+            async with (
+                record_run(peer.config.storage.run_dir, peer.feed, peer.snapshot),
+                export_metrics(peer.config.metrics, peer.feed, peer.snapshot),
+                _run(peer),
+            ):
+                yield peer
     except P2PFLError as error:
         if len(error.args) == 1:
             error.args = (SiteNames(peer.config).in_text(str(error), keep_ids=True),)

@@ -11,7 +11,6 @@ import pytest
 import torch
 
 from p2pfl_torrent import ConfigError, JoinError, Peer, PeerConfig
-from p2pfl_torrent.core.arithmetic_check import check_arithmetic
 from p2pfl_torrent.core.model.codecs.int8 import Int8
 from p2pfl_torrent.learning import sharding
 from tests.system.stdlib_names import missing_names
@@ -70,17 +69,6 @@ def test_a_machine_that_computes_other_bits_does_not_join(monkeypatch, tmp_path)
         with Peer(config, torch.nn.Linear(2, 2)):
             raise AssertionError("must not join")
     assert not (tmp_path / "state").exists()
-
-
-def test_a_process_that_rounds_small_numbers_to_zero_is_refused() -> None:
-    if not torch.set_flush_denormal(True):
-        pytest.skip("this processor cannot do that")
-    try:
-        with pytest.raises(JoinError, match=r"torch\.set_flush_denormal\(False\)"):
-            check_arithmetic()
-    finally:
-        torch.set_flush_denormal(False)
-    check_arithmetic()
 
 
 def test_fsdp2_is_refused_with_a_torch_that_is_too_old(monkeypatch) -> None:

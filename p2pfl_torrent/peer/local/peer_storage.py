@@ -25,6 +25,7 @@ from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.learning.subnormals import call_with_subnormals
 from p2pfl_torrent.peer.local.base_models import BaseModels
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays
@@ -66,11 +67,11 @@ class PeerStorage:
 
     async def compute(self, function: Callable[[], _T], *, shield: bool = False) -> _T:
         with trio.CancelScope(shield=shield):
-            return await trio.to_thread.run_sync(function)
+            return await trio.to_thread.run_sync(call_with_subnormals, function)
         raise AssertionError("nothing cancels the scope")
 
     async def write(self, function: Callable[[], _T]) -> _T:
-        return await self._disk_writer.run_in_thread(function)
+        return await self._disk_writer.run_in_thread(call_with_subnormals, function)
 
     def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
         largest = max(chunk.payload_bytes for chunk in self._plan.layout.chunks)

@@ -23,6 +23,7 @@ from p2pfl_torrent.core.secure_sums.sum_messages import (
 )
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.drivers.sum_driver import SumDriver
+from p2pfl_torrent.learning.subnormals import call_with_subnormals
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.adapters import StreamAdapter, open_stream
@@ -71,7 +72,9 @@ class SecureSums:
         )
         exchange = connection.exchange
         save = partial(exchange.disk_writer.run_in_thread, save_dealt_round, local.state_dir, swarm)
-        self._driver = SumDriver(machine, self._ask, save, exchange.ban_for_violation)
+        self._driver = SumDriver(
+            machine, self._ask, save, exchange.ban_for_violation, call_with_subnormals
+        )
         self.rounds = SecureRounds(
             self._driver,
             FixedPoint(layout, len(members), terms.range),
