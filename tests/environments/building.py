@@ -192,7 +192,7 @@ def _build_windows(folder: Path) -> None:
     _conda(folder / "python", "win-64", f"python={FOREIGN_PYTHON}")
     packages = folder / "python" / "Lib" / "site-packages"
     target = ("--python-platform", "windows", "--python-version", FOREIGN_PYTHON)
-    _install_pinned("--target", packages, *target, extras=("demo", "zstd"))
+    _install_pinned("--target", packages, *target, extras=("demo", "tensorboard", "zstd"))
     shutil.copy(HERE / "wine" / "sitecustomize.py", packages)
     tcp = r"HKLM\SYSTEM\CurrentControlSet\Services\Tcpip\Parameters"  # dnspython needs these keys
     for command in (

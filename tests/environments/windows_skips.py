@@ -11,15 +11,19 @@ import pytest
 TESTS = Path(__file__).parents[1]
 
 FORKS = "it forks"
+MEASURES = "the benchmarks measure with Linux's /proc and resource"
 MODES = "it reads or sets a file's mode; tests/system has those of access lists"
 
 SKIPPED = {
-    "overlay/test_attacks.py": "the benchmarks measure with Linux's /proc and resource",
+    "overlay/test_attacks.py": MEASURES,
     "overlay/test_forked.py": FORKS,
     "overlay/test_host.py::test_killed_and_frozen_peers[frozen]": "there is no SIGSTOP",
     "overlay/test_identity.py::test_key_is_created_once": MODES,
     "overlay/test_identity.py::test_key_readable_by_others_is_refused": MODES,
     "overlay/test_no_dns_server.py": "it hides /etc/resolv.conf",
+    "peer/models/test_memory.py": MEASURES,
+    "peer/network/test_attack_table.py": MEASURES,
+    "peer/network/test_attacks.py": MEASURES,
     "store/test_lock.py::test_a_worker_that_outlives_its_peer_does_not_keep_the_lock": FORKS,
     "store/test_update_store.py::test_a_published_manifest_survives_a_power_cut": (
         "directories are not synchronised"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.system.files import remove, write_at
+from p2pfl_torrent.system.files import PRIVATE, open_descriptor, remove, write_at
 
 
 class Disk:
@@ -37,3 +37,9 @@ def overwrite(path: Path, content: bytes) -> None:
     """Put a new file in the place of one that a peer in this process may still have mapped."""
     remove(path)
     path.write_bytes(content)
+
+
+def write_private(path: Path, content: bytes) -> None:
+    """Write a new file that only this user can read, as a key must be."""
+    with open(open_descriptor(path, os.O_CREAT | os.O_WRONLY, PRIVATE), "wb") as file:
+        file.write(content)

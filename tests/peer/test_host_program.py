@@ -6,14 +6,14 @@ import subprocess
 import sys
 
 PROGRAM = """
-import locale, logging, random, signal, threading
+import locale, logging, random, signal, sys, threading
 import numpy as np
 import torch
 from torch import nn
 
 from p2pfl_torrent import Peer, PeerConfig
 
-locale.setlocale(locale.LC_ALL, "C.UTF-8")
+locale.setlocale(locale.LC_ALL, "English" if sys.platform == "win32" else "C.UTF-8")
 random.seed(7)
 np.random.seed(7)
 torch.manual_seed(7)

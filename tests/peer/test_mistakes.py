@@ -18,6 +18,7 @@ from p2pfl_torrent.overlay.host import HostError
 from p2pfl_torrent.overlay.identity import IdentityError
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.store import StoreError
+from tests.peer.disks import write_private
 
 UNKNOWN_PEER = "12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
 
@@ -34,10 +35,11 @@ def _nothing_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[N
     temporary = tmp_path / "temporary"
     temporary.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(temporary))
+    before = set(threading.enumerate())  # on Windows, pytest's time limit is a thread
     yield
     assert [t for t in threading.enumerate() if t.name == "p2pfl-torrent"] == []
     # trio keeps idle worker threads for later calls. They are daemons, so the program can end.
-    assert [t for t in threading.enumerate() if not t.daemon] == [threading.main_thread()]
+    assert [t for t in threading.enumerate() if not t.daemon and t not in before] == []
     assert list(temporary.iterdir()) == []
 
 
@@ -115,8 +117,7 @@ def test_missing_arguments() -> None:
 def test_a_missing_or_damaged_key(name: str, content: bytes, message: str, tmp_path: Path) -> None:
     state = tmp_path / "state"
     state.mkdir()
-    (state / name).write_bytes(content)
-    (state / name).chmod(0o600)
+    write_private(state / name, content)
     assert message in failure(IdentityError, config(storage__state_dir=str(state)))
     assert {path.name for path in state.iterdir()} - {"lock"} == {name}
 

@@ -174,7 +174,7 @@ async def test_lost_chunks_of_the_own_update_are_downloaded_from_others(
 
 def altered_checkpoint(state: Path) -> None:
     path = state / "checkpoints" / "round-1.safetensors"
-    path.write_bytes(path.read_bytes()[:-1] + b"\x7e")
+    overwrite(path, path.read_bytes()[:-1] + b"\x7e")
 
 
 @pytest.mark.parametrize(

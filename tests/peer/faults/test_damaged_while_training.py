@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent import WarningIssued
+from tests.peer.disks import overwrite
 from tests.peer.swarms import LAYERS, Member, all_done, swarm
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* was damaged, and has been:UserWarning")
@@ -15,8 +16,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* was damaged, and has been:Use
 def flip_exponent(path: Path) -> None:
     """Make the last value of a file huge."""
     data = path.read_bytes()
-    path.unlink()  # the old file may be memory-mapped
-    path.write_bytes(data[:-1] + bytes([data[-1] & 0x80 | 0x7E]))
+    overwrite(path, data[:-1] + bytes([data[-1] & 0x80 | 0x7E]))
 
 
 @pytest.mark.parametrize(

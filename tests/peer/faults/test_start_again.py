@@ -17,6 +17,7 @@ from p2pfl_torrent import AsyncPeer, P2PFLError, PeerConfig, RoundReport
 from p2pfl_torrent.core.lifecycle.gathering import Gatherer, Step
 from p2pfl_torrent.core.user_events import DeadlineSet, Joined, WaitingForMembers
 from p2pfl_torrent.peer.peer_identity import identity_of
+from tests.peer.disks import write_private
 from tests.peer.joining.test_several_bootstraps import bootstrap_node
 
 TEST_TIMEOUT = 100.0
@@ -200,8 +201,7 @@ def lose_disk(site: Site) -> None:
     key = (site.state_dir / "identity.key").read_bytes()
     shutil.rmtree(site.state_dir)
     site.state_dir.mkdir()
-    (site.state_dir / "identity.key").touch(0o600)
-    (site.state_dir / "identity.key").write_bytes(key)
+    write_private(site.state_dir / "identity.key", key)
 
 
 async def test_all_members_can_change_the_time_outs(skipping_clock, tmp_path: Path) -> None:
