@@ -23,44 +23,50 @@ AT_A_TIME = 2
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of one environment; ``state`` is "passed", "FAILED" or "not built"."""
+    """What became of one environment; ``state`` is "not built", "built", "passed" or "FAILED"."""
 
     name: str
     state: str
     text: str
 
 
-def run_tests(name: str, arguments: Sequence[str] = ()) -> Outcome:
+def try_to_build(name: str) -> Outcome:
     began = time.monotonic()
     try:
         build(name)
     except BuildError as error:
         return Outcome(name, "not built", str(error))
-    seconds = time.monotonic() - began
+    return Outcome(name, "built", f"after {time.monotonic() - began:.0f} s")
+
+
+def run_tests(name: str, arguments: Sequence[str] = ()) -> Outcome:
     with environment(name).start(*PYTEST, *(arguments or SELECTED[name])) as process:
         output, _ = process.communicate()
     print(f"--- {name} ---\n{output}", flush=True)
     counts = [line for line in output.splitlines() if " in " in line][-1:] or ["no result"]
-    text = f"{counts[0]}, after {seconds:.0f} s of setting up"
-    return Outcome(name, "FAILED" if process.returncode else "passed", text)
+    return Outcome(name, "FAILED" if process.returncode else "passed", counts[0])
 
 
 def main() -> int:
     others = [name for name in SELECTED if name != "newest"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(others))
+    parser.add_argument("--build", action="store_true", help="build them, and run no tests")
     words = sys.argv[1:]
     end = words.index("--") if "--" in words else len(words)
-    names, arguments = parser.parse_args(words[:end]).names or others, words[end + 1 :]
-    if unknown := set(names) - set(others):
+    options, arguments = parser.parse_args(words[:end]), words[end + 1 :]
+    if unknown := set(options.names) - set(others):
         parser.error(f"there is no environment {min(unknown)}: use {', '.join(others)}")
     began = time.monotonic()
     os.environ["CI"] = "1"  # hypothesis tries the same examples everywhere
     with ThreadPoolExecutor(AT_A_TIME) as pool:
-        outcomes = list(pool.map(partial(run_tests, arguments=arguments), names))
-    os.environ[BUILT_VARIABLE] = " ".join(o.name for o in outcomes if o.state != "not built")
-    if not arguments:
-        outcomes.append(run_tests("newest"))  # with the tests that span the others
+        outcomes = list(pool.map(try_to_build, options.names or others))
+        if not options.build:
+            built = [outcome.name for outcome in outcomes if outcome.state == "built"]
+            os.environ[BUILT_VARIABLE] = " ".join(built)
+            names = built if arguments else ["newest", *built]  # which takes longest
+            outcomes = [outcome for outcome in outcomes if outcome.name not in built]
+            outcomes += pool.map(partial(run_tests, arguments=arguments), names)
     for outcome in outcomes:
         print(f"{outcome.name:8} {outcome.state}: {outcome.text}")
     print(f"The environments took {time.monotonic() - began:.0f} s.")
