@@ -15,14 +15,14 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.core.model.tiles import as_floats, weighted_mean_float64
+from p2pfl_torrent.core.model.tiles import as_floats, sum_in_place, weighted_mean_float64
 from p2pfl_torrent.core.peers import PeerId
 
 Matrix = npt.NDArray[np.float64]
 """A row per update and a column per element; all values are finite."""
 
 MIN_OWNERS = 3  # of two updates that differ, nobody can tell which one is wrong
-PAIR_TILE = 1 << 16  # elements compared at a time; a power of two, as ``_pairwise_sum`` halves it
+PAIR_TILE = 1 << 16  # elements compared at a time; a power of two, as ``sum_in_place`` halves it
 
 
 def weighted_row_mean(values: Matrix, weights: Sequence[float]) -> npt.NDArray[np.float64]:
@@ -118,18 +118,8 @@ def squared_distance(dtype: str, a: Array, b: Array) -> float:
             squares = as_floats(dtype, a[begin:end]).astype(np.float64)
             squares -= as_floats(dtype, b[begin:end])
             squares *= squares
-            total += _pairwise_sum(squares)
+            total += sum_in_place(squares)
     return total
-
-
-def _pairwise_sum(values: npt.NDArray[np.float64]) -> float:
-    """Return the sum. Overwrites the values: adds the second half to the first, repeatedly."""
-    size = values.size
-    while size > 1:
-        half = (size + 1) // 2
-        values[: size - half] += values[half:size]
-        size = half
-    return float(values[0]) if size else 0.0
 
 
 def krum_ranking(distances: UpdateDistances, byzantine: int) -> list[PeerId]:

@@ -61,6 +61,16 @@ def weighted_mean_float64(
     np.copyto(acc, scaled, where=overflowed)
 
 
+def sum_in_place(values: npt.NDArray[np.floating]) -> float:
+    """Return the sum. Overwrites the values: adds the second half to the first, repeatedly."""
+    size = values.size
+    while size > 1:
+        half = (size + 1) // 2
+        values[: size - half] += values[half:size]
+        size = half
+    return float(values[0]) if size else 0.0
+
+
 def as_floats(dtype: str, values: Array) -> npt.NDArray[np.floating]:
     """Return the values of a float array: bfloat16 as float32, others as they are."""
     if dtype == "BF16":

@@ -8,14 +8,14 @@ odd, so that a column does not follow a column of a weight matrix.
 A value is named only if moving it by the magnitude brings it closer. So a value that has not
 changed stays 0, and no value's error grows with a further layer.
 
-Coding uses only element-wise operations and sums in a fixed order, so that a second member can
-repeat it and get the same bytes. docs/specs/progressive.md has the format.
+An average is coded with element-wise operations and sums in a fixed order, so that a second member
+can repeat that and get the same bytes. docs/specs/progressive.md has the format.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
@@ -26,6 +26,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.codecs import progressive_1
 from p2pfl_torrent.core.model.codecs.codec import CodecSettings
 from p2pfl_torrent.core.model.codecs.layered_codec import LayeredCodec, Prefix, Vector
+from p2pfl_torrent.core.model.tiles import sum_in_place
 
 ROW_BITS = (7, 6, 5, 4, 3, 2, 2, 2, 2, 2, 2, 2)  # of each layer
 
@@ -35,26 +36,52 @@ MAX_STRETCH = 1.5  # of an average; at 2 it would end as far beyond the true one
 MAX_HEAD_START = 2.0  # of a small slice; with more, the layers would not reach its largest values
 
 _PADDING = 2 << ROW_BITS[0]  # values by which the rows of a layer can exceed the vector
-_MOST_DENSE_ROWS = 7  # with more, writing only the named values is faster
+_MOST_DENSE_ROWS = 7  # with more, changing only the named values is faster than changing all
+_TILE = 1 << 20  # values that are worked on at a time, so that they stay in the processor's cache
 _BIN_SHIFT = 18  # a bin of the histogram has the exponent and five bits of the mantissa
+_SAMPLE = 8192  # columns from which the histogram of a larger layer is estimated
+_RARE = 64  # sampled columns; bins above so many are counted exactly
 _SMALLEST, _LARGEST = float(np.finfo(np.float32).tiny), float(np.finfo(np.float32).max)
-_SIGNS = 1 - 2 * np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1).astype(np.float32)
+_ROW_CODES = np.arange(1, 1 << ROW_BITS[0], dtype=np.uint8)[:, None]
 
 Bytes = npt.NDArray[np.uint8]
 
 
 class _Layer(NamedTuple):
-    """A layer, and the values that it names.
+    """A layer, with one code and one sign for each column.
 
     Attributes:
-        planes: the signs and the rows of all columns, packed.
-        steps: what it adds at each of the places.
+        codes: the named row, from 1; 0 if the column names nothing.
+        signs: 1 for minus, otherwise 0.
     """
 
-    magnitude: float
-    planes: bytes
-    places: npt.NDArray[np.intp]
-    steps: Vector
+    bits: int
+    magnitude: np.float32
+    codes: Bytes
+    signs: Bytes
+
+    @property
+    def rows(self) -> int:
+        return (1 << self.bits) - 1
+
+    def named(self) -> tuple[npt.NDArray[np.intp], Vector]:
+        """Return the places of the named values in the vector, and what the layer adds to them."""
+        columns = np.flatnonzero(self.codes != 0)
+        places = (self.codes.take(columns).astype(np.intp) - 1) * self.codes.size + columns
+        return places, (1 - 2 * self.signs.view(np.int8).take(columns)) * self.magnitude
+
+    def tiles(self, *vectors: Vector) -> Iterator[tuple[Vector, ...]]:
+        """Yield what the layer adds to some columns, followed by these columns of each vector."""
+        matrices = [_matrix(vector, self.rows, self.codes.size) for vector in vectors]
+        for tile in _tiles(self.rows, self.codes.size):
+            directions = (self.codes[tile] == _ROW_CODES[: self.rows]).view(np.int8)
+            directions *= 1 - 2 * self.signs[tile].view(np.int8)
+            yield directions * self.magnitude, *(matrix[:, tile] for matrix in matrices)
+
+    def encode(self, factors: npt.NDArray[np.float64]) -> bytes:
+        planes = self.signs, *(self.codes & np.uint8(1 << bit) for bit in range(self.bits))
+        numbers = np.array(self.magnitude, "<f4"), factors.astype("<f4").astype("<f2")
+        return b"".join(each.tobytes() for each in (*numbers, *map(np.packbits, planes)))
 
 
 class Progressive(LayeredCodec):
@@ -77,18 +104,13 @@ class Progressive(LayeredCodec):
         return [len(VERSION_MARK) + 4 * num_slices + first, *others]
 
     def encode(self, changes: Sequence[Vector], depth: int) -> list[bytes]:
-        scales, sizes = _scales(changes), [change.size for change in changes]
-        scaled = _joined(changes, scales)
-        rest, slice_at = scaled.copy(), np.repeat(np.arange(len(sizes), dtype=np.uint32), sizes)
-        squares = np.array([_dot(each, each) for each in _split(scaled, sizes)])
-        overlaps, layers = np.zeros(len(sizes)), []
+        writer = _Writer(changes)
+        squares, overlaps, layers = writer.squares(), np.zeros(len(changes)), []
         for bits in ROW_BITS[:depth]:
-            layer = _take_layer(rest, bits)
-            products = scaled.take(layer.places) * layer.steps
-            overlaps += np.bincount(slice_at.take(layer.places), products, len(sizes))
+            layer = writer.take_layer(bits, overlaps)
             factors = np.divide(squares, overlaps, out=np.ones_like(squares), where=overlaps > 0)
-            layers.append(_layer_bytes(layer, np.clip(factors, 1, MAX_FACTOR)))
-        return _with_scales(scales, layers)
+            layers.append(layer.encode(np.clip(factors, 1, MAX_FACTOR)))
+        return _with_scales(writer.scales, layers)
 
     def encode_average(self, changes: Sequence[Vector], depth: int) -> list[bytes]:
         """Stretch each slice to the length of its change, so that learning is not slowed.
@@ -96,14 +118,11 @@ class Progressive(LayeredCodec):
         The stretch is that of DRIVE (Vargaftik et al. 2021), but limited so that the result is
         closer to the change than 0 is.
         """
-        scales, sizes = _scales(changes), [change.size for change in changes]
-        scaled = _joined(changes, scales)
-        rest = scaled.copy()
-        ones = np.ones(len(sizes))
-        layers = [_layer_bytes(_take_layer(rest, bits), ones) for bits in ROW_BITS[:depth]]
-        stretches = map(_stretch, _split(scaled, sizes), _split(scaled - rest, sizes))
-        stretched = [min(_LARGEST, float(s) * c) for s, c in zip(scales, stretches, strict=True)]
-        return _with_scales(np.array(stretched, np.float32), layers)
+        writer, ones = _Writer(changes), np.ones(len(changes))
+        layers = [writer.take_layer(bits).encode(ones) for bits in ROW_BITS[:depth]]
+        pairs = zip(writer.scales.tolist(), writer.stretches(), strict=True)
+        scales = [min(_LARGEST, scale * stretch) for scale, stretch in pairs]
+        return _with_scales(np.array(scales, np.float32), layers)
 
     def decode(self, data: memoryview, sizes: Sequence[int]) -> list[Prefix]:
         if data[: len(VERSION_MARK)] == VERSION_MARK:
@@ -119,7 +138,84 @@ class Progressive(LayeredCodec):
 # --- writing ---------------------------------------------------------------------------------
 
 
-def _scales(changes: Sequence[Vector]) -> Vector:
+class _Writer:
+    """Takes one layer after another from the scaled changes of a chunk.
+
+    Attributes:
+        scales: of the slices.
+    """
+
+    def __init__(self, changes: Sequence[Vector]) -> None:
+        self._sizes = [change.size for change in changes]
+        self._starts = np.cumsum([0, *self._sizes], dtype=np.intp)[:-1]
+        self._size = sum(self._sizes)
+        # One allocation is reused by the next chunk. Several are returned to the system, and
+        # getting their pages back takes longer than the arithmetic.
+        self._scaled, self._rest, self._work = np.empty((3, self._size + _PADDING), np.float32)
+        self.scales = _scales(changes, self._rest, self._work)
+        for change, scale, out in zip(
+            changes, self.scales, self._slices(self._scaled), strict=True
+        ):
+            np.divide(change, scale, out=out)
+        self._scaled[self._size :] = 0
+        self._rest[:] = self._scaled
+
+    def _slices(self, vector: Vector) -> list[Vector]:
+        return _split(vector, self._sizes)
+
+    def squares(self) -> npt.NDArray[np.float64]:
+        """Return x . x for each scaled slice x."""
+        return np.array([_dot(each, each, self._work) for each in self._slices(self._scaled)])
+
+    def stretches(self) -> list[float]:
+        """Return the number by which to stretch the layers of each slice. Call it last."""
+        coded = np.subtract(self._scaled, self._rest, out=self._rest)
+        pairs = zip(self._slices(self._scaled), self._slices(coded), strict=True)
+        return [_stretch(change, layers, self._work) for change, layers in pairs]
+
+    def take_layer(self, bits: int, overlaps: npt.NDArray[np.float64] | None = None) -> _Layer:
+        """Return the next layer, and subtract it from the rest.
+
+        Args:
+            overlaps: gets x . y added for each scaled slice x and its part y of the layer.
+        """
+        rows, columns = (1 << bits) - 1, _count_columns(self._size, bits)
+        largest, picks = _pick_largest(_matrix(self._rest, rows, columns))
+        magnitude = _best_magnitude(largest)
+        picks *= (largest > magnitude / np.float32(2)).view(np.uint8)
+        layer = _Layer(bits, magnitude, picks // np.uint8(2), picks & np.uint8(1))
+        if rows > _MOST_DENSE_ROWS:
+            places, steps = layer.named()
+            self._rest[places] -= steps
+            if overlaps is not None:
+                slices = np.searchsorted(self._starts, places, side="right") - 1
+                overlaps += np.bincount(slices, self._scaled.take(places) * steps, overlaps.size)
+            return layer
+        for steps, rest, scaled, products in layer.tiles(self._rest, self._scaled, self._work):
+            rest -= steps
+            if overlaps is not None:
+                np.multiply(steps, scaled, out=products)
+        if overlaps is not None and self._size:
+            overlaps += np.add.reduceat(self._work[: self._size], self._starts)
+        return layer
+
+
+def _pick_largest(matrix: Vector) -> tuple[Vector, Bytes]:
+    """Return each column's largest size, and twice its code, plus 1 if its value is negative."""
+    rows, columns = matrix.shape
+    largest, picks = np.empty(columns, np.float32), np.empty(columns, np.uint8)
+    doubled = _ROW_CODES[:rows] + _ROW_CODES[:rows]
+    for tile in _tiles(rows, columns):
+        sizes = np.abs(matrix[:, tile])
+        np.maximum.reduce(sizes, out=largest[tile])
+        candidates = (matrix[:, tile] < 0).view(np.uint8)  # argmax is many times slower than this
+        candidates += doubled
+        candidates *= (sizes == largest[tile]).view(np.uint8)
+        np.maximum.reduce(candidates, out=picks[tile])
+    return largest, picks
+
+
+def _scales(changes: Sequence[Vector], *buffers: Vector) -> Vector:
     """Return the number by which each slice is divided, so that all get their share of the layers.
 
     It is the typical size of the values that matter: the mean of their sizes, weighted by these
@@ -128,90 +224,62 @@ def _scales(changes: Sequence[Vector]) -> Vector:
     """
     typical, counts = [], []
     for change in changes:
-        total = _sum(np.abs(change))
-        typical.append(_dot(change, change) / total if total else 1.0)
-        counts.append(total / typical[-1] if total else 1.0)
+        sizes = np.abs(change, out=buffers[0][: change.size])
+        largest = float(sizes.max())
+        if largest:
+            sizes /= np.float32(largest)  # so that no square overflows
+        squares, total = _dot(sizes, sizes, buffers[1]), sum_in_place(sizes)
+        typical.append(largest * squares / total if largest else 1.0)
+        counts.append(total * total / squares if largest else 1.0)
     most = max(counts, default=1.0)
     head_starts = (min(MAX_HEAD_START, math.sqrt(math.sqrt(most / count))) for count in counts)
     scales = (size / head_start for size, head_start in zip(typical, head_starts, strict=True))
     return np.array([min(max(_SMALLEST, scale), _LARGEST) for scale in scales], np.float32)
 
 
-def _joined(changes: Sequence[Vector], scales: Vector) -> Vector:
-    """Return the scaled changes as one vector, followed by zeros."""
-    sizes = [change.size for change in changes]
-    vector = np.zeros(sum(sizes) + _PADDING, np.float32)
-    for change, scale, out in zip(changes, scales, _split(vector, sizes), strict=True):
-        np.divide(change, scale, out=out)
-    return vector
-
-
-def _take_layer(rest: Vector, bits: int) -> _Layer:
-    """Return the next layer of a padded vector, and subtract it from that."""
-    rows, columns = (1 << bits) - 1, _count_columns(rest.size - _PADDING, bits)
-    # The lowest bits of each size are replaced by its row, since argmax is much slower than max.
-    keys = rest[: rows * columns].view(np.uint32).reshape(rows, columns) & np.uint32(0x7FFFFF80)
-    keys |= np.arange(rows, dtype=np.uint32)[:, None]
-    largest = keys.max(axis=0)
-    magnitude = _best_magnitude(largest)
-    is_named = (largest & np.uint32(0x7FFFFF80)).view(np.float32) > np.float32(magnitude / 2)
-    codes = (largest.astype(np.uint8) & np.uint8(0x7F)) + np.uint8(1)
-    codes *= is_named
-    named = np.flatnonzero(is_named)
-    places = (codes.take(named).astype(np.intp) - 1) * columns + named
-    picked = rest.take(places)
-    steps = np.copysign(np.float32(magnitude), picked)
-    rest[places] = picked - steps
-    signs = np.zeros(columns, bool)
-    signs[named] = picked < 0
-    planes = signs, *(codes & np.uint8(1 << bit) for bit in range(bits))
-    return _Layer(magnitude, b"".join(np.packbits(p).tobytes() for p in planes), places, steps)
-
-
-def _best_magnitude(largest: npt.NDArray[np.uint32]) -> float:
+def _best_magnitude(largest: Vector) -> np.float32:
     """Return the magnitude that removes the most squared error, given each column's largest size.
 
     It is the mean of the k largest sizes, for the best k. A histogram makes sorting unnecessary.
     """
-    counts = np.bincount(largest >> np.uint32(_BIN_SHIFT))
+    counts = _histogram(largest.view(np.uint32))
     bins = np.flatnonzero(counts[1:])[::-1] + 1  # the first bin has the zeros
     if not bins.size:
-        return _SMALLEST
+        return np.float32(_SMALLEST)
     centres = ((2 * bins + 1) << (_BIN_SHIFT - 1)).astype(np.uint32).view(np.float32)
     number = np.cumsum(counts[bins])
     total = np.cumsum(counts[bins] * centres.astype(np.float64))
     best = np.argmax(total * total / number)
-    return max(_SMALLEST, float(np.float32(total[best] / number[best])))
+    return np.float32(max(_SMALLEST, total[best] / number[best]))
 
 
-def _stretch(change: Vector, coded: Vector) -> float:
-    overlap = _dot(change, coded)
-    if overlap <= 0:
+def _histogram(sizes: npt.NDArray[np.uint32]) -> npt.NDArray[np.intp]:
+    """Count the sizes in each bin: the few largest exactly, the many others by a sample."""
+    stride = sizes.size // _SAMPLE | 1
+    sample = sizes[::stride] >> np.uint32(_BIN_SHIFT)
+    if stride == 1:
+        return np.bincount(sample)
+    estimate = np.bincount(sample)
+    exact_from = max(1, estimate.size - int(np.searchsorted(np.cumsum(estimate[::-1]), _RARE)))
+    rare = sizes[sizes >= np.uint32(exact_from << _BIN_SHIFT)]
+    counts = np.bincount(rare >> np.uint32(_BIN_SHIFT), minlength=exact_from)
+    counts[:exact_from] = stride * estimate[:exact_from]
+    return counts
+
+
+def _stretch(change: Vector, coded: Vector, buffer: Vector) -> float:
+    overlap, squares = _dot(change, coded, buffer), _dot(coded, coded, buffer)
+    if overlap <= 0 or not squares:
         return 1.0
-    return min(_dot(change, change) / overlap, MAX_STRETCH * overlap / _dot(coded, coded))
-
-
-def _layer_bytes(layer: _Layer, factors: npt.NDArray[np.float64]) -> bytes:
-    magnitude = np.array(layer.magnitude, "<f4")
-    return magnitude.tobytes() + factors.astype("<f4").astype("<f2").tobytes() + layer.planes
+    return min(_dot(change, change, buffer) / overlap, MAX_STRETCH * overlap / squares)
 
 
 def _with_scales(scales: Vector, layers: list[bytes]) -> list[bytes]:
     return [VERSION_MARK + scales.astype("<f4").tobytes() + layers[0], *layers[1:]]
 
 
-def _dot(first: Vector, second: Vector) -> float:
-    return _sum(np.multiply(first, second, dtype=np.float64))
-
-
-def _sum(values: npt.NDArray[np.floating]) -> float:
-    """Add up values in float64, in an order that is the same on every processor."""
-    total = 0.0
-    while values.size:
-        half, is_odd = divmod(values.size, 2)
-        total += float(values[-1]) if is_odd else 0.0
-        values = np.add(values[:half], values[half : 2 * half], dtype=np.float64)
-    return total
+def _dot(first: Vector, second: Vector, buffer: Vector) -> float:
+    return sum_in_place(np.multiply(first, second, out=buffer[: first.size]))
 
 
 # --- reading ---------------------------------------------------------------------------------
@@ -234,28 +302,40 @@ def _decode(data: memoryview, sizes: Sequence[int], layer_sizes: Sequence[int]) 
     slices = _split(total, sizes)
     with np.errstate(over="ignore", invalid="ignore"):  # the caller refuses what is not finite
         for layer, bits in zip(layers, ROW_BITS, strict=False):
-            magnitude = np.frombuffer(layer, "<f4", 1)[0]
-            if not 0 <= magnitude < np.inf:
-                raise RemoteProtocolError("a magnitude that is negative, infinite or NaN")
-            _add_layer(total, bits, magnitude, np.frombuffer(layer[4 + 2 * count :], np.uint8))
+            _add_layer(total, _read_layer(layer, bits, size, count))
         for values, scale in zip(slices, scales, strict=True):
             values *= scale
     return list(map(Prefix, slices, factors.tolist()))
 
 
-def _add_layer(total: Vector, bits: int, magnitude: np.float32, packed: Bytes) -> None:
-    rows, columns = (1 << bits) - 1, _count_columns(total.size - _PADDING, bits)
-    signs, *planes = packed.reshape(bits + 1, -1)
-    steps = (_SIGNS * magnitude).take(signs, axis=0).reshape(-1)[:columns]
-    codes = np.zeros(columns, np.uint8)
+def _read_layer(data: memoryview, bits: int, size: int, num_slices: int) -> _Layer:
+    magnitude = np.frombuffer(data, "<f4", 1)[0]
+    if not 0 <= magnitude < np.inf:
+        raise RemoteProtocolError("a magnitude that is negative, infinite or NaN")
+    packed = np.frombuffer(data[4 + 2 * num_slices :], np.uint8).reshape(bits + 1, -1)
+    signs, *planes, codes = np.unpackbits(packed, axis=1, count=_count_columns(size, bits))
     for plane in reversed(planes):
-        codes += codes + np.unpackbits(plane, count=columns)
-    if rows <= _MOST_DENSE_ROWS:
-        for code, row in enumerate(total[: rows * columns].reshape(rows, columns), start=1):
-            row += steps * (codes == code)
+        codes += codes
+        codes += plane
+    return _Layer(bits, magnitude, codes, signs)
+
+
+def _add_layer(total: Vector, layer: _Layer) -> None:
+    if layer.rows > _MOST_DENSE_ROWS:
+        places, steps = layer.named()
+        total[places] += steps
     else:
-        named = np.flatnonzero(codes != 0)
-        total[(codes.take(named).astype(np.intp) - 1) * columns + named] += steps.take(named)
+        for steps, values in layer.tiles(total):
+            values += steps
+
+
+def _matrix(vector: Vector, rows: int, columns: int) -> Vector:
+    return vector[: rows * columns].reshape(rows, columns)
+
+
+def _tiles(rows: int, columns: int) -> Iterator[slice]:
+    step = _TILE // rows
+    return (slice(begin, begin + step) for begin in range(0, columns, step))
 
 
 def _count_columns(size: int, bits: int) -> int:
