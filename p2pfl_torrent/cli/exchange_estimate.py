@@ -13,8 +13,8 @@ from pathlib import Path
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout
+from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.runlog import RunLogError, read_events, read_samples
@@ -86,7 +86,8 @@ def estimate_exchange(
     """
     run_dir = Path(config.storage.run_dir) if config.storage.run_dir else None
     update = _update_bytes(config, model_megabytes) if model_megabytes else _logged_update(run_dir)
-    if not model_megabytes and _layout(config, EXAMPLE_MEGABYTES).num_layers:
+    example = _layout(config, EXAMPLE_MEGABYTES)
+    if not model_megabytes and example.num_files > len(example.chunks):
         update = 0  # the logs have the size of all that was offered
     rate = link_megabits * 1e6 / 8 if link_megabits else _logged_rate(run_dir)
     if not (update and rate):
@@ -113,7 +114,7 @@ def updates_received(config: PeerConfig, neighbours: Mapping[int, Sequence[int]]
         config.federate.fragment_share,
     )
     layout = _layout(config, EXAMPLE_MEGABYTES) if route.has_committees else None
-    if layout is None or layout.compression.is_exact or layout.compression.asked_depth == EXACT:
+    if layout is None or layout.compression.is_exact or _file_bytes(layout) == layout.spec.nbytes:
         return updates
     # Half of them are averages, which may have another codec. The other half goes to the leads, and
     # again to the checkers, as sums cannot check a rounded average.
@@ -132,12 +133,7 @@ def _layout(config: PeerConfig, megabytes: float) -> Layout:
 
 
 def _file_bytes(layout: Layout) -> float:
-    if layout.compression.is_layered:  # as much as a round waits for
-        depth = layout.compression.asked_depth or USUAL_DEPTH
-        return layout.spec.nbytes * (
-            1.0 if depth == EXACT else layout.compression.layers.shares[depth]
-        )
-    return sum(layout.file_bounds(chunk.index)[1] for chunk in layout.chunks)
+    return sum(files_of(layout, chunk.index).usual_bytes() for chunk in layout.chunks)
 
 
 def _logged_update(run_dir: Path | None) -> float:

@@ -35,7 +35,7 @@ from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import EVEN_CUT, LAYERS_2, RoundTerms, Terms
+from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import (
@@ -47,6 +47,7 @@ from p2pfl_torrent.core.model.chunking import (
     cut_with_limit,
 )
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
+from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
@@ -184,7 +185,7 @@ class PeerConfig(Sections):
     def _cut_into_shares(self, spec: ModelSpec) -> Layout:
         """Cut a model so that all members can lead equal shares of it."""
         members = self.federate.client_num
-        sent = self._compression().usual_share
+        sent = CODECS[self.chunk.compression].usual_share()
         wanted = chunks_to_share_out(members, round(sent * spec.nbytes))
         if self.chunk.num_chunks != ChunkSection().num_chunks:
             wanted = max(self.chunk.num_chunks, chunks_to_share_out(members, 0))
@@ -200,7 +201,7 @@ class PeerConfig(Sections):
         layout = replace(
             cut,
             compression=compression,
-            num_layers=compression.layers_for_leads if has_leads else 0,
+            num_layers=CODECS[compression.codec].layers_for_leads(compression) if has_leads else 0,
             is_masked=self.federate.secure_sums,
             has_wide_means=needs_wide_means(compression, aggregator.optimizer),
         )
@@ -258,7 +259,7 @@ class PeerConfig(Sections):
                 fill_decay=self.bittorrent.fill_decay,
                 critical_share=self.bittorrent.critical_share,
             ),
-            compression=layout.compression.name + LAYERS_2 * layout.compression.is_layered,
+            compression=layout.compression.name + CODECS[layout.compression.codec].genesis_suffix,
             fragment_share=1.0
             if MODES[federate.mode].fetches_whole_updates
             else federate.fragment_share,

@@ -6,7 +6,7 @@ HASHES = {
     "bf16": "c0cb4b1119c9509e",
     "int8": "053875583f1316ac",
     "topk": "c04358ac3acfeb73",
-    "progressive": "959fd6b8aa10c4a6",
+    "progressive": "ab3b56c5b52ce74a",
     "averages": "e3ae53ec0b5f099a",
     "robust rules": "a78355576ac8090e",
     "server optimizers": "c381faacfd0b1cf8",

@@ -31,7 +31,7 @@ _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
 
 EVEN_CUT = "even (version 2 of the mode reduce)"  # versions without it show this to their users
-LAYERS_2 = "+layers 2 (upgrade to read)"  # follows a codec with layers; older versions show it
+
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=7 * 86400)]
@@ -123,7 +123,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         model: fingerprint of the model's tensors. The core does not interpret it.
         layout: digest of the chunk layout.
         compression: ``Compression.name`` of the chunk files; ``none`` is not encoded.
-            ``LAYERS_2`` keeps out versions that cannot read today's layers.
+            ``Codec.genesis_suffix`` keeps out versions that cannot read today's files.
         aggregation: the aggregator's settings; the defaults are not encoded.
         architecture: the structure along which the model is divided into chunks; ``auto`` is not
             encoded. ``EVEN_CUT`` stands for ``Layout.is_even``.

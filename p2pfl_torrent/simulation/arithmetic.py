@@ -10,7 +10,6 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -18,10 +17,9 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, split_chunk_file
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
-from p2pfl_torrent.core.model.codecs.layered_codec import Prefix
 from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
@@ -33,11 +31,11 @@ from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
 
 EXACT = 1e-9  # the largest error of a value that only float64's rounding may cause
-FLOAT32_ERROR = 1e-5  # relative; layers are computed in float32
-MAX_STRETCH = 1.5  # of an average's layers, as the specification says
 NOISE_RANGE = (0.7, 1.3)  # of the noise's measured deviation, over the promised one
 
 Vector = npt.NDArray[np.float64]
+ByDepth = list[dict[int, Vector]]
+"""For each chunk, a vector for each depth."""
 
 
 class WrongValues(Exception):
@@ -68,8 +66,8 @@ class Sent(NamedTuple):
     weight: int
     round: int
     base_hash: bytes
-    prefixes: list[dict[int, Vector]]
-    boosts: list[dict[int, Vector]]
+    prefixes: ByDepth
+    boosts: ByDepth
 
     def at(self, chunk: int, depth: int) -> Vector:
         """Return the values of a chunk at a depth."""
@@ -97,6 +95,8 @@ class _Model:
 class Arithmetic:
     """Follows the values of all updates and averages. Its methods raise `WrongValues`."""
 
+    _totals_follow_copies = False  # else a total is compared with the updates in it
+
     def __init__(self, plan: Plan, step: float = 0.0) -> None:
         """With secure sums, ``step`` is the weighted change to which they round."""
         self._plan = plan
@@ -116,7 +116,7 @@ class Arithmetic:
 
     def _values(self, arrays: Arrays, chunk: int, suffix: str = "") -> Vector:
         tensors, parts = self._layout.spec.tensors, self._layout.chunks[chunk].slices
-        return _flat(slice_of(arrays[tensors[p.tensor].name + suffix], p) for p in parts)
+        return flat(slice_of(arrays[tensors[p.tensor].name + suffix], p) for p in parts)
 
     def _all(self, arrays: Arrays) -> list[Vector]:
         return [self._values(arrays, chunk) for chunk in self._chunks]
@@ -129,18 +129,18 @@ class Arithmetic:
 
     def model_given(self, peer: PeerId, model: Arrays) -> None:
         """Remember the weights that a program trains on from."""
-        self._models[peer] = _Model(_flat(self._all(model)))
+        self._models[peer] = _Model(flat(self._all(model)))
 
     def model_trained(self, peer: PeerId, model: Arrays) -> None:
         """Remember the weights that a program passes to ``exchange``."""
-        self._models[peer].trained = _flat(self._all(model))
+        self._models[peer].trained = flat(self._all(model))
 
     def shares_what_it_trained(self, peer: PeerId, arrays: Arrays) -> None:
         """An update is the last result plus all that the peer has trained since, once."""
         model = self._models[peer]
         assert model.trained is not None
         start = model.given if model.settled is None else model.settled
-        if _differ(_flat(self._all(arrays)), start + model.trained - model.given, EXACT):
+        if _differ(flat(self._all(arrays)), start + model.trained - model.given, EXACT):
             raise WrongValues("an update is not the last result plus the training since")
 
     # --- protect and encode ------------------------------------------------------------------
@@ -152,20 +152,10 @@ class Arithmetic:
         start, privacy = self._states[manifest.header.base_hash], self._plan.terms.privacy
         base, meant = self._all(start), self._all(arrays)
         if privacy is not None:
-            norm = _norm(_flat(meant) - _flat(base))
-            factor, weight = min(1.0, privacy.clip_norm / norm), 1
+            length = norm(flat(meant) - flat(base))
+            factor, weight = min(1.0, privacy.clip_norm / length), 1
             meant = [b + factor * (x - b) for x, b in zip(meant, base, strict=True)]
-        values, prefixes, boosts = meant, [], []
-        if self._layout.compression.is_layered:
-            if privacy is not None or self._layout.num_layers:
-                meant = self._exact_values(disk, manifest, meant, weights)
-            found = [self._prefixes(disk, manifest, k, meant) for k in self._chunks]
-            prefixes, boosts = [each for each, _ in found], [each for _, each in found]
-            values = [each[max(each)] for each in prefixes]
-        elif not self._layout.is_masked:
-            files = (disk.read(manifest.update, chunk) for chunk in self._chunks)
-            values = [_decoded(self._layout, k, file, start) for k, file in enumerate(files)]
-            self._check_sent(_flat(values) - _flat(meant), _flat(meant), weights, manifest.round)
+        values, prefixes, boosts = self._read_update(disk, manifest, meant, weights)
         factors = [1.0] * len(values)
         if self._plan.terms.aggregation.importance_weighting:
             factors = [2 * (rank + 1) / (len(values) + 1) for rank in manifest.ranks]
@@ -181,40 +171,17 @@ class Arithmetic:
         )
         self._own[disk.name, manifest.round] = manifest.update
 
-    def _exact_values(
+    def _read_update(
         self, disk: Disk, manifest: Manifest, meant: list[Vector], weights: StoredWeights
-    ) -> list[Vector]:
-        """Return the values of an update's exact files, and check them; none if it has none."""
-        start, layout = self._states[manifest.header.base_hash], self._layout
-        files = [disk.read(manifest.update, manifest.files(k)[0]) for k in self._chunks]
-        if any(len(file) != layout.plain_size(k) for k, file in enumerate(files)):
-            return []
-        values = [_decoded(layout, k, file, start) for k, file in enumerate(files)]
-        self._check_sent(_flat(values) - _flat(meant), _flat(meant), weights, manifest.round)
-        return values
-
-    def _prefixes(
-        self, disk: Disk, manifest: Manifest, chunk: int, meant: list[Vector]
-    ) -> tuple[dict[int, Vector], dict[int, Vector]]:
-        """Return a chunk's values and factors at each depth. No layer may move a value away."""
+    ) -> tuple[list[Vector], ByDepth, ByDepth]:
+        """Check an update's files, and return ``values``, ``prefixes`` and ``boosts`` of `Sent`."""
+        if self._layout.is_masked:
+            return meant, [], []
         start = self._states[manifest.header.base_hash]
-        found, boosts = {0: self._values(start, chunk)}, {}
-        for depth in manifest.offered_depths(chunk):
-            file = b"".join(disk.read(manifest.update, k) for k in manifest.files(chunk, depth))
-            slices, layers = split_chunk_file(self._layout, chunk, file, start)
-            prefixes = [
-                (layers or {}).get(k, Prefix(np.zeros(s.size, np.float32), 1.0))
-                for k, s in enumerate(slices)
-            ]
-            found[depth] = _flat(slices) + _flat(each.values for each in prefixes)
-            boosts[depth] = _flat(np.full(each.values.size, each.factor) for each in prefixes)
-        errors = [np.abs(values - meant[chunk]) for values in found.values()] if meant else []
-        for earlier, later in pairwise(errors):
-            if (later > earlier + EXACT + FLOAT32_ERROR * errors[0]).any():
-                raise WrongValues(f"a layer of chunk {chunk} leads away from the update")
-        if errors and _norm(errors[0]) > EXACT and _norm(errors[-1]) >= _norm(errors[0]):
-            raise WrongValues(f"the layers of chunk {chunk} have nothing of the update")
-        return found, boosts
+        files = (disk.read(manifest.update, chunk) for chunk in self._chunks)
+        values = [decoded(self._layout, k, file, start) for k, file in enumerate(files)]
+        self._check_sent(flat(values) - flat(meant), flat(meant), weights, manifest.round)
+        return values, [], []
 
     def _confirmed_depth(self, update: UpdateId, chunk: int) -> int:
         """Return the least depth of an update in a chunk's confirmed averages; 0 without any."""
@@ -231,12 +198,12 @@ class Arithmetic:
         if compression.keeps_unsent:  # what is not sent is kept, and what was kept is added
             kept = weights.kept["unsent"]
             before, after = kept.load_before(round), kept.by_round[round]
-            error = error + _flat(self._all(after)) - (_flat(self._all(before)) if before else 0)
-        keeps_all = compression.keeps_unsent or compression.is_layered  # in its exact files
-        allowed = EXACT + (0.0 if keeps_all else _error(self._layout) * _norm(meant))
+            error = error + flat(self._all(after)) - (flat(self._all(before)) if before else 0)
+        keeps_all = compression.keeps_unsent or compression.can_be_exact
+        allowed = EXACT + (0.0 if keeps_all else _error(self._layout) * norm(meant))
         deviation = 0.0 if privacy is None else privacy.deviation * math.sqrt(error.size)
         low, high = NOISE_RANGE
-        if not low * deviation <= _norm(error) <= high * deviation + allowed:
+        if not low * deviation <= norm(error) <= high * deviation + allowed:
             raise WrongValues("the files of an update do not hold its values, or its noise")
 
     # --- combine, encode the average, and step -----------------------------------------------
@@ -267,35 +234,37 @@ class Arithmetic:
         """
         manifest, files = self._averages[average], self._layout.averages
         start = self._states[manifest.header.base_hash]
-        before, levels = self._values(start, chunk), 1 + (manifest.level is Level.TOTAL)
+        before = self._values(start, chunk)
         try:
-            found = _decoded(files, chunk, disk.read(average, chunk), start)
-            if (has_liars or files.compression.is_layered) and manifest.level is Level.TOTAL:
+            found = decoded(files, chunk, disk.read(average, chunk), start)
+            if (has_liars or self._totals_follow_copies) and manifest.level is Level.TOTAL:
                 copies = manifest.sources[chunk]
-                rows = [_decoded(files, chunk, self._copies[c, chunk], start) for c in copies]
+                rows = [decoded(files, chunk, self._copies[c, chunk], start) for c in copies]
                 weights = [self._averages[copy].weights[chunk] for copy in copies]
             else:
                 rows, weights = self._rows(average, chunk, before)
         except RemoteProtocolError:  # a cheater has changed other weights than its manifest names
             return has_liars
-        expected, privacy = self._combined(rows, weights, before), self._plan.terms.privacy
-        error = _norm(found - expected)
-        if files.compression.is_layered:
-            if manifest.level is not Level.TOTAL:
-                counted = self._updates_in(average, chunk).items()
-                boosts = [self._sent[update].boosts[chunk][depth] for update, depth in counted]
-                expected = _boosted_mean(rows, weights, boosts, before)
-            if manifest.file_depths[chunk] != EXACT_DEPTH:
-                ends = np.cumsum([rows.size for rows in files.slices(start, chunk)])[:-1]
-                slices = np.split(found - before, ends), np.split(expected - before, ends)
-                return all(map(_is_stretched, *slices))
-            tolerance = FLOAT32_ERROR * _norm(expected - before) * bool(manifest.depths[chunk])
-            return _norm(found - expected) <= EXACT + tolerance
+        return self._is_average_of(manifest, chunk, found, rows, weights)
+
+    def _is_average_of(
+        self,
+        manifest: Manifest,
+        chunk: int,
+        found: Vector,
+        rows: list[Vector],
+        weights: list[float],
+    ) -> bool:
+        before = self._values(self._states[manifest.header.base_hash], chunk)
+        error, privacy = (
+            norm(found - self._combined(rows, weights, before)),
+            self._plan.terms.privacy,
+        )
         if self._layout.is_masked and privacy is not None:  # nobody sees a single update's noise
             deviation = privacy.deviation * math.sqrt(found.size / len(rows))
             return deviation / 2 <= error <= 2 * deviation
-        coded = levels * _error(files)
-        return error <= EXACT + coded * max(_norm(row - before) for row in rows)
+        coded = (1 + (manifest.level is Level.TOTAL)) * _error(self._layout.averages)
+        return error <= EXACT + coded * max(norm(row - before) for row in rows)
 
     def _rows(
         self, average: UpdateId, chunk: int, start: Vector
@@ -312,13 +281,13 @@ class Arithmetic:
             ]
         elif self._layout.compression.needs_base:
             pairs = zip(rows, changes, counted.values(), strict=True)
-            has_values = self._layout.compression.is_layered  # in its exact files
+            has_values = CODECS[self._layout.compression.codec].has_exact_files
             rows = [row if has_values and d == EXACT_DEPTH else start + c for row, c, d in pairs]
         return rows, [each.weight * each.factors[chunk] for each in sent]
 
     def _combined(self, rows: list[Vector], weights: list[float], start: Vector) -> Vector:
         if most := self._plan.terms.clip_norm:
-            norms = [_norm(row - start) for row in rows]
+            norms = [norm(row - start) for row in rows]
             limit = most * sorted(norms)[(len(rows) - 1) // 2]
             rows = [
                 start + (r - start) * min(1, limit / n) for r, n in zip(rows, norms, strict=True)
@@ -329,9 +298,9 @@ class Arithmetic:
 
     def _central_update(self, close: ev.CloseRound) -> int:
         """Return the position of the update that is closest to its n - f - 2 nearest ones."""
-        updates = [_flat(self._sent[each.manifest.update].values) for each in close.contributions]
+        updates = [flat(self._sent[each.manifest.update].values) for each in close.contributions]
         near = len(updates) - self._plan.terms.aggregation.byzantine - 2
-        distances = [sorted(_norm(a - b) ** 2 for b in updates) for a in updates]
+        distances = [sorted(norm(a - b) ** 2 for b in updates) for a in updates]
         return int(np.argmin([sum(row[1 : 1 + near]) for row in distances]))
 
     def merges_the_average(
@@ -376,7 +345,7 @@ class Arithmetic:
             updates = self._updates_in(average, chunk)
             try:
                 file = disk.read(average, chunk)
-                return _decoded(self._layout.averages, chunk, file, start), updates
+                return decoded(self._layout.averages, chunk, file, start), updates
             except RemoteProtocolError:  # this peer could not get the weights that it changes
                 return None, updates
         rows, weights, boosts = [], [], []
@@ -396,12 +365,15 @@ class Arithmetic:
         is_plain = self._plan.aggregator.is_weighted or len(owners) == len(close.contributions)
         if len(rows) < self._plan.aggregator.least or not is_plain:
             return None, {}
-        if self._layout.compression.is_layered:
-            return _boosted_mean(rows, weights, boosts, self._values(start, chunk)), {}
         if self._plan.aggregator.name == "krum":
             rows = [rows[self._central_update(close)]]
             weights = [1.0]
-        return self._combined(rows, weights, self._values(start, chunk)), {}
+        return self._merged(rows, weights, boosts, self._values(start, chunk)), {}
+
+    def _merged(
+        self, rows: list[Vector], weights: list[float], boosts: list[Vector], start: Vector
+    ) -> Vector:
+        return self._combined(rows, weights, start)
 
     def _stepped(self, chunk: int, start: Arrays, mean: Vector | None) -> dict[str, Vector]:
         """Return a chunk's new weights and moments, by the suffix of their tensors' names."""
@@ -431,7 +403,7 @@ class Arithmetic:
         assert result.weights is not None
         report, state_hash = result.report, bytes.fromhex(result.report.model_hash)
         weights, common = self._all(result.weights), self._all(self._states[state_hash])
-        self._models[peer].settled = _flat(weights)
+        self._models[peer].settled = flat(weights)
         if has_lied:
             return  # it may have signed two updates
         update = self._own.get((peer, report.round))
@@ -477,40 +449,24 @@ class Arithmetic:
         return terms.mode == "reduce" and not (is_hidden or is_control)
 
 
-def _boosted_mean(
-    rows: list[Vector], weights: list[float], boosts: list[Vector], start: Vector
-) -> Vector:
-    """Return the mean of updates whose layers give their owners more weight."""
-    boosted = [weight / sum(weights) * each for weight, each in zip(weights, boosts, strict=True)]
-    pairs = list(zip(boosted, (row - start for row in rows), strict=True))
-    named = sum((weight * (change != 0) for weight, change in pairs), np.zeros(1))
-    return start + sum(weight * change for weight, change in pairs) / np.maximum(1, named)
-
-
-def _is_stretched(coded: Vector, change: Vector) -> bool:
-    """Whether a slice's coded change is as long as the true one, or stretched as far as allowed."""
-    square, overlap = float(change @ change), float(coded @ change)
-    allowed = min(square, float(coded @ coded) / MAX_STRETCH)
-    tolerance = EXACT + FLOAT32_ERROR * square
-    is_as_long = min(abs(overlap - square), abs(overlap - allowed)) <= tolerance
-    return is_as_long and _norm(coded - change) ** 2 <= square + tolerance
-
-
 def _error(layout: Layout) -> float:
     """Return the error that a layout's codec may cause, as a share of the norm."""
     codec = CODECS[layout.compression.codec]
     return 0.0 if codec.is_exact else codec.largest_error
 
 
-def _flat(arrays: Iterable[npt.ArrayLike]) -> Vector:
+def flat(arrays: Iterable[npt.ArrayLike]) -> Vector:
+    """Return the values of all arrays as one vector."""
     return np.concatenate([np.ravel(array) for array in arrays], dtype=np.float64)
 
 
-def _decoded(layout: Layout, chunk: int, file: bytes, base: Arrays) -> Vector:
-    return _flat(decode_chunk_file(layout, chunk, file, base))
+def decoded(layout: Layout, chunk: int, file: bytes, base: Arrays) -> Vector:
+    """Return the values in a chunk's file."""
+    return flat(decode_chunk_file(layout, chunk, file, base))
 
 
-def _norm(values: Vector) -> float:
+def norm(values: Vector) -> float:
+    """Return the Euclidean norm."""
     return math.sqrt(float(values @ values))
 
 

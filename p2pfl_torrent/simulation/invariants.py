@@ -16,8 +16,8 @@ from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet, WarningIssued
-from p2pfl_torrent.simulation.arithmetic import Arithmetic
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
+from p2pfl_torrent.simulation.layered_arithmetic import arithmetic_for
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 DETECTION_SECONDS = 20.0  # within which all members that can must know that one has died
@@ -67,7 +67,7 @@ class Invariants:
         self.merged_updates: dict[bytes, frozenset[UpdateId]] = {}
         sums = network.genesis.terms.secure_sums
         step = 0.0 if sums is None else sums.range / ((2**31 - 1) // self.terms.client_num)
-        self.arithmetic = Arithmetic(network.plan, step)
+        self.arithmetic = arithmetic_for(network.plan, step)
         self.opened_sums: dict[tuple[int, int], set[UpdateId]] = {}
         self.final_models: dict[PeerId, bytes] = {}
 

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.inbox import Inbox
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
+from p2pfl_torrent.core.exchange.route import Receipt
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.gathering import Gatherer
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -32,6 +33,7 @@ from p2pfl_torrent.core.privacy import private_change
 from p2pfl_torrent.core.round import carry_over, overlapped_rounds
 from p2pfl_torrent.core.round.unsent import Unsent
 from p2pfl_torrent.core.routes.reduce import jobs
+from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
@@ -199,7 +201,7 @@ BUGS = (
             0 * right(self, start, mean, moments, largest) + start + moments[0],
         {"federate.aggregator": "nesterov"}),
     Bug("carry over: a change that has counted is kept", "calm", 0,
-        (carry_over, "_may_have_counted"), lambda right: lambda *_, **__: set(), REDUCE),
+        (CommitteeRoute, "receipt"), lambda right: lambda *_: Receipt(set()), REDUCE),
     Bug("carry over: a change that has not counted is dropped", "slow", 0,
         (carry_over, "_add_missed"),
         lambda right: lambda context, update, chunks, start, aggregate: aggregate, REDUCE),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, ClassVar
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from typing import Any, ClassVar, NamedTuple
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.attendance import Attendance
@@ -21,6 +21,18 @@ from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 Handlers = dict[type[Any], Callable[[Any, float], Sequence[ev.ExchangeEffect]]]
 """For each type of event, the function that handles it at a time."""
+
+
+class Receipt(NamedTuple):
+    """What has become of this peer's update in a round.
+
+    Attributes:
+        counted: the chunks that are in this peer's result, or that may be, or will count later.
+        elsewhere: further chunks that the results of other members may have.
+    """
+
+    counted: Set[int]
+    elsewhere: Set[int] = frozenset()
 
 
 class Route(ABC):
@@ -195,6 +207,10 @@ class Route(ABC):
     @abstractmethod
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
         """What each update contributes to the round's result; see ``select_contributions``."""
+
+    def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
+        """Return the receipt of this peer's update. ``close`` is None if it missed the end."""
+        return Receipt(set(range(self.exchange.num_chunks)))  # a late chunk counts in a later round
 
     def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
         """Whether the round's result has nothing of any other member."""

@@ -229,15 +229,13 @@ class Combiner:
     def _merge_into(self, chunk: ChunkLayout, merged: list[Array]) -> list[Array] | None:
         sources = self._selected.get(chunk.index, ())
         delivered = None
-        if len(sources) > 1 and self._reader.has_layers(chunk, sources):
+        if len(sources) > 1 and self._reader.has_prefixes(chunk, sources):
             delivered = self._merge_layers(chunk, sources, merged)
         elif self._is_mean:
             # A sum shows whether all its values are finite, so these are not checked one by one.
+            values, fits = self._reader.values(chunk, sources), len(sources) == 1
             delivered = self._averager.average(
-                chunk,
-                self._reader.values(chunk, sources),
-                merged,
-                is_mapped=self._reader.is_mapped,
+                chunk, values, merged, is_mapped=fits or self._reader.is_mapped
             )
         if delivered is None:
             delivered = self._merge_finite(chunk, sources, merged)

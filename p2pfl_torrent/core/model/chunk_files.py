@@ -2,35 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
-from blake3 import blake3
 
-from p2pfl_torrent.core.errors import CompressionError, LocalProtocolError, RemoteProtocolError
-from p2pfl_torrent.core.model import zstd_frames
-from p2pfl_torrent.core.model.chunking import (
-    BASE_HASH_BYTES,
-    Layout,
-    TensorSlice,
-    decode_plain_chunk,
-    encode_plain_slices,
-    slice_of,
-)
-from p2pfl_torrent.core.model.compression import decode_slice, encode_slice, unsent_change
+from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
+from p2pfl_torrent.core.model.chunking import Layout, slice_of
+from p2pfl_torrent.core.model.compression import decode_slice, encode_slice
 from p2pfl_torrent.core.model.depths import EXACT
-from p2pfl_torrent.core.model.layered_files import (
+from p2pfl_torrent.core.model.layered_files import LayeredFiles, add_change
+from p2pfl_torrent.core.model.slice_files import (
+    Bases,
     Prefixes,
-    add_change,
-    decode_changes,
-    encode_changes,
-    is_exact_file,
+    SliceFiles,
+    UnsentWriter,
+    base_slices,
+    encode_fields,
 )
-from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, Role, array_bytes
+from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, Role
 from p2pfl_torrent.core.model.tiles import is_mean_of, widened
 
-UnsentWriter = Callable[[TensorSlice, Array], object]
-"""Takes the part of a trained slice's change that readers do not get, in float64 or float32."""
+
+def files_of(layout: Layout, index: int) -> SliceFiles:
+    """Return the object that writes and reads a chunk's files."""
+    return (LayeredFiles if layout.compression.is_layered else SliceFiles)(layout, index)
 
 
 def encode_chunk_file(
@@ -62,7 +57,7 @@ def encode_chunk_file(
             )
         slices.append(slice_of(array, part))
     bases = base_slices(layout, index, base)
-    return iter(_encode(layout, index, slices, bases, unsent, write_unsent))
+    return iter(encode_fields(layout, index, slices, bases, unsent, write_unsent))
 
 
 def encode_average(
@@ -81,81 +76,11 @@ def encode_average(
     if slices is None:
         forms = layout.chunk_format(index).slices
         slices = [np.zeros(form.shape, NUMPY_DTYPES[form.dtype]) for form in forms]
-        bases: Sequence[Array | None] = slices
+        bases: Bases = slices
         depth = 1
     else:
         bases = base_slices(layout, index, start)
-    if not layout.compression.is_layered:
-        return b"".join(_encode(layout, index, slices, bases))
-    if depth == EXACT:
-        return encode_plain_slices(layout, index, slices)
-    layers = encode_changes(layout, index, slices, bases, depth, is_average=True)
-    return b"".join([*_encode(layout, index, slices, bases), *layers])
-
-
-def encode_layer_files(
-    layout: Layout, index: int, slices: Sequence[Array], base: Arrays, depth: int
-) -> list[bytes]:
-    """Return the first layers of an update's chunk. Joined, they are its file of that depth.
-
-    Raises:
-        CompressionError: a change is too large.
-    """
-    bases = base_slices(layout, index, base)
-    first, *others = encode_changes(layout, index, slices, bases, depth)
-    return [b"".join([*_encode(layout, index, slices, bases), first]), *others]
-
-
-def _encode(
-    layout: Layout,
-    index: int,
-    slices: Sequence[Array],
-    bases: Sequence[Array | None],
-    unsent: Arrays | None = None,
-    write_unsent: UnsentWriter | None = None,
-) -> list[bytes | memoryview]:
-    file_format, compression = layout.chunk_format(index), layout.compression
-    arrays: dict[tuple[int, str], Array] = {}
-    for position, part in enumerate(layout.chunks[index].slices):
-        form, rows, base = file_format.slices[position], slices[position], bases[position]
-        if not form.fields:
-            continue
-        name = layout.spec.tensors[part.tensor].name
-        left_out = slice_of(unsent[name], part) if unsent is not None and form.delta else None
-        fields = encode_slice(form, rows, base, left_out)
-        if fields is None:
-            no_delta = " and chunk.delta to false" if form.delta else ""
-            raise CompressionError(
-                f"Tensor {name!r} holds values too large for {compression.name}: set "
-                f"chunk.compression to bf16 or none{no_delta} at every peer, or exclude the tensor "
-                "by chunk.exclude."
-            )
-        if write_unsent is not None and base is not None:
-            write_unsent(part, unsent_change(form, rows, base, left_out, fields))
-        for field, array in zip(form.fields, fields, strict=True):
-            arrays[position, field.suffix] = array
-    parts: list[bytes | memoryview] = [file_format.header]
-    parts += [array_bytes(arrays[place, field.suffix]) for place, field, _ in file_format.fields]
-    if compression.names_base:
-        parts.append(_base_hash(bases))
-    if compression.zstd_level:
-        return [zstd_frames.pack(b"".join(parts), compression.zstd_level)]
-    return parts
-
-
-def base_slices(layout: Layout, index: int, base: Arrays | None) -> list[Array | None]:
-    """Return the base of each slice that is stored as a change, and None for the others."""
-    pairs = zip(layout.chunks[index].slices, layout.chunk_format(index).slices, strict=True)
-    return [
-        layout.rows(base, part) if form.delta and base is not None else None for part, form in pairs
-    ]
-
-
-def _base_hash(bases: Sequence[Array | None]) -> bytes:
-    hasher = blake3()
-    for base in bases:
-        hasher.update(b"" if base is None else array_bytes(base))
-    return hasher.digest()
+    return files_of(layout, index).encode_average(slices, bases, depth)
 
 
 def decode_chunk_file(
@@ -186,47 +111,10 @@ def split_chunk_file(
 
     Args and raises: as ``decode_chunk_file``.
     """
-    is_layered = layout.compression.is_layered
-    if is_layered and is_exact_file(layout, index, data):
-        return decode_plain_chunk(layout, index, data), None
     try:
-        view = _content(layout, index, data)
-        bases = base_slices(layout, index, base)
-        if layout.compression.names_base and view[-BASE_HASH_BYTES:] != _base_hash(bases):
-            raise RemoteProtocolError("changes of other weights than this peer's")
-        layers = memoryview(data)[len(view) :]
-        prefixes = decode_changes(layout, index, layers) if is_layered else None
-        return _decode(layout, index, view, bases), prefixes
+        return files_of(layout, index).split(data, base_slices(layout, index, base))
     except RemoteProtocolError as error:
         raise RemoteProtocolError(f"chunk {index} has {error.reason}") from error
-
-
-def _content(layout: Layout, index: int, data: bytes | memoryview) -> memoryview:
-    """Unpack a file, or take the head of one with layers, and check its size and header."""
-    file_format, view = layout.chunk_format(index), memoryview(data).cast("B").toreadonly()
-    if layout.compression.zstd_level:
-        view = memoryview(zstd_frames.unpack(view, file_format.size))
-    if layout.compression.is_layered:
-        view = view[: file_format.size]
-    if len(view) != file_format.size:
-        raise RemoteProtocolError(f"{len(view)} bytes in place of {file_format.size}")
-    if view[: len(file_format.header)] != file_format.header:
-        raise RemoteProtocolError("another header than agreed")
-    return view
-
-
-def _decode(
-    layout: Layout, index: int, view: memoryview, bases: Sequence[Array | None]
-) -> list[Array]:
-    file_format = layout.chunk_format(index)
-    arrays: dict[tuple[int, str], Array] = {
-        (position, field.suffix): np.ndarray(field.shape, NUMPY_DTYPES[field.dtype], view, offset)
-        for position, field, offset in file_format.fields
-    }
-    return [
-        decode_slice(form, [arrays[position, field.suffix] for field in form.fields], base)
-        for position, (form, base) in enumerate(zip(file_format.slices, bases, strict=True))
-    ]
 
 
 def restore_frozen(layout: Layout, index: int, slices: Sequence[Array], start: Arrays) -> None:

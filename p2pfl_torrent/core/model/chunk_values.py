@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
-from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, split_chunk_file
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, files_of, split_chunk_file
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
-from p2pfl_torrent.core.model.layered_files import Prefixes, is_exact_file
+from p2pfl_torrent.core.model.slice_files import Prefixes
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model.tiles import TILE, as_floats, map_tiles, widened
 from p2pfl_torrent.core.peers import PeerId
@@ -92,13 +93,11 @@ class SourceReader:
         """Return the values of a chunk's slices at the start of the round."""
         return self._layout.slices(self.start, chunk.index)
 
-    def has_layers(self, chunk: ChunkLayout, sources: Iterable[ChunkSource]) -> bool:
-        """Whether the file of any source has layers."""
-        layout, index = self._layout, chunk.index
-        return layout.compression.is_layered and any(
-            update is not None and not is_exact_file(layout, index, self._read(update, index))
-            for _, update, _ in sources
-        )
+    def has_prefixes(self, chunk: ChunkLayout, sources: Iterable[ChunkSource]) -> bool:
+        """Whether the file of any source has only the first part of its change."""
+        files = files_of(self._layout, chunk.index)
+        updates = (update for _, update, _ in sources if update is not None)
+        return any(files.is_prefix(partial(self._read, u, chunk.index)) for u in updates)
 
     def values(
         self, chunk: ChunkLayout, sources: Iterable[ChunkSource], *, keeps_prefixes: bool = False

@@ -20,7 +20,6 @@ from p2pfl_torrent.core.model.codecs.codec import (
     widen,
 )
 from p2pfl_torrent.core.model.codecs.layered_codec import LayeredCodec
-from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array
 
 MAX_ZSTD_LEVEL = 19  # higher levels may need 128 MiB of memory to decompress
@@ -100,23 +99,14 @@ class Compression:
         return cast("LayeredCodec", CODECS[self.codec])
 
     @property
-    def usual_share(self) -> float:
-        """The share of the bytes for which a model is cut into chunks."""
-        return self.layers.nominal_shares[USUAL_DEPTH] if self.is_layered else 1.0
-
-    @property
     def asked_depth(self) -> int | None:
-        """The depth of updates that the settings ask for; None if the links decide."""
-        share = self.progressive_share if self.is_layered else 0.0
-        return self.layers.depth_for(share) if share else None
+        """As ``LayeredCodec.asked_depth``. The codec must have layers."""
+        return self.layers.asked_depth(self)
 
     @property
-    def layers_for_leads(self) -> int:
-        """How many layers of each chunk a lead may fetch one by one; 0 if the codec has none."""
-        if not self.is_layered:
-            return 0
-        asked = self.asked_depth
-        return USUAL_DEPTH if asked is None or asked == EXACT else asked
+    def can_be_exact(self) -> bool:
+        """Whether any files have the values themselves."""
+        return self.is_exact or CODECS[self.codec].has_exact_files
 
     def for_averages(self) -> Compression:
         """Return the compression of averages in the mode ``reduce``.

@@ -12,25 +12,83 @@ So a file can be cut after any layer, and each further layer can be sent as a fi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from p2pfl_torrent.core.errors import CompressionError
-from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.chunking import Layout, decode_plain_chunk, encode_plain_slices
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, narrow, widen
-from p2pfl_torrent.core.model.codecs.layered_codec import Prefix
+from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
+from p2pfl_torrent.core.model.slice_files import Bases, Prefixes, SliceFiles, encode_fields
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model.tiles import is_mean_of
 
-Prefixes = dict[int, Prefix]
-"""What a file's layers have of each changed slice, flattened, by the position of the slice."""
 
+class LayeredFiles(SliceFiles):
+    """Writes and reads the files of one chunk, with layers or exact."""
 
-def is_exact_file(layout: Layout, index: int, data: bytes | memoryview) -> bool:
-    """Whether a chunk's file has the values themselves, not layers."""
-    header, _ = layout.plain_header(index)
-    return len(data) == layout.plain_size(index) and data[: len(header)] == header
+    def encode_layers(
+        self, slices: Sequence[Array], bases: Bases, depth: int, *, is_average: bool = False
+    ) -> list[bytes]:
+        """Return a chunk's first layers. Joined, they are its file of that depth.
+
+        Raises:
+            CompressionError: a change does not fit into float32.
+        """
+        bits, changes = [], []
+        for position, form in coded_slices(self.layout, self.index).items():
+            base = bases[position]
+            assert base is not None
+            bits.append(not is_mean_of(base, slices[position]))
+            if bits[-1]:
+                with np.errstate(over="ignore"):
+                    change = find_change(form, slices[position], base)
+                    changes.append(change.astype(np.float32, copy=False))
+        codec = self.layout.compression.layers
+        if not all(np.isfinite(change).all() for change in changes):
+            raise CompressionError(
+                "A parameter has changed by more than float32 can hold, which chunk.compression: "
+                f"{codec.name} cannot code: lower the learning rate."
+            )
+        first, *others = (codec.encode_average if is_average else codec.encode)(changes, depth)
+        head = encode_fields(self.layout, self.index, slices, bases)
+        return [b"".join([*head, np.packbits(np.array(bits, bool)).tobytes(), first]), *others]
+
+    def encode_average(self, slices: Sequence[Array], bases: Bases, depth: int) -> bytes:
+        if depth == EXACT:
+            return encode_plain_slices(self.layout, self.index, slices)
+        return b"".join(self.encode_layers(slices, bases, depth, is_average=True))
+
+    def split(self, data: bytes | memoryview, bases: Bases) -> tuple[list[Array], Prefixes | None]:
+        if not self.is_prefix(lambda: data):
+            return decode_plain_chunk(self.layout, self.index, data), None
+        view, head_bytes = memoryview(data), self.layout.chunk_format(self.index).size
+        slices, _ = super().split(view[:head_bytes], bases)
+        coded = coded_slices(self.layout, self.index)
+        first = head_bytes - (-len(coded) // 8)
+        bits = np.unpackbits(np.frombuffer(view[head_bytes:first].tobytes() + b"\0", np.uint8))
+        changed = [position for position, bit in zip(coded, bits, strict=False) if bit]
+        sizes = [math.prod(coded[position].shape) for position in changed]
+        prefixes = self.layout.compression.layers.decode(view[first:], sizes)
+        return slices, dict(zip(changed, prefixes, strict=True))
+
+    def is_prefix(self, read: Callable[[], bytes | memoryview]) -> bool:
+        data, (header, _) = read(), self.layout.plain_header(self.index)
+        return not self.is_exact(len(data)) or data[: len(header)] != header
+
+    def is_exact(self, size: int) -> bool:
+        return size == self.layout.plain_size(self.index)
+
+    def counted_bytes(self, size: int) -> int:
+        return size
+
+    def usual_bytes(self) -> float:
+        compression = self.layout.compression
+        depth = compression.asked_depth or USUAL_DEPTH
+        share = 1.0 if depth == EXACT else compression.layers.shares[depth]
+        return share * self.layout.chunks[self.index].payload_bytes
 
 
 def coded_slices(layout: Layout, index: int) -> dict[int, SliceFormat]:
@@ -46,55 +104,6 @@ def find_change(form: SliceFormat, values: Array, base: Array) -> Wide:
         change = widen(form.dtype, values).reshape(-1) - before
     is_finite = np.isfinite(before)
     return change if is_finite.all() else np.where(is_finite, change, 0).astype(change.dtype)
-
-
-def encode_changes(
-    layout: Layout,
-    index: int,
-    slices: Sequence[Array],
-    bases: Sequence[Array | None],
-    depth: int,
-    *,
-    is_average: bool = False,
-) -> list[bytes]:
-    """Return the layers of a chunk. The first begins with the bits of the changed slices.
-
-    Raises:
-        CompressionError: a change does not fit into float32.
-    """
-    bits, changes = [], []
-    for position, form in coded_slices(layout, index).items():
-        base = bases[position]
-        assert base is not None
-        bits.append(not is_mean_of(base, slices[position]))
-        if bits[-1]:
-            with np.errstate(over="ignore"):
-                change = find_change(form, slices[position], base)
-                changes.append(change.astype(np.float32, copy=False))
-    if not all(np.isfinite(change).all() for change in changes):
-        raise CompressionError(
-            "A parameter has changed by more than float32 can hold, which chunk.compression: "
-            f"{layout.compression.codec} cannot code: lower the learning rate."
-        )
-    codec = layout.compression.layers
-    first, *others = (codec.encode_average if is_average else codec.encode)(changes, depth)
-    return [np.packbits(np.array(bits, bool)).tobytes() + first, *others]
-
-
-def decode_changes(layout: Layout, index: int, data: memoryview) -> Prefixes:
-    """Return the changes in what follows a file's head.
-
-    Raises:
-        RemoteProtocolError: the data is no valid layers.
-    """
-    coded = coded_slices(layout, index)
-    num_bytes = -(-len(coded) // 8)
-    bits = np.unpackbits(np.frombuffer(data[:num_bytes].tobytes() + b"\0", np.uint8))
-    changed = [position for position, bit in zip(coded, bits, strict=False) if bit]
-    sizes = [int(np.prod(coded[position].shape)) for position in changed]
-    return dict(
-        zip(changed, layout.compression.layers.decode(data[num_bytes:], sizes), strict=True)
-    )
 
 
 def add_change(form: SliceFormat, values: Array, change: Wide) -> Array:

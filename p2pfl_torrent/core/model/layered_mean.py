@@ -56,7 +56,9 @@ class _SliceSums:
         form, start = self._form, self._start
         if out.dtype != start.dtype:
             form, start = replace(form, dtype="F32"), as_floats(form.dtype, start)
-        out[...] = add_change(form, start, np.nan_to_num(self._changes, copy=False))
+        if not np.isfinite(self._changes).all():  # sums of float64 values can overflow
+            np.nan_to_num(self._changes, copy=False)
+        out[...] = add_change(form, start, self._changes)
 
 
 def average_layers(

@@ -4,12 +4,12 @@
 
     overlap -> protect -> encode -> route -> combine -> encode the average -> step -> carry over
 
-    round_runner     one round, from the user's call to its report; start reading here
+    round_runner       one round, from the user's call to its report; start reading here
     overlapped_rounds  trains the next round during the exchange
-    update_maker   protect and encode: noise, masks, the codec; then signs the update
-    layered_updates    encode, for progressive updates
+    update_maker       protect: clips and adds noise; then has the update encoded, and signs it
+    encoders           encode: makes the files of an update, with the codec or with masks
+    layer_encoder      the same for a codec with layers
     round_merger       combine and step: averages what the route has delivered
-    jobs, masked_jobs  combine and encode the average, for the chunks that this peer leads
     carry_over         carries changes that missed the average into the next round
     unsent             stores the changes that a codec has left out
     reports            the report of a round

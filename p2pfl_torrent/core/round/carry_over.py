@@ -12,19 +12,14 @@ from functools import partial
 
 import numpy as np
 
-from p2pfl_torrent.core.exchange.exchange_events import CloseRound
+from p2pfl_torrent.core.exchange.route import Receipt
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, restore_frozen
 from p2pfl_torrent.core.model.chunking import slice_of, write_tensors
 from p2pfl_torrent.core.model.control_variates import controls_spec
 from p2pfl_torrent.core.model.delayed_average import add_progress
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.round.context import Context, join_layers
-from p2pfl_torrent.core.routes.reduce.receipts import (
-    chunks_in_totals,
-    confirmed_chunks,
-    counted_depths,
-)
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 
 
 class OwnControls:
@@ -53,73 +48,44 @@ class OwnControls:
 
 async def carry_over(
     context: Context,
-    round: int,
+    update: Manifest,
+    receipt: Receipt,
     start: Arrays,
     aggregate: Arrays,
-    close: CloseRound | None,
     *,
     is_last: bool = False,
 ) -> dict[str, Array] | None:
     """Return the aggregate plus this peer's change of the chunks in which it has not counted.
 
+    The model of another member may win in the next round, so chunks that may have counted there are
+    not carried over: it is better to lose a change than to count it twice. Nor is a hidden change,
+    which would add mostly noise, or go into two sums.
+
     The call cannot be cancelled, because the round is over.
 
     Args:
         start: the weights that the round started from.
-        close: None if the round was not closed by this process.
         is_last: whether no update follows, in which the change could count.
 
     Returns:
         None if there is no such change.
     """
-    plan, own = context.plan, context.registry.find(context.local, round)
-    if not plan.carries_over or own is None or not own.held.complete:
-        return None
-    update, chunks = own.manifest.update, set(range(len(plan.layout.chunks)))
-    missed = chunks - _may_have_counted(context, round, update, close, is_last=is_last)
-    if not missed:
+    missed = set(range(len(context.plan.layout.chunks))) - receipt.counted
+    if not is_last:
+        missed -= receipt.elsewhere
+    if not missed or context.plan.hides_updates:
         return None
     add = partial(_add_missed, context, update, missed, start, aggregate)
     return await context.storage.compute(add, shield=True)
 
 
-def counted_chunks(context: Context, close: CloseRound) -> set[int]:
-    """Return the chunks of this peer's update that are in the averages that it has taken."""
-    own = (each for each in close.contributions if each.manifest.owner == context.local)
-    return {chunk for each in own for chunk in each.chunks}
-
-
-def _may_have_counted(
-    context: Context, round: int, update: UpdateId, close: CloseRound | None, *, is_last: bool
-) -> set[int]:
-    """Return the chunks of an update that the model of any member may have.
-
-    Other members may have taken other averages than this peer, and their model may win in the next
-    round. It is better to lose a change than to count it twice.
-    """
-    plan, registry = context.plan, context.registry
-    named = set(counted_depths(registry, round).get(update, ()))
-    unknown = set(range(len(plan.layout.chunks))) - confirmed_chunks(registry, round)
-    if close is None:
-        return named | unknown
-    taken, counted = set(close.averages or ()), counted_chunks(context, close) | close.undecided
-    if is_last:
-        return counted
-    has_groups = plan.terms.topology.groups > 1
-    counted |= taken & (chunks_in_totals(registry, round, update) if has_groups else named)
-    if plan.layout.compression.needs_base:  # a lead adds the next change to the average it has
-        counted |= (named | unknown) - taken
-    return counted
-
-
 def _add_missed(
-    context: Context, update: UpdateId, chunks: Collection[int], start: Arrays, aggregate: Arrays
+    context: Context, update: Manifest, chunks: Collection[int], start: Arrays, aggregate: Arrays
 ) -> dict[str, Array]:
-    layout, manifest = context.plan.layout, context.registry[update].manifest
-    weights = dict(aggregate)
+    layout, weights = context.plan.layout, dict(aggregate)
     for index in chunks:
-        files = manifest.files(index, manifest.offered_depths(index)[-1])
-        file = join_layers([context.storage.read(update, each) for each in files])
+        files = update.files(index, update.offered_depths(index)[-1])
+        file = join_layers([context.storage.read(update.update, each) for each in files])
         sent = [np.array(values) for values in decode_chunk_file(layout, index, file, start)]
         restore_frozen(layout, index, sent, start)
         for part, values in zip(layout.chunks[index].slices, sent, strict=True):

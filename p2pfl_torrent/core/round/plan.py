@@ -52,14 +52,6 @@ class Plan:
         return _has_noise(self.terms)
 
     @property
-    def carries_over(self) -> bool:
-        """Whether a change that has not counted stays in its owner's model.
-
-        A hidden one does not: it would add mostly noise, or go into two sums.
-        """
-        return self.shares_averages and not self.hides_updates
-
-    @property
     def averages_need_start(self) -> bool:
         """Whether the file of an average depends on the start weights of the peer that makes it."""
         compression = self.layout.compression

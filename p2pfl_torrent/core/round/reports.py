@@ -7,10 +7,10 @@ from collections.abc import Container, Mapping
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
+from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.carry_over import counted_chunks
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import TAKEN, OwnerReport, RoundReport, report_without_merging
@@ -107,7 +107,7 @@ class RoundReporter:
         if own is None:
             return False
         if close.averages:
-            return not (counted_chunks(self._context, close) or close.undecided)
+            return not self._machine.route.receipt(own.manifest, close).counted
         return own.arrived_late and own.merged_in is None
 
     def _agreement(self) -> float | None:
@@ -167,11 +167,11 @@ def owner_reports(
 
 def is_exact(close: ev.CloseRound, layout: Layout, registry: UpdateRegistry) -> bool:
     """Return ``RoundReport.is_exact``."""
-    if not layout.compression.is_layered:
-        return layout.compression.is_exact
+    if not layout.compression.can_be_exact:
+        return False
     if close.averages is None:
         return all(
-            each.manifest.entries[chunk].size == layout.plain_size(chunk)
+            files_of(layout, chunk).is_exact(each.manifest.entries[chunk].size)
             for each in close.contributions
             for chunk in each.chunks
         )
@@ -190,9 +190,11 @@ def _status(merged: ev.Contribution, refused: set[PeerId], baseless: Container[U
 
 def _depth(merged: ev.Contribution, layout: Layout) -> float:
     """Return ``OwnerReport.depth``."""
-    if not layout.compression.is_layered or not merged.chunks:
-        return 1.0
-    manifest = merged.manifest
-    files = (f for k in merged.chunks for f in manifest.files(k, merged.depths.get(k, EXACT)))
-    exact = sum(layout.chunks[chunk].payload_bytes for chunk in merged.chunks)
-    return min(1.0, sum(manifest.entries[file].size for file in files) / max(1, exact))
+    manifest, counted, exact = merged.manifest, 0, 0
+    for chunk in merged.chunks:
+        files = manifest.files(chunk, merged.depths.get(chunk, EXACT))
+        counted += files_of(layout, chunk).counted_bytes(
+            sum(manifest.entries[k].size for k in files)
+        )
+        exact += layout.chunks[chunk].payload_bytes
+    return min(1.0, counted / exact) if exact else 1.0

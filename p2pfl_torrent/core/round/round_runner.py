@@ -92,13 +92,14 @@ class RoundRunner:
     async def resume(self) -> dict[str, Array]:
         """Return the first weights to train, with this peer's changes that the average lacks."""
         aggregate, last = self.start_weights(), self.round - 1
-        own = self.context.registry.find(self.context.local, last)
+        own = self._stored_update(last)
         if own is None or last >= self.life.total:
             return aggregate
-        start = (await self._storage.bases([own.manifest], fetch=False))[own.manifest.update]
+        start = (await self._storage.bases([own], fetch=False))[own.update]
         if start is None:  # a missing or damaged file costs one round's change at most
             return aggregate
-        return await carry_over(self.context, last, start, aggregate, None) or aggregate
+        receipt = self._machine.route.receipt(own, None)
+        return await carry_over(self.context, own, receipt, start, aggregate) or aggregate
 
     def own_controls(self) -> Arrays | None:
         """Return this peer's control variates to train the current round with; None for zeros."""
@@ -217,16 +218,21 @@ class RoundRunner:
         """Return a round's result, with what this peer learned in chunks that were not counted."""
         aggregate, carried = self.start_weights(), None
         has_average = report.untouched < len(self._plan.layout.chunks)
-        is_last = self.round > self.life.total
-        if not is_last or not has_average:  # the final average stays common
+        own, is_last = self._stored_update(report.round), self.round > self.life.total
+        if own is not None and not (is_last and has_average):  # the final average stays common
+            receipt = self._machine.route.receipt(own, close)
             carried = await carry_over(
-                self.context, report.round, start, aggregate, close, is_last=is_last
+                self.context, own, receipt, start, aggregate, is_last=is_last
             )
         if carried is None:
             return ExchangeResult(aggregate, report, self.own_controls())
         return ExchangeResult(
             carried, report, self.own_controls(), aggregate if has_average else None
         )
+
+    def _stored_update(self, round: int) -> Manifest | None:
+        known = self.context.registry.find(self.context.local, round)
+        return known.manifest if known is not None and known.held.complete else None
 
     def _warn_of_lost_base(self, close: ev.CloseRound, merged: MergedRound) -> None:
         """Warn if leads have added this peer's layers to other weights than it trained from.

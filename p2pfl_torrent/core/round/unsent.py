@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from p2pfl_torrent.core.model.chunk_files import UnsentWriter
 from p2pfl_torrent.core.model.chunking import TensorSlice
+from p2pfl_torrent.core.model.slice_files import UnsentWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.round.context import Context
 

@@ -114,7 +114,7 @@ _copy_table_decoder = msgspec.msgpack.Decoder(prepared(_CopyTable))
 
 def max_average_bytes(layout: Layout) -> int:
     """Upper bound on the size of an encoded manifest of averages."""
-    row = MAX_SOURCES // 8 + MAX_SOURCES * layout.compression.is_layered
+    row = MAX_SOURCES // 8 + MAX_SOURCES * _depth_bytes(layout)
     sources = MAX_SOURCES * (HASH_BYTES + 2) + len(layout.chunks) * row
     return max(max_wire_bytes(layout), max_wire_bytes(layout.averages)) + sources
 
@@ -140,7 +140,7 @@ def make_average_manifest(
             block_hashes(file, layout.block_size),
             Bitfield.from_indices(len(updates), map(index.__getitem__, sources)).to_bytes(),
             len(file) if _has_sizes(layout) else 0,
-            bytes(depths.get(u, EXACT) for u in sorted(sources) if compression.is_layered),
+            bytes(depths.get(u, EXACT) for u in sorted(sources)) * _depth_bytes(layout),
             depth if depths and depth != shallowest_depth(depths.values()) else 0,
         )
         for chunk, (file, sources, _, depths, depth) in sorted(averages.items())
@@ -226,7 +226,7 @@ def _depths(layout: Layout, row: _Row, sources: tuple[UpdateId, ...], level: Lev
     most = max(layout.num_layers, MIN_AVERAGE_DEPTH * (level is Level.TOTAL))
     pairs = zip(sources, row.depths, strict=False)
     depths = {update: depth for update, depth in pairs if depth != EXACT}
-    has_all = len(row.depths) == len(sources) * layout.compression.is_layered
+    has_all = len(row.depths) == len(sources) * _depth_bytes(layout)
     if not has_all or not all(1 <= depth <= most for depth in depths.values()):
         raise RemoteProtocolError(f"average {row.chunk} has impossible depths")
     return depths
@@ -241,9 +241,14 @@ def _file_depth(layout: Layout, row: _Row, depths: Depths) -> int:
     return row.file_depth
 
 
+def _depth_bytes(layout: Layout) -> int:
+    """Return the bytes in which a row has the depth of one update."""
+    return 1 if layout.compression.is_layered else 0
+
+
 def _has_sizes(layout: Layout) -> bool:
     """Whether the size of an average's file depends on its values."""
-    return layout.compression.is_layered or layout.compression.zstd_level > 0
+    return _depth_bytes(layout) > 0 or layout.compression.zstd_level > 0
 
 
 def _file_size(layout: Layout, row: _Row) -> int:

@@ -51,15 +51,8 @@ class ChunkHeaps:
 class _Scores:
     """For each chunk of an update, the parts of its score that do not change, from 0 to 1."""
 
-    priority: list[float]
-    tie_break: list[float]
-
-
-def _layer_by_layer(manifest: Manifest) -> list[float]:
-    """Scores from 0 to 1 for an update's files: earlier layers first, and in each by importance."""
-    count, total = len(manifest.ranks), len(manifest.entries)
-    layers = range(manifest.num_layers, -1, -1)
-    return [(layer * count + rank) / total for layer in layers for rank in manifest.ranks]
+    priority: Sequence[float]
+    tie_break: Sequence[float]
 
 
 class ChunkOrder:
@@ -75,9 +68,8 @@ class ChunkOrder:
 
     def add_update(self, manifest: Manifest, ages: Sequence[int] | None) -> None:
         """Add an update; ``ages`` are the rounds since each of the owner's chunks was merged."""
-        if manifest.num_layers:
-            scores = _layer_by_layer(manifest)
-            self._scores[manifest.update] = _Scores(scores, scores)
+        if manifest.priorities:
+            self._scores[manifest.update] = _Scores(manifest.priorities, manifest.priorities)
             return
         entries = manifest.entries
         if manifest.has_averages:  # few of its entries have a file, and none has a rank

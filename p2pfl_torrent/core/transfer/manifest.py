@@ -15,7 +15,7 @@ from enum import IntEnum
 from functools import cached_property
 from itertools import cycle
 from types import MappingProxyType
-from typing import Annotated, NewType, TypeVar
+from typing import Annotated, NamedTuple, NewType, Protocol, TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -43,6 +43,9 @@ Depths = Mapping[UpdateId, int]
 ALL_EXACT: Depths = MappingProxyType({})
 
 Hash = Annotated[bytes, msgspec.Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
+
+_Files = tuple[tuple[int, bytes], ...]
+"""The size of each file of an update, and the hashes of its blocks."""
 
 
 class Level(IntEnum):
@@ -132,22 +135,82 @@ class OwnerNeeds(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 NO_NEEDS = OwnerNeeds(is_jump=False, downlink=0)
 
 
+class _Table(Protocol):
+    """The part of an update's manifest that lists its files."""
+
+    def encode(self) -> bytes:
+        """Return the canonical encoding."""
+        ...
+
+    def manifest(self, signed: SignedHeader, wire: bytes) -> Manifest:
+        """Return the manifest with this table."""
+        ...
+
+
+class _ChunkTable(NamedTuple):
+    """The table of an update that has one file for each chunk."""
+
+    entries: tuple[ChunkEntry, ...]
+
+    @classmethod
+    def create(
+        cls, layout: Layout, ranks: Sequence[int], files: _Files, needs: OwnerNeeds
+    ) -> _Table:
+        rows = zip(layout.chunks, ranks, files, strict=True)
+        return cls(
+            tuple(ChunkEntry(k.slices, size, rank, blocks) for k, rank, (size, blocks) in rows)
+        )
+
+    @classmethod
+    def decode(cls, data: bytes, layout: Layout) -> _Table:
+        entries = decode_canonical(_table_decoder, data, "chunk table")
+        _check_chunks(entries, layout)
+        return cls(entries)
+
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self.entries)
+
+    def manifest(self, signed: SignedHeader, wire: bytes) -> Manifest:
+        return Manifest(signed, self.entries, wire)
+
+
 class _LayerTable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The table of an update whose layers are files: ranks by chunk, sizes and blocks by file."""
 
     ranks: Annotated[tuple[int, ...], msgspec.Meta(min_length=1)]
-    files: tuple[tuple[int, bytes], ...]
+    files: _Files
     needs: OwnerNeeds = NO_NEEDS
 
+    @classmethod
+    def create(
+        cls, layout: Layout, ranks: Sequence[int], files: _Files, needs: OwnerNeeds
+    ) -> _Table:
+        return cls(tuple(ranks), files, needs)
+
+    @classmethod
+    def decode(cls, data: bytes, layout: Layout) -> _Table:
+        table = decode_canonical(_layer_table_decoder, data, "table of layers", _LayerTable.encode)
+        _check_layers(table, layout)
+        return table
+
     def encode(self) -> bytes:
-        """Return the canonical encoding, which leaves out ``NO_NEEDS``."""
         values = msgspec.structs.astuple(self)
         return msgspec.msgpack.encode(values[:-1] if self.needs == NO_NEEDS else values)
 
-    def entries(self) -> tuple[ChunkEntry, ...]:
-        """Return an entry for each file, with the rank of its chunk."""
+    def manifest(self, signed: SignedHeader, wire: bytes) -> Manifest:
+        """Earlier layers get the higher priority, and in each layer the more important chunks."""
         pairs = zip(self.files, cycle(self.ranks))
-        return tuple(ChunkEntry((), size, rank, blocks) for (size, blocks), rank in pairs)
+        entries = tuple(ChunkEntry((), size, rank, blocks) for (size, blocks), rank in pairs)
+        firsts = range(len(entries) - len(self.ranks), -1, -len(self.ranks))
+        order = [(first + rank) / len(entries) for first in firsts for rank in self.ranks]
+        layers = len(firsts) - 1
+        return Manifest(
+            signed, entries, wire, needs=self.needs, priorities=order, num_layers=layers
+        )
+
+
+def _table_type(layout: Layout) -> type[_ChunkTable | _LayerTable]:
+    return _LayerTable if layout.num_layers else _ChunkTable
 
 
 class EncodedManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -195,6 +258,7 @@ class Manifest:
             updates has counted. Those with their exact values are left out.
         file_depths: in a manifest of averages, for each chunk, the depth of the average's own file.
         needs: in an update whose layers are files of their own, those of its owner.
+        priorities: from 0 to 1 for each file, if the files must be fetched in a fixed order.
         num_layers: in an update whose layers are files of their own, ``Layout.num_layers``. Its
             entries are then the first layers of all chunks, the second ones, and so on, and at last
             the exact files. Files that the owner does not offer have the size 0.
@@ -208,6 +272,7 @@ class Manifest:
     depths: Mapping[int, Depths] = field(default_factory=dict, compare=False)
     file_depths: Mapping[int, int] = field(default_factory=dict, compare=False)
     needs: OwnerNeeds = NO_NEEDS
+    priorities: Sequence[float] = field(default=(), compare=False)
     num_layers: int = 0
 
     @cached_property
@@ -246,12 +311,10 @@ class Manifest:
 
     def files(self, chunk: int, depth: int = EXACT) -> range:
         """The indices of the entries that hold a chunk to a depth."""
-        if not self.num_layers:
-            return range(chunk, chunk + 1)
-        step = self._layer_length
+        step, end = self._layer_length, len(self.entries)
         if depth == EXACT:
-            return range(self.num_layers * step + chunk, len(self.entries), step)
-        return range(chunk, depth * step, step)
+            return range(end - step + chunk, end, step)
+        return range(chunk, min(depth * step, end), step)
 
     def chunk_of(self, file: int) -> int:
         """The chunk to which an entry belongs."""
@@ -259,9 +322,7 @@ class Manifest:
 
     def offered_depths(self, chunk: int) -> Sequence[int]:
         """The depths to which a chunk can be read, in the mode ``reduce``; the least first."""
-        if not self.num_layers:
-            return (self.file_depths.get(chunk, EXACT),)
-        depths = *range(1, self.num_layers + 1), EXACT
+        depths = *range(1, self.num_layers + 1), self.file_depths.get(chunk, EXACT)
         entries = self.entries[chunk :: self._layer_length]
         return [depth for depth, entry in zip(depths, entries, strict=True) if entry.size]
 
@@ -334,15 +395,8 @@ def make_manifest(
         ranks: for each chunk.
         needs: must be ``NO_NEEDS`` unless layers are files of their own.
     """
-    if layout.num_layers:
-        layers = _LayerTable(tuple(ranks), tuple(zip(sizes, blocks, strict=True)), needs)
-        entries, table = layers.entries(), layers.encode()
-    else:
-        entries = tuple(
-            ChunkEntry(chunk.slices, size, rank, hashes)
-            for chunk, size, rank, hashes in zip(layout.chunks, sizes, ranks, blocks, strict=True)
-        )
-        table = msgspec.msgpack.encode(entries)
+    table = _table_type(layout).create(layout, ranks, tuple(zip(sizes, blocks, strict=True)), needs)
+    encoded = table.encode()
     header = ManifestHeader(
         version=VERSION,
         swarm=swarm,
@@ -351,13 +405,13 @@ def make_manifest(
         base_hash=base_hash,
         num_samples=num_samples,
         payload_bytes=sum(sizes),
-        table_hash=hashlib.sha256(table).digest(),
+        table_hash=hashlib.sha256(encoded).digest(),
         compression=layout.compression.name,
     )
     raw = header.encode()
     signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))
-    wire = msgspec.msgpack.encode(EncodedManifest(raw, signed.signature, table))
-    return Manifest(signed, entries, wire, needs=needs, num_layers=layout.num_layers)
+    wire = msgspec.msgpack.encode(EncodedManifest(raw, signed.signature, encoded))
+    return table.manifest(signed, wire)
 
 
 _T = TypeVar("_T")
@@ -431,16 +485,7 @@ def decode_manifest(
             f"chunks compressed by {signed.header.compression}, the swarm agreed on "
             f"{layout.compression.name}"
         )
-    if layout.num_layers:
-        layers = decode_canonical(
-            _layer_table_decoder, wire.table, "table of layers", _LayerTable.encode
-        )
-        _check_layers(layers, layout)
-        entries, needs = layers.entries(), layers.needs
-    else:
-        entries, needs = decode_canonical(_table_decoder, wire.table, "chunk table"), NO_NEEDS
-        _check_chunks(entries, layout)
-    manifest = Manifest(signed, entries, data, needs=needs, num_layers=layout.num_layers)
+    manifest = _table_type(layout).decode(wire.table, layout).manifest(signed, data)
     _check_entries(manifest, layout)
     return manifest
 

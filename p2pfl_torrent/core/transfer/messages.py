@@ -20,7 +20,6 @@ from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliase
 
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
 REVISION = 2  # sent in a Hello; 1 adds StandingRequest and Delivery
-LAYERS_REVISION = 2  # the first that reads layers of version 2
 
 FRAME_HEADER = struct.Struct("!IB")  # length of the body, type of the frame
 MAX_CONTROL_FRAME = 1 << 20  # a manifest of 32,000 blocks; raised for models that need more

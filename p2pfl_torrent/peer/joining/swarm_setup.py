@@ -9,10 +9,11 @@ import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
-from p2pfl_torrent.core.genesis import EVEN_CUT, LAYERS_2, Terms
+from p2pfl_torrent.core.genesis import EVEN_CUT, Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
+from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.server_optimizers import first_state, state_spec
 from p2pfl_torrent.core.model.tensor_order import reorder_architecture, reorder_spec
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
@@ -101,7 +102,8 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     is_even = theirs.architecture == EVEN_CUT
     for use_old_rules, has_limit in product((False, True), (True, False)):
         terms, _ = _terms(config, model, architecture, use_old_rules, has_limit, is_even)
-        if theirs.compression + LAYERS_2 == terms.compression:
+        suffix = CODECS[config.chunk.compression].genesis_suffix
+        if theirs.compression + suffix == terms.compression:
             terms = msgspec.structs.replace(terms, compression=theirs.compression)
         if terms == msgspec.structs.replace(theirs, name=normalize_name(theirs.name)):
             weights = ours.start.weights

@@ -15,10 +15,10 @@ from p2pfl_torrent.core.membership.member_messages import Welcome
 from p2pfl_torrent.core.membership.membership_effects import Member
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.average_manifest import max_average_bytes
 from p2pfl_torrent.core.transfer.messages import (
-    LAYERS_REVISION,
     MAX_CONTROL_FRAME,
     REFUSE_MEMBER,
     REFUSE_SWARM,
@@ -181,9 +181,10 @@ class SwarmConnection:
         """As ``PeerCallbacks.check_hello``."""
         if hello.swarm != self._genesis.swarm_id:
             return Refuse(REFUSE_SWARM, self._genesis.encode().decode())
-        if self.exchange.machine.layout.compression.is_layered and hello.revision < LAYERS_REVISION:
+        codec = CODECS[self.exchange.machine.layout.compression.codec]
+        if hello.revision < codec.least_revision:
             message = (
-                f"{peer} has a version of p2pfl-torrent that cannot read this swarm's progressive "
+                f"{peer} has a version of p2pfl-torrent that cannot read this swarm's {codec.name} "
                 "updates, so it cannot take part: upgrade it, and start it again."
             )
             self._local.feed.emit(WarningIssued("older layers", message))

@@ -6,10 +6,12 @@ import numpy as np
 import pytest
 
 from p2pfl_torrent.core.model.aggregation import AggregationPlan, Combiner
-from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_layer_files
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
 from p2pfl_torrent.core.model.chunking import cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.layered_files import LayeredFiles
+from p2pfl_torrent.core.model.slice_files import base_slices
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
 SPEC = ModelSpec(
@@ -30,7 +32,8 @@ def file_of(depth, weight, bias=0.0, variance=0.0):
     arrays = {name: np.asarray(each, np.float32) for name, each in values.items()}
     if depth == EXACT:
         return encode_plain_chunk(LAYOUT, 0, arrays)
-    return b"".join(encode_layer_files(LAYOUT, 0, LAYOUT.slices(arrays, 0), START, depth))
+    slices, bases = LAYOUT.slices(arrays, 0), base_slices(LAYOUT, 0, START)
+    return b"".join(LayeredFiles(LAYOUT, 0).encode_layers(slices, bases, depth))
 
 
 def combiner_of(files, weights):

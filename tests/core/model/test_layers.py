@@ -145,6 +145,16 @@ def test_the_smallest_and_largest_changes_are_coded(size):
     assert max(map(left, changes, found)) <= 1
 
 
+@pytest.mark.parametrize("period", [3, 7, 13, 37, 1000, 100_000])
+def test_a_large_change_arrives_whatever_columns_the_histogram_samples(period):
+    change = np.random.default_rng(period).standard_normal(1_000_000, np.float32)
+    change[np.arange(change.size) % period != 1] = 0
+
+    (found,) = decoded(CODEC.encode([change], 7), [change])
+
+    assert left(change, found) < 0.06
+
+
 def test_a_tenth_of_the_bytes_has_most_of_a_dense_change():
     layers = CODEC.encode([DENSE], 12)
 

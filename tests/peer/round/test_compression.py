@@ -12,7 +12,7 @@ from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
-from p2pfl_torrent.core.round import update_maker
+from p2pfl_torrent.core.round import encoders
 from p2pfl_torrent.learning.state import to_arrays
 from tests.peer.swarms import Member, all_done, swarm
 
@@ -88,7 +88,7 @@ async def test_invalid_chunks_are_left_out_and_reported(
             spec = member.swarm_member.layout.spec
             hostile.add(model_hash(spec, to_arrays(member.model, spec)).hex())
 
-    monkeypatch.setattr(update_maker, encode_chunk_file.__name__, encode)
+    monkeypatch.setattr(encoders, encode_chunk_file.__name__, encode)
     # Scores based on the last update would raise an error at the hostile peer itself.
     chunk = {"compression": "int8", "importance_method": "l2_norm"}
     async with swarm(3, before_exchange=mark_as_hostile, chunk=chunk) as members:

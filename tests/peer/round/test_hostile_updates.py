@@ -14,7 +14,7 @@ import zstandard
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.core.round import update_maker
+from p2pfl_torrent.core.round import encoders, update_maker
 from p2pfl_torrent.core.transfer.manifest import (
     SIGNING_CONTEXT,
     VERSION,
@@ -112,7 +112,7 @@ async def test_chunk_files_that_cannot_be_averaged_are_left_out(
 ) -> None:
     chunk, spoil, reason = FILES[name]
     attack = HostileMember(spoil)
-    monkeypatch.setattr(update_maker, encode_chunk_file.__name__, attack.encode)
+    monkeypatch.setattr(encoders, encode_chunk_file.__name__, attack.encode)
     async with swarm(3, before_exchange=attack.mark_as_hostile, chunk=chunk) as members:
         await all_done(members)
     hostile = members[HOSTILE - 1]
@@ -225,7 +225,7 @@ BOUNDED = {"values without measure": poison(1e30)}
 @pytest.mark.parametrize("name", BOUNDED)
 async def test_very_large_values_are_clipped(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     attack = HostileMember(BOUNDED[name])
-    monkeypatch.setattr(update_maker, encode_chunk_file.__name__, attack.encode)
+    monkeypatch.setattr(encoders, encode_chunk_file.__name__, attack.encode)
     async with swarm(
         3, before_exchange=attack.mark_as_hostile, chunk=CHUNKS, federate={"clip_norm": 3.0}
     ) as members:

@@ -85,6 +85,9 @@ class Codec(ABC):
         keeps_rounding: whether the state keeps what rounding to half precision takes from the
             common model, see ``rounding_errors``.
         is_layered: whether it is a `LayeredCodec`.
+        has_exact_files: whether it can send the values themselves, although it is not exact.
+        least_revision: of the chunk exchange, below which peers cannot read its files.
+        genesis_suffix: follows its name in the genesis of a new swarm, to keep out those peers.
         for_averages: the codec of averages in the mode ``reduce``; None for this one.
         reads: the keys of the configuration that only it reads.
     """
@@ -96,12 +99,23 @@ class Codec(ABC):
     keeps_unsent: ClassVar[bool] = False
     keeps_rounding: ClassVar[bool] = False
     is_layered: ClassVar[bool] = False
+    has_exact_files: ClassVar[bool] = False
+    least_revision: ClassVar[int] = 0
+    genesis_suffix: ClassVar[str] = ""
     for_averages: ClassVar[str | None] = None
     reads: ClassVar[tuple[str, ...]] = ()
 
     def label(self, settings: CodecSettings) -> str:
         """Return its name in a genesis, with all numbers on which its files depend."""
         return self.name
+
+    def usual_share(self) -> float:
+        """Return the share of the bytes for which a model is cut into chunks."""
+        return 1.0
+
+    def layers_for_leads(self, settings: CodecSettings) -> int:
+        """Return how many layers of each chunk a lead may fetch as files of their own."""
+        return 0
 
 
 class SliceCodec(Codec):

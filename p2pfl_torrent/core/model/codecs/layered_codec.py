@@ -10,8 +10,8 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl_torrent.core.model.codecs.codec import Codec
-from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.codecs.codec import Codec, CodecSettings
+from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 
 Vector = npt.NDArray[np.float32]
 
@@ -45,7 +45,9 @@ class LayeredCodec(Codec):
     needs_base = True
     keeps_rounding = True
     is_layered = True
+    has_exact_files = True
     largest_error = 1.0
+    reads = ("chunk.progressive_share",)
     shares: ClassVar[Sequence[float]]
     nominal_shares: ClassVar[Sequence[float]]
 
@@ -68,6 +70,21 @@ class LayeredCodec(Codec):
     @abstractmethod
     def layer_sizes(self, size: int, num_slices: int) -> list[int]:
         """Return the most bytes that each layer of ``size`` values can have."""
+
+    def usual_share(self) -> float:
+        return self.nominal_shares[USUAL_DEPTH]
+
+    def layers_for_leads(self, settings: CodecSettings) -> int:
+        asked = self.asked_depth(settings)
+        return USUAL_DEPTH if asked is None or asked == EXACT else asked
+
+    def asked_depth(self, settings: CodecSettings) -> int | None:
+        """Return the depth of updates that the settings ask for; None if the links decide."""
+        return self.depth_for(settings.progressive_share) if settings.progressive_share else None
+
+    def label(self, settings: CodecSettings) -> str:
+        share = float(settings.progressive_share)
+        return f"{self.name}:{share!r}" if share else self.name
 
     def depth_for(self, share: float) -> int:
         """Return the depth whose nominal share is closest to a share, by their ratio."""

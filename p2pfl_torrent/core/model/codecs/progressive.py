@@ -24,7 +24,6 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.codecs import progressive_1
-from p2pfl_torrent.core.model.codecs.codec import CodecSettings
 from p2pfl_torrent.core.model.codecs.layered_codec import LayeredCodec, Prefix, Vector
 from p2pfl_torrent.core.model.tiles import sum_in_place
 
@@ -88,13 +87,10 @@ class Progressive(LayeredCodec):
     """Layers that name the largest changes first."""
 
     name = "progressive"
-    reads = ("chunk.progressive_share",)
+    least_revision = 2
+    genesis_suffix = "+layers 2 (upgrade to read)"  # older versions show this text
     shares = (0.0, *accumulate((bits + 1) / (32 * ((1 << bits) - 1)) for bits in ROW_BITS))
     nominal_shares = progressive_1.SHARES
-
-    def label(self, settings: CodecSettings) -> str:
-        share = float(settings.progressive_share)
-        return f"progressive:{share!r}" if share else self.name
 
     def layer_sizes(self, size: int, num_slices: int) -> list[int]:
         first, *others = (

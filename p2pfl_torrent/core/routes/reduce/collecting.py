@@ -1,7 +1,8 @@
-"""Decides how deep a lead fetches progressive updates, and how deep it codes their average.
+"""Decides which files of a chunk its lead fetches, and when it has enough for an average.
 
-A lead first fetches the layers of all updates. It stops waiting for those of a member that is far
-slower than the others, once it has the first. Then it goes on with the exact files in two cases:
+If updates have layers, a lead first fetches the layers of all of them. It stops waiting for those
+of a member that is far slower than the others, once it has the first. Then it goes on with the
+exact files in two cases:
 
 - All layers came quickly. It fetches exact files for as long as the round can spare. If all
   arrive, the owners leave out the layers from the next round on.
@@ -22,9 +23,9 @@ from p2pfl_torrent.core.exchange.depths import (
     usual_seconds,
 )
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH
+from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, shallowest_depth
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 
 QUICK_SHARE = 0.2  # of the time for exact files, for an update's layers, which are a tenth of them
 EXACT_SHARE = 0.25  # of the time until the deadline; checking and spreading take as long again each
@@ -33,16 +34,56 @@ SLOW_DOWNLOAD = (
 )
 
 
-class LayerCollector:
-    """A lead's download of one chunk of all updates.
+class Collector:
+    """A lead's download of one chunk, of which each source has a single file.
 
-    If the settings ask for a depth, the lead waits for it from everybody.
+    Attributes:
+        is_stepwise: whether each file that arrives can change what the lead and its checker fetch.
     """
+
+    is_stepwise = False
 
     def __init__(self, state: RoundState, chunk: int, layout: Layout) -> None:
         self._state = state
         self._chunk = chunk
         self._layout = layout
+
+    def review(
+        self, updates: Collection[UpdateId], now: float, *, has_all: bool
+    ) -> tuple[dict[UpdateId, int], bool]:
+        """Return the depth to fetch of updates, and whether enough of all of them is here.
+
+        Args:
+            updates: those that the lead waits for.
+            has_all: whether they are those of all awaited members.
+        """
+        return {}, has_all and all(self._state.holds(update, self._chunk) for update in updates)
+
+    def choose_depths(self, updates: Iterable[UpdateId]) -> tuple[dict[UpdateId, int], int]:
+        """Return the depth to average of each update that is here, and the depth of the average."""
+        deepest = self._deepest(updates)  # the file of a group's average may have layers
+        return deepest, shallowest_depth(deepest.values())
+
+    def _deepest(self, updates: Iterable[UpdateId]) -> dict[UpdateId, int]:
+        held = {update: self._state.held_depths(update, self._chunk) for update in updates}
+        return {update: depths[-1] for update, depths in held.items() if depths}
+
+
+def collector_type(layout: Layout, level: Level) -> type[Collector]:
+    """Return the class that collects the sources of the averages of a level."""
+    return LayerCollector if level is Level.GROUP and layout.num_layers else Collector
+
+
+class LayerCollector(Collector):
+    """A lead's download of one chunk, of which each update has layers and an exact file.
+
+    If the settings ask for a depth, the lead waits for it from everybody.
+    """
+
+    is_stepwise = True
+
+    def __init__(self, state: RoundState, chunk: int, layout: Layout) -> None:
+        super().__init__(state, chunk, layout)
         self._asked_depth = layout.compression.asked_depth
         self._began: dict[UpdateId, float] = {}
         self._first: dict[UpdateId, float] = {}  # when its first layer was here
@@ -55,12 +96,6 @@ class LayerCollector:
     def review(
         self, updates: Collection[UpdateId], now: float, *, has_all: bool
     ) -> tuple[dict[UpdateId, int], bool]:
-        """Return the depth to fetch of each update, and whether enough of all of them is here.
-
-        Args:
-            updates: those that the lead waits for.
-            has_all: whether they are those of all awaited members.
-        """
         state, chunk = self._state, self._chunk
         layers = {update: self._offered_layers(update) for update in updates}
         for update in updates:
@@ -82,17 +117,13 @@ class LayerCollector:
         return layers | {update: EXACT for update in missing if update in self._ended}, False
 
     def choose_depths(self, updates: Iterable[UpdateId]) -> tuple[dict[UpdateId, int], int]:
-        """Return the depth to average of each update that is here, and the depth of the average.
-
-        Exact files count only if the average is exact. Otherwise a checker would have to fetch them
-        for nothing.
-        """
-        held = {update: self._state.held_depths(update, self._chunk) for update in updates}
-        deepest = {update: depths[-1] for update, depths in held.items() if depths}
+        """Count exact files only in an exact average, or a checker would fetch them for nothing."""
+        deepest = self._deepest(updates)
         exact = self._of_others(update for update, depth in deepest.items() if depth == EXACT)
         is_enough = self._is_exact_needed and 2 * len(exact) >= len(self._of_others(deepest))
         if is_enough or all(depth == EXACT for depth in deepest.values()):
             return deepest, EXACT
+        held = {update: self._state.held_depths(update, self._chunk) for update in deepest}
         layers = {u: max(set(held[u]) - {EXACT}, default=EXACT) for u in deepest}
         return layers, self._depth_for_downlinks(layers)
 

@@ -17,7 +17,7 @@ from p2pfl_torrent.core.exchange.depths import Offer, exact_seconds, layers_to_o
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress, should_extend
-from p2pfl_torrent.core.exchange.route import Route
+from p2pfl_torrent.core.exchange.route import Receipt, Route
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import (
@@ -27,7 +27,12 @@ from p2pfl_torrent.core.routes.reduce.committees import (
     rate_candidates,
 )
 from p2pfl_torrent.core.routes.reduce.duties import Duties, is_linear, is_mean
-from p2pfl_torrent.core.routes.reduce.receipts import counted_depths, punctual_members
+from p2pfl_torrent.core.routes.reduce.receipts import (
+    chunks_in_totals,
+    confirmed_chunks,
+    counted_depths,
+    punctual_members,
+)
 from p2pfl_torrent.core.routes.reduce.round_result import RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
@@ -329,7 +334,7 @@ class CommitteeRoute(Route):
     def choose_offer(self, now: float, is_jump: bool) -> Offer:
         layout, last_round = self.exchange.layout, self.exchange.round - 1
         last, layers = self.registry.find(self.local, last_round), layout.num_layers
-        if last is not None and layout.compression.asked_depth is None:
+        if last is not None and not layout.compression.progressive_share:
             counted = counted_depths(self.registry, last_round).get(last.manifest.update, {})
             is_quick = self._quick_round == last_round and len(counted) == len(layout.chunks)
             layers = 0 if is_quick else layers_to_offer(layers, counted.values())
@@ -342,7 +347,9 @@ class CommitteeRoute(Route):
         if manifest.has_averages:
             led = self._committees.led_by(manifest.owner)
             return [chunk for chunk in led if manifest.sources.get(chunk)]
-        depth = manifest.num_layers if manifest.entries[0].size else EXACT
+        depth = max(
+            set(manifest.offered_depths(0)) - {EXACT}, default=EXACT
+        )  # exact files can wait
         chunks = self._committees.led_by(peer)
         return sorted([file for chunk in chunks for file in manifest.files(chunk, depth)])
 
@@ -472,7 +479,7 @@ class CommitteeRoute(Route):
             self._to_review.add(known.manifest.chunk_of(chunk))
         if known.manifest.has_averages:
             self._announce_average(known.manifest, chunk)
-        elif known.manifest.num_layers and known.manifest.round == self.exchange.round:
+        elif self._duties[Level.GROUP].is_stepwise and known.manifest.round == self.exchange.round:
             self._announce_layer(known.manifest, chunk)
 
     def _announce_layer(self, update: Manifest, file: int) -> None:
@@ -526,9 +533,7 @@ class CommitteeRoute(Route):
             if known is not None:
                 chunks = known.manifest.sources
                 self._to_review.update(k for k in chunks if self._may_lack_holder(known, k))
-            if known is not None and known.manifest.num_layers:
-                awaits = self._duties[Level.GROUP].awaits_layers
-                self._to_review.update(filter(awaits, range(self.exchange.num_chunks)))
+        self._to_review.update(self._duties[Level.GROUP].awaiting_layers())
 
     def _may_lack_holder(self, known: KnownUpdate, chunk: int) -> bool:
         is_announced = self.exchange.downloader.is_announced(known.manifest.update, chunk)
@@ -578,6 +583,22 @@ class CommitteeRoute(Route):
 
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
         return self._result.contributions(self.exchange.dead)
+
+    def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
+        chunks, round = set(range(self.exchange.num_chunks)), update.round
+        named = set(counted_depths(self.registry, round).get(update.update, ()))
+        possible = named | (chunks - confirmed_chunks(self.registry, round))
+        if close is None:
+            return Receipt(possible)
+        own = (each for each in close.contributions if each.manifest.owner == self.local)
+        counted, taken = {k for each in own for k in each.chunks}, set(close.averages or ())
+        has_groups = self.group_number is not None
+        elsewhere = taken & (
+            chunks_in_totals(self.registry, round, update.update) if has_groups else named
+        )
+        if self.exchange.layout.compression.needs_base:
+            elsewhere |= possible - taken  # a lead adds the next change to the average that it has
+        return Receipt(counted | close.undecided, elsewhere)
 
     def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
         result = self._result

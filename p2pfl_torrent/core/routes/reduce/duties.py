@@ -23,9 +23,9 @@ from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.depths import EXACT, shallowest_depth
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.collecting import LayerCollector
+from p2pfl_torrent.core.routes.reduce.collecting import Collector, collector_type
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.routes.reduce.tally import Average
 from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest, UpdateId
@@ -54,9 +54,7 @@ def is_linear(terms: Terms, layout: Layout) -> bool:
     Sums of a single masked update would reveal it. And in a rounded average, a lead could hide any
     error behind a coarse scale. Of progressive averages, they can check the exact ones.
     """
-    compression = layout.compression
-    can_be_exact = compression.is_exact or compression.is_layered
-    return is_mean(terms) and not layout.is_masked and can_be_exact
+    return is_mean(terms) and not layout.is_masked and layout.compression.can_be_exact
 
 
 @dataclass(slots=True)
@@ -83,7 +81,7 @@ class _Duty:
         collecting_since: when it began to lead; infinite while it checks or recomputes.
         needs: the updates and manifests of averages of which it needs this chunk.
         depths: to which it needs them.
-        collector: decides these depths while it leads, if layers are files of their own.
+        collector: decides these depths while it leads.
         task: what to compute, once all of those are here.
         failed: averages that did not pass the check.
         lacking: one of the members for whose exact file it waits while it leads.
@@ -92,7 +90,7 @@ class _Duty:
     collecting_since: float = math.inf
     needs: list[UpdateId] = field(default_factory=list)
     depths: Depths = field(default_factory=dict)
-    collector: LayerCollector | None = None
+    collector: Collector | None = None
     task: ev.ChunkTask | None = None
     check: _Check | None = None
     failed: set[Average] = field(default_factory=set)
@@ -111,6 +109,9 @@ class Duties:
         weight: returns the weight of a chunk of an update.
         is_linear: whether averages are exact, unmasked weighted means, which sums can check.
         secret: random bytes from which the seeds of checks are derived.
+
+    Attributes:
+        is_stepwise: as that of its `Collector`.
     """
 
     def __init__(
@@ -130,7 +131,8 @@ class Duties:
         self._level = level
         self._is_linear = is_linear
         self._is_masked = layout.is_masked
-        self._has_layers = level is Level.GROUP and layout.num_layers > 0
+        self._collector_type = collector_type(layout, level)
+        self.is_stepwise = self._collector_type.is_stepwise
         self._secret = secret
         self._duties: dict[int, _Duty] = {}
         self._done: set[int] = set()  # chunks that this peer has signed, or cannot average
@@ -143,7 +145,7 @@ class Duties:
         """The files of updates and of averages that this peer needs for its work on a chunk."""
         duty, registry = self._duties.get(chunk), self._state.registry
         if duty is None:
-            return self._layers_at_lead(chunk) if self.awaits_layers(chunk) else []
+            return self._layers_at_lead(chunk) if self._awaits_layers(chunk) else []
         return [
             (update, file)
             for update in duty.needs
@@ -152,7 +154,7 @@ class Duties:
 
     def reads_updates(self, chunk: int) -> bool:
         """Whether a new update can change what this peer does for a chunk without an average."""
-        return chunk in self._duties or self.awaits_layers(chunk)
+        return chunk in self._duties or self._awaits_layers(chunk)
 
     def is_still_collecting(self, chunk: int) -> bool:
         """Whether this peer leads a chunk, and lacks an update that it lacked at its last review.
@@ -167,9 +169,12 @@ class Duties:
             return not state.registry.has_equivocated(duty.lacking, state.round)
         return chunk not in known.held
 
-    def awaits_layers(self, chunk: int) -> bool:
-        """Whether this peer will check a chunk whose fast lead is still collecting layers."""
-        is_upcoming = self._has_layers and chunk in self._upcoming
+    def awaiting_layers(self) -> Iterable[int]:
+        """The chunks that this peer will check, and whose fast leads are collecting layers."""
+        return filter(self._awaits_layers, self._upcoming)
+
+    def _awaits_layers(self, chunk: int) -> bool:
+        is_upcoming = self.is_stepwise and chunk in self._upcoming
         return is_upcoming and self._state.committees.has_fast_lead(chunk)
 
     def _layers_at_lead(self, chunk: int) -> list[tuple[UpdateId, int]]:
@@ -299,40 +304,21 @@ class Duties:
         duty.task = duty.check = None
         awaited = {*state.awaited(), *(updates.keys() & state.live.keys())}
         known = [update for contributor, update in updates.items() if contributor in awaited]
-        is_complete = self._collect(chunk, duty, known, now, has_all=len(known) == len(awaited))
+        duty.collector = duty.collector or self._collector_type(state, chunk, self._layout)
+        depths, is_enough = duty.collector.review(known, now, has_all=len(known) == len(awaited))
+        others = (update for update in duty.needs if update not in depths)
+        duty.depths = {
+            u: state.registry[u].manifest.offered_depths(chunk)[0] for u in others
+        } | depths
         ends_at = max(state.collect_end, duty.collecting_since + state.grace_period)
-        if is_complete or state.has_passed(ends_at, now):
-            duty.task = self._average_of_held(chunk, duty)
-        elif self._level is Level.GROUP and not self._has_layers:
+        if is_enough or state.has_passed(ends_at, now):
+            here, file_depth = duty.collector.choose_depths(duty.needs)
+            depths = {update: depth for update, depth in here.items() if depth != EXACT}
+            duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
+        elif self._level is Level.GROUP and not self.is_stepwise:
             here_of = {peer for peer, update in updates.items() if state.holds(update, chunk)}
             lacking = (peer for peer in state.awaited_members() if peer not in here_of)
             duty.lacking = next(lacking, None)
-
-    def _average_of_held(self, chunk: int, duty: _Duty) -> ev.ChunkTask:
-        """Plan the average of what this peer has collected of a chunk."""
-        if duty.collector is not None:
-            here, file_depth = duty.collector.choose_depths(duty.needs)
-        else:  # each source has one file; that of a group's average may have layers
-            held = {update: self._state.held_depths(update, chunk) for update in duty.needs}
-            here = {update: depths[0] for update, depths in held.items() if depths}
-            file_depth = shallowest_depth(here.values())
-        depths = {update: depth for update, depth in here.items() if depth != EXACT}
-        return ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
-
-    def _collect(
-        self, chunk: int, duty: _Duty, awaited: list[UpdateId], now: float, *, has_all: bool
-    ) -> bool:
-        """Choose how deep to fetch the updates, and return whether enough of them is here."""
-        if not self._has_layers:
-            return has_all and self._holds_all(awaited, chunk)
-        if duty.collector is None:
-            duty.collector = LayerCollector(self._state, chunk, self._layout)
-        depths, is_enough = duty.collector.review(awaited, now, has_all=has_all)
-        registry = self._state.registry
-        duty.depths = {
-            u: registry[u].manifest.offered_depths(chunk)[0] for u in duty.needs
-        } | depths
-        return is_enough
 
     def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:
         return all(self._state.holds(update, chunk) for update in updates)
@@ -406,7 +392,7 @@ class Duties:
 
     def _expects_more(self, ready: list[ev.ChunkTask]) -> bool:
         """Whether a job should wait for more chunks of its kind: to average, or else to check."""
-        if self._has_layers:  # decoding takes longer than another manifest
+        if self.is_stepwise:  # decoding takes longer than another manifest
             return False
         unready = [duty for duty in self._duties.values() if duty.task is None]
         if any(task.check is None for task in ready):

@@ -137,8 +137,8 @@ class RoundState:
     def holds(self, update: UpdateId, chunk: int, depth: int = EXACT) -> bool:
         """Whether a chunk of an update, or of a manifest of averages, is here to a depth."""
         known = self.registry.get(update)
-        if known is None or not known.manifest.num_layers:
-            return known is not None and chunk in known.held
+        if known is None:
+            return False
         files, entries = known.manifest.files(chunk, depth), known.manifest.entries
         return all(file in known.held and entries[file].size for file in files)
 

@@ -1,0 +1,125 @@
+"""The stage encode: turns the weights to share into the files of an update.
+
+There is one encoder for each kind of file. That for layers is in ``layer_encoder``.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import NamedTuple
+
+from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.core.exchange.depths import Offer
+from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
+from p2pfl_torrent.core.model.slice_files import UnsentWriter
+from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.round.context import Context, FileParts, LastDelivered
+from p2pfl_torrent.core.round.unsent import Unsent
+from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
+
+MakeFile = Callable[[int], FileParts]
+"""Returns a file of an update, given its index. It may take long."""
+
+
+class Draft(NamedTuple):
+    """An update before it is encoded.
+
+    Attributes:
+        arrays: the weights to share.
+        start: the weights at the start of the round.
+        choose_offer: returns which layers and files to make, given whether the change is a jump.
+    """
+
+    round: int
+    arrays: Arrays
+    start: Arrays
+    num_samples: int
+    choose_offer: Callable[[bool], Offer]
+
+
+class Files(NamedTuple):
+    """The files of an update. Each is made once for its hashes, and again for the disk."""
+
+    make: MakeFile
+    needs: OwnerNeeds = NO_NEEDS
+
+
+class Encoder(ABC):
+    """Makes the files of this peer's updates."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._layout = context.plan.layout
+        self._storage = context.storage
+
+    @abstractmethod
+    async def encode(self, draft: Draft) -> Files | None:
+        """Return the files of an update; None if it cannot be shared in this round.
+
+        Raises:
+            UpdateError, CompressionError: the files cannot hold its values.
+        """
+
+    @contextmanager
+    def first_pass(self, draft: Draft, files: Files) -> Iterator[MakeFile]:
+        """Yield the function that makes the files for their hashes. It may write to the disk."""
+        yield files.make
+
+    async def last_delivered(self, draft: Draft) -> LastDelivered:
+        """Return the values that the others last had of this peer, to rank its chunks by."""
+        return partial(self._layout.slices, draft.start)
+
+
+class SliceEncoder(Encoder):
+    """Makes one file of each chunk, with the swarm's codec."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._unsent = Unsent(context, "unsent") if self._layout.compression.keeps_unsent else None
+        self._left_out: Arrays | None = None  # by the updates before the current one
+
+    async def encode(self, draft: Draft) -> Files:
+        self._left_out = None if self._unsent is None else self._unsent.load_before(draft.round)
+        return Files(partial(self._make_file, draft, None))
+
+    @contextmanager
+    def first_pass(self, draft: Draft, files: Files) -> Iterator[MakeFile]:
+        """Also store what the codec leaves out."""
+        with nullcontext() if self._unsent is None else self._unsent.draft(draft.round) as keep:
+            yield partial(self._make_file, draft, keep)
+
+    def _make_file(self, draft: Draft, keep: UnsentWriter | None, index: int) -> FileParts:
+        arguments = draft.arrays, draft.start, self._left_out, keep
+        return list(encode_chunk_file(self._layout, index, *arguments))
+
+    async def last_delivered(self, draft: Draft) -> LastDelivered:
+        """Return this peer's update of the round before, if it is still here."""
+        layout, storage = self._layout, self._storage
+        known = self._context.registry.find(self._context.local, draft.round - 1)
+        if known is not None and known.held.complete:
+            update, needed = known.manifest.update, layout.compression.needs_base
+            base = (await storage.bases([known.manifest], fetch=False))[update] if needed else None
+            if base is not None or not needed:
+                return lambda k: decode_chunk_file(layout, k, storage.read(update, k), base)
+        return await super().last_delivered(draft)
+
+
+class MaskEncoder(Encoder):
+    """Makes one file of each chunk, masked for secure sums."""
+
+    async def encode(self, draft: Draft) -> Files | None:
+        sums, is_change = self._context.sums, self._context.plan.terms.privacy is not None
+        assert sums is not None
+        start = None if is_change else draft.start
+        if start is not None:
+            find = partial(sums.fixed_point.unfit_buffer, draft.arrays, start)
+            if (unfit := await self._storage.compute(find)) is not None:
+                raise UpdateError(
+                    f"{unfit}, which a secure sum cannot carry, so this update was not shared: "
+                    "list it in chunk.exclude at every peer."
+                )
+        files = await sums.mask(draft.arrays, start, draft.num_samples)
+        return None if files is None else Files(files.__getitem__)

@@ -1,0 +1,84 @@
+"""The stage encode for a codec with layers."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from statistics import median_low
+
+import numpy as np
+
+from p2pfl_torrent.core.model.chunk_values import replace_non_finite
+from p2pfl_torrent.core.model.chunking import (
+    encode_plain_chunk_parts,
+    write_tensors,
+)
+from p2pfl_torrent.core.model.layered_files import LayeredFiles
+from p2pfl_torrent.core.model.robust_rules import squared_distance
+from p2pfl_torrent.core.model.slice_files import base_slices
+from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.round.context import Context, FileParts, LastDelivered
+from p2pfl_torrent.core.round.encoders import Draft, Encoder, Files, SliceEncoder
+
+JUMP = 5.0  # times the usual change; from there on, layers would lose more than a usual change has
+RECENT_ROUNDS = 5
+_RECENT = ModelSpec((TensorSpec("norms", "F64", (RECENT_ROUNDS,)),))
+
+
+class LayerEncoder(Encoder):
+    """Makes the layers of each chunk that the route asks for, and its exact file."""
+
+    async def encode(self, draft: Draft) -> Files:
+        layout, count = self._layout, len(self._layout.chunks)
+        measure = partial(is_jump, self._context, draft.round, draft.arrays, draft.start)
+        offer = draft.choose_offer(await self._storage.write(measure))
+
+        def encode_chunk(chunk: int) -> list[bytes]:
+            slices, bases = (
+                layout.slices(draft.arrays, chunk),
+                base_slices(layout, chunk, draft.start),
+            )
+            return LayeredFiles(layout, chunk).encode_layers(slices, bases, offer.layers)
+
+        encode_all = partial(self._storage.map_chunks, encode_chunk, range(count))
+        layers = await self._storage.compute(encode_all) if offer.layers else [[]] * count
+
+        def make_file(index: int) -> FileParts:
+            layer, chunk = divmod(index, count)
+            if layer == layout.num_layers and offer.has_exact:
+                return list(encode_plain_chunk_parts(layout, chunk, draft.arrays))
+            return list(layers[chunk][layer : layer + 1] if layout.num_layers else layers[chunk])
+
+        return Files(make_file, offer.needs)
+
+    async def last_delivered(self, draft: Draft) -> LastDelivered:
+        """Return this peer's update of the round before, where that was a single file."""
+        if self._layout.num_layers:
+            return await super().last_delivered(draft)
+        return await SliceEncoder(self._context).last_delivered(draft)
+
+
+def is_jump(context: Context, round: int, arrays: Arrays, start: Arrays) -> bool:
+    """Whether a change is far larger than this peer's recent ones, and store its norm.
+
+    That happens if training has a spike, or if the user has loaded other weights. It takes long.
+    """
+    spec, squares = context.plan.layout.spec, 0.0
+    for tensor in filter(spec.is_trained, spec.tensors):
+        pair = arrays[tensor.name], start[tensor.name]
+        with np.errstate(invalid="ignore"):
+            distance = squared_distance(tensor.dtype, *pair)
+        if math.isnan(distance):  # a mask has infinities
+            distance = squared_distance(
+                tensor.dtype, *(replace_non_finite(tensor.dtype, each) for each in pair)
+            )
+        squares += distance
+    if not squares:
+        return False
+    kept, norm = context.storage.kept("changes", _RECENT), math.sqrt(squares)
+    stored = kept.load_before(round)
+    norms = np.zeros(RECENT_ROUNDS) if stored is None else np.array(stored["norms"])
+    with kept.draft(round) as write:
+        write_tensors(_RECENT, {"norms": np.append(norms[1:], norm)}, write)
+    recent = [float(each) for each in norms if each > 0]
+    return bool(recent) and norm > JUMP * median_low(recent)
