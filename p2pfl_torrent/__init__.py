@@ -16,6 +16,7 @@ if TYPE_CHECKING:
         ModelMismatchError,
         P2PFLError,
         P2PFLWarning,
+        SumError,
         UpdateError,
     )
     from p2pfl_torrent.core.membership.credentials import CredentialError
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
         Scaffold,
         join,
     )
+    from p2pfl_torrent.peer.sum_result import SumResult
 
     __version__: str
 
@@ -95,6 +97,7 @@ __all__ = [
     "PrivacyLoss",
     "PeerStatistics",
     "RoundReport",
+    "SumResult",
     "UpdateProgress",
     # events
     "PeerEvent",
@@ -130,12 +133,13 @@ __all__ = [
     "P2PFLError",
     "P2PFLWarning",
     "PeerStoppedError",
+    "SumError",
     "UpdateError",
 ]
 
 _ERRORS = (
     "ConfigError GenesisMismatchError JoinError ModelMismatchError P2PFLError P2PFLWarning "
-    "UpdateError"
+    "SumError UpdateError"
 ).split()
 
 
@@ -166,6 +170,8 @@ def _load(name: str) -> Any:
         "join",
     ):
         from p2pfl_torrent import peer as home
+    elif name == "SumResult":
+        from p2pfl_torrent.peer import sum_result as home
     elif name == "PeerConfig":
         from p2pfl_torrent import config as home
     elif name in ("AggregationTerms", "Aggregator", "register_aggregator"):

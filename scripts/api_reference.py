@@ -19,7 +19,14 @@ PACKAGE = "p2pfl_torrent"
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 GROUPS = {
-    "A peer in your program": ("join", "Peer", "DistributedPeer", "AsyncPeer", "PeerConfig"),
+    "A peer in your program": (
+        "join",
+        "Peer",
+        "DistributedPeer",
+        "AsyncPeer",
+        "PeerConfig",
+        "SumResult",
+    ),
     "In a trainer of another library": ("HuggingFaceCallback", "LightningCallback"),
     "Your own methods": (
         "GradientStats",
@@ -37,6 +44,7 @@ GROUPS = {
         "JoinError",
         "ModelMismatchError",
         "PeerStoppedError",
+        "SumError",
         "UpdateError",
         "P2PFLWarning",
     ),

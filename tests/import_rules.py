@@ -113,6 +113,7 @@ CORE_LAYERS = (
     "routes",
     "lifecycle",
     "round",
+    "value_sums",
 )
 """The packages in core, the lowest first. Each may import those below it.
 

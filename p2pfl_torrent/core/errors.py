@@ -36,6 +36,10 @@ class UpdateError(P2PFLError):
     """The update handed to ``exchange`` cannot be shared; the model is left as it was."""
 
 
+class SumError(P2PFLError):
+    """``sum`` has no result: the values cannot be summed, or too few members took part."""
+
+
 class DiskFullError(P2PFLError):
     """The disk is full. The operation can be repeated when there is space again."""
 

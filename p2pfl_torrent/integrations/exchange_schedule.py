@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
-from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, quoted
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.learning.optimizers import Optimizers
@@ -98,8 +98,12 @@ class ExchangeSchedule:
 
     @property
     def peer(self) -> Peer | DistributedPeer:
-        """The peer, once the training has begun."""
-        assert self._peer is not None
+        """The peer, once the training has begun; PeerStoppedError before and after it."""
+        if self._peer is None:
+            raise PeerStoppedError(
+                "This callback has a peer only while the trainer trains. For calls before or after "
+                "that, join in a with block, and give the callback that peer."
+            )
         return self._peer
 
     # --- the beginning -----------------------------------------------------------------------

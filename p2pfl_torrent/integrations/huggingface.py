@@ -54,6 +54,11 @@ class HuggingFaceCallback(TrainerCallback):
         self._losses = _LoggedLosses(0)
         self._awaits_loss = False  # whether a round's last step is done, and not counted yet
 
+    @property
+    def peer(self) -> Peer | DistributedPeer:
+        """The peer while the trainer runs, with which other hooks can call ``sum``."""
+        return self._schedule.peer
+
     def close(self) -> None:
         """Leave the swarm after ``train`` has raised an error. The program's end does so, too."""
         self._schedule.close()

@@ -55,6 +55,11 @@ class LightningCallback(Callback):
         self._forked.take(self._schedule.reports)
         return self._schedule.reports
 
+    @property
+    def peer(self) -> Peer | DistributedPeer:
+        """The peer while the trainer runs, with which other hooks can call ``sum``."""
+        return self._schedule.peer
+
     def state_dict(self) -> dict[str, Any]:
         """Return the number of batches so far, for the trainer's checkpoints."""
         return {"batches": self._schedule.step_count}

@@ -17,6 +17,9 @@ from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import with_metrics
 from p2pfl_torrent.core.user_events import Left, TrainingProgress, WarningIssued
+from p2pfl_torrent.core.value_sums.exact import NamedArrays
+from p2pfl_torrent.core.value_sums.messages import Result
+from p2pfl_torrent.core.value_sums.places import Stage
 from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.start_weights import continue_previous_run
@@ -188,7 +191,15 @@ class ArrayPeer:
     ) -> ExchangeResult:
         """Share an update and merge those of all members; see ``RoundRunner.run``."""
         self._exchanges += 1
-        return await self.member.exchange(arrays, num_samples, metrics)
+        places = self.member.value_sums.places
+        with places.exchanging():
+            result = await self.member.exchange(arrays, num_samples, metrics)
+        places.enter(self.round, Stage.EXCHANGED)
+        return result
+
+    async def sum(self, arrays: NamedArrays, shown: Mapping[str, float]) -> Result:
+        """Sum named arrays over all members; see ``ValueSums.sum``."""
+        return await self.member.value_sums.sum(arrays, shown)
 
     def finished(self, report: RoundReport) -> None:
         """Report a finished round. Call this when the model has its result."""
@@ -212,10 +223,12 @@ class ArrayPeer:
             )
         while self.member.has_next_round():
             before = self._exchanges
+            self.member.value_sums.places.enter(self.round, Stage.TRAINING)
             yield self.round
             if self._exchanges == before:
                 self.feed.emit(WarningIssued("no exchange", NO_EXCHANGE.format(self.round)))
                 self.feed.warnings.issue()
+        self.member.value_sums.places.enter(self.round, Stage.AFTER)
         self.feed.warnings.issue()
 
     def progress(self, done: int, total: int, loss: float | None) -> None:

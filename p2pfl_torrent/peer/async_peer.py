@@ -23,7 +23,8 @@ from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscripti
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.peer_runner import run_peer
-from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
+from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING, ProgressOutput
+from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
 
 class AsyncPeer:
@@ -158,6 +159,16 @@ class AsyncPeer:
         self._output.show_round(report)
         self._inner.feed.warnings.issue()
         return report
+
+    async def sum(
+        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None
+    ) -> SumResult:
+        """As ``Peer.sum``. A cancelled call may be repeated."""
+        arguments = SumArguments(values, show)
+        with self._output.shown(SUMMING):
+            result = await self._inner.sum(arguments.arrays, arguments.shown)
+        self._inner.feed.warnings.issue()
+        return arguments.convert(result, self._inner.config)
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""

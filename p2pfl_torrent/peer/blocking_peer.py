@@ -16,6 +16,7 @@ from p2pfl_torrent.config import ConfigSource, PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import PeerStoppedError as PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
@@ -25,7 +26,8 @@ from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscripti
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.peer_runner import run_peer
-from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, ProgressOutput
+from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING, ProgressOutput
+from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
 T = TypeVar("T")
 
@@ -312,6 +314,38 @@ class Peer:
         self._output.show_round(report)
         self._issue_warnings()
         return report
+
+    def sum(
+        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None
+    ) -> SumResult:
+        """Return the exact sum of each named value over all members, such as counts or scores.
+
+        Every member calls this at the same place of its program: before, inside or after the loop
+        over ``rounds``. It blocks until all have called, or for ``bittorrent.timeout`` after half
+        of them have. A member that restarts or joins later gets the same result from the same
+        call. With ``federate.secure_sums``, the values are masked.
+
+        Args:
+            values: numbers, numpy arrays and tensors: 300,000 values at most, with the same names
+                and shapes at every member. With ``{}``, this member only gets the others' sum.
+            show: up to 32 numbers that are neither summed nor masked. All members get them under
+                this site's name.
+
+        Raises:
+            SumError: a value is not finite or too large, and nothing was shared; the names or
+                shapes differ from those of most members; the swarm adds noise; or too few members
+                took part. Inside the loop, too few members give a warning and this site's values.
+            PeerStoppedError: the network has failed.
+        """
+        arguments = SumArguments(values, show)
+        return arguments.convert(self._sum(arguments), self.config)
+
+    def _sum(self, arguments: SumArguments) -> Result:
+        self._running_token()
+        with self._output.shown(SUMMING):
+            result = self._call(self._inner.sum, arguments.arrays, arguments.shown)
+        self._issue_warnings()
+        return result
 
     def restore_weights(self) -> bool:
         """Load the weights that this round starts from again, or the final ones after the last.

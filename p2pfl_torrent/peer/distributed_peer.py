@@ -9,9 +9,10 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig
-from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.errors import ConfigError, SumError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.sharding import SpreadModel
@@ -21,6 +22,7 @@ from p2pfl_torrent.peer.first_rank import FirstRankPeer, check_config, rank_task
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.site_ranks import SiteRanks
+from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
 T = TypeVar("T")
 
@@ -62,6 +64,7 @@ class DistributedPeer:
         self._group = RankGroup() if count_ranks() > 1 else None
         self._ranks: SiteRanks | None = None
         self._statistics: PeerStatistics | None = None
+        self._summed = ""  # a hash of the values that this rank has last passed to `sum`
         make: Callable[..., Peer] = partial(Peer, config, model)
 
         def create() -> None:
@@ -85,6 +88,8 @@ class DistributedPeer:
                         "exchanged."
                     )
                 tasks = rank_tasks(spread, evaluate, optimizer, calibration)
+                meet = self._group.meet
+                tasks["same sum"] = lambda _: meet(self._summed)
                 self._ranks = SiteRanks(self._group, tasks)
                 make = partial(FirstRankPeer, self._ranks, config, spread)
             self._call("DistributedPeer", create, None)
@@ -163,6 +168,23 @@ class DistributedPeer:
         return self._call(
             "exchange", lambda: self._peer.exchange(num_samples, metrics), RoundReport
         )
+
+    def sum(
+        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None
+    ) -> SumResult:
+        """As ``Peer.sum``. Every rank passes the values of the whole site, which count once."""
+        arguments = SumArguments(values, show)
+
+        def run() -> Result:
+            if self._ranks is not None and not self._ranks.run("same sum"):
+                raise SumError(
+                    "The ranks of this site passed different values to sum: add them up with "
+                    "torch.distributed.all_reduce first, and pass the result at every rank."
+                )
+            return self._peer._sum(arguments)
+
+        self._summed = arguments.digest()
+        return arguments.convert(self._call("sum", run, Result), self._config)
 
     def restore_weights(self) -> bool:
         """As ``Peer.restore_weights``."""

@@ -21,6 +21,7 @@ INTERVAL = 0.25  # seconds between two updates of the status
 
 JOINING = "joins the swarm"
 EXCHANGING = "shares its update"
+SUMMING = "waits for the other members' values"
 LEAVING = "uploads what the other members still need"
 
 

@@ -15,6 +15,7 @@ from p2pfl_torrent.core.errors import (
     JoinError,
     ModelMismatchError,
     P2PFLError,
+    SumError,
     UpdateError,
 )
 from p2pfl_torrent.core.membership.credentials import CredentialError
@@ -33,6 +34,7 @@ _ERRORS = (
     JoinError,
     ModelMismatchError,
     PeerStoppedError,
+    SumError,
     UpdateError,
 )
 

@@ -52,6 +52,7 @@ from p2pfl_torrent.peer.local.joint_decisions import JointDecisions
 from p2pfl_torrent.peer.local.peer_storage import PeerStorage
 from p2pfl_torrent.peer.local.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.local.secure_sums import SecureSums
+from p2pfl_torrent.peer.local.stored_sums import start_value_sums
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.outputs.departures import Departures, farewell_after
@@ -162,6 +163,7 @@ class SwarmMember:
             self._reviews.append(secure_sums.review)
             sums = secure_sums.rounds
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
+        self.value_sums = start_value_sums(local, genesis, self.life, self.connection, nursery)
         initial, timeout = (
             bytes.fromhex(genesis.initial_hash),
             self.life.round_terms.exchange_timeout,
@@ -265,6 +267,7 @@ class SwarmMember:
             await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
         self._resumed = self._with_old_remainder(await self.rounds.resume())
         self._has_joined = True
+        self.value_sums.joined()
         return None
 
     def _present(self) -> set[str]:
@@ -424,6 +427,7 @@ class SwarmMember:
 
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
+        self.value_sums.places.leave()
         await self._user_rounds.drain()
         self.life.end_training()
         if self.life.is_networked and (self.was_finished or self._last_report is not None):

@@ -5,8 +5,30 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.value_sums.places import Place
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
+
+
+class StoredSums:
+    """Implements ``core.value_sums.value_sums.SumStorage``; see there for the methods."""
+
+    def __init__(self) -> None:
+        self._results: dict[Place, bytes] = {}
+        self._owners: dict[Place, tuple[PeerId, ...]] = {}
+
+    def result(self, place: Place) -> bytes | None:
+        return self._results.get(place)
+
+    def bound_to(self, place: Place) -> tuple[PeerId, ...]:
+        return self._owners.get(place, ())
+
+    async def keep(self, place: Place, result: bytes, oldest_round: int) -> None:
+        self._results[place] = result
+
+    async def bind(self, place: Place, owners: tuple[PeerId, ...]) -> None:
+        self._owners[place] = owners
 
 
 @dataclass
@@ -19,6 +41,7 @@ class SimulatedDisk:
         merged_in: for each merged update, the round in which it was merged.
         weights: its checkpoints, and what the stages of a round keep.
         dealt_round: the last round for which secrets of secure sums were drawn.
+        sums: what it keeps of its sums of values.
     """
 
     finished: dict[int, tuple[str, bytes]] = field(default_factory=dict)
@@ -26,6 +49,7 @@ class SimulatedDisk:
     merged_in: dict[UpdateId, int] = field(default_factory=dict)
     weights: StoredWeights = field(default_factory=StoredWeights)
     dealt_round: int = 0
+    sums: StoredSums = field(default_factory=StoredSums)
 
     def recent_members(self) -> list[int]:
         """Return the number of live members in each of the last rounds averaged here."""

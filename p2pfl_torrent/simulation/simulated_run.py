@@ -34,6 +34,7 @@ from p2pfl_torrent.simulation.scenarios import SCENARIOS
 from p2pfl_torrent.simulation.simulated_links import Link, SharedLinks
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.simulated_study import Study
 from p2pfl_torrent.simulation.simulated_sums import SimulatedSums
 from p2pfl_torrent.simulation.virtual_peer import VirtualPeer
 
@@ -65,6 +66,7 @@ class Case:
         group_size: as ``topology.group_size`` in the mode ``reduce``; 0 for no groups.
         draws_settings: whether the seed also chooses mode, codec, aggregator and the rest.
         changes: further settings.
+        makes_sums: whether the programs call ``sum``. With drawn settings, the seed may choose so.
     """
 
     scenario: str
@@ -77,6 +79,7 @@ class Case:
     group_size: int = 0
     draws_settings: bool = False
     changes: Settings = field(default_factory=dict, hash=False)
+    makes_sums: bool = False
 
     def __post_init__(self) -> None:
         has_options = self.mode != DEFAULT_MODE or self.secure_sums or self.group_size
@@ -171,6 +174,7 @@ class SimulatedRun:
     Attributes:
         checker: checks the invariants.
         sums: with secure sums, the part of each peer that masks and opens them.
+        study: has the results of the programs' sums of values.
     """
 
     def __init__(self, case: Case) -> None:
@@ -187,6 +191,12 @@ class SimulatedRun:
         genesis = Genesis(config.terms(MODEL, layout), "run", "bootstrap", start_hash)
         self.links = SharedLinks({})
         self.sums: dict[PeerId, SimulatedSums] = {}
+        draws_sums = case.draws_settings and random.Random(f"sums {case.seed}").random() < 0.5
+        self.study = Study(
+            makes_sums=(case.makes_sums or draws_sums) and not config.privacy.noise_multiplier,
+            allowlist=frozenset(map(PeerId, config.security.allow)),
+            is_faultless=not case.all_faults(),
+        )
         self.network = FaultyNetwork(
             gossip_faults=self._scenario.gossip,
             make_process=self._make_process,
@@ -237,6 +247,7 @@ class SimulatedRun:
             lambda round: process.rng.uniform(*self._scenario.training),
             leaves=self._scenario.leaves,
             sums=None if sums is None else sums.rounds,
+            study=self.study,
         ).run()
 
     def _make_process(self, peer: PeerId, machine: ExchangeMachine) -> SimulatedProcess:

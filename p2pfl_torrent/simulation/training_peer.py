@@ -27,6 +27,7 @@ from p2pfl_torrent.core.round_report import TAKEN, RoundReport
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.core.value_sums.places import Stage
 from p2pfl_torrent.simulation.coroutines import start_task, suspend
 from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
@@ -89,11 +90,18 @@ class TrainingPeer(ABC):
         rounds = choose_rounds(self._rounds, start_task, lambda report: None)
         model: Arrays = await self._rounds.resume()
         self._model_given(model)
+        await self._reach(0, Stage.BEFORE)
         while rounds.round <= self.life.total:
+            await self._reach(rounds.round, Stage.TRAINING)
             trained, num_samples = await self._train(model, rounds.round)
             result = await rounds.run(trained, num_samples, {}, self.now())
             model = result.weights or trained
             self._model_given(model)
+            await self._reach(rounds.round, Stage.EXCHANGED)
+        await self._reach(rounds.round, Stage.AFTER)
+
+    async def _reach(self, round: int, stage: Stage) -> None:  # noqa: B027 - only sums need it
+        """Called when the program comes to a stage of its loop."""
 
     def _model_given(self, model: Arrays) -> None:  # noqa: B027 - only checks need it
         """Called with the weights to train on from."""

@@ -30,12 +30,14 @@ from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
+from p2pfl_torrent.core.value_sums.places import Stage
 from p2pfl_torrent.simulation.coroutines import run_task
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
 from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.simulated_study import SimulatedStudy, Study
 from p2pfl_torrent.simulation.training_peer import TrainingPeer
 
 POLL_INTERVAL = 0.2  # seconds between two checks of a condition that causes no event
@@ -51,6 +53,7 @@ class VirtualPeer(TrainingPeer):
         training_seconds: returns the duration of a round's training.
         leaves: whether the program ends after the last round.
         sums: masks its updates; None without secure sums.
+        study: what its program does beside the rounds.
     """
 
     _network: FaultyNetwork
@@ -67,6 +70,7 @@ class VirtualPeer(TrainingPeer):
         *,
         leaves: bool,
         sums: SecureRounds | None,
+        study: Study,
     ) -> None:
         self._process = process
         self._checker = checker
@@ -76,6 +80,7 @@ class VirtualPeer(TrainingPeer):
         self._leaves = leaves
         self._called_at = 0.0  # when the program last called ``exchange``
         super().__init__(process, network, process.membership, start, process.rng, sums)
+        self._study = SimulatedStudy(study, process, network)
 
     def _make_rounds(self, context: Context) -> RoundRunner:
         return _CheckedRounds(
@@ -130,6 +135,9 @@ class VirtualPeer(TrainingPeer):
         process.apply_effects(
             process.membership.receive_statements(statements, bootstrap_node.name, process.now)
         )
+
+    async def _reach(self, round: int, stage: Stage) -> None:
+        await self._study.reach(round, stage)
 
     def _model_given(self, model: Arrays) -> None:
         self._checker.model_given(self._process, model)

@@ -69,6 +69,7 @@ def delete_swarm(state_dir: Path) -> None:
         "controls/checkpoints/*",
         "changes/checkpoints/*",
         "remainder/checkpoints/*",
+        "sums/*",
         "members.json",
         "model.json",
         "genesis.json",

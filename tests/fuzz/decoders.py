@@ -69,7 +69,7 @@ from p2pfl_torrent.overlay.identity import Identity, is_peer_id
 from p2pfl_torrent.overlay.pubsub.gossip_packets import GossipPacketError, decode_packet
 from p2pfl_torrent.overlay.reach.lan_discovery import decode_announcement, encode_announcement
 from p2pfl_torrent.protocols import member_protocol, state_protocol
-from tests.fuzz import admission, reachability, secure_sums
+from tests.fuzz import admission, reachability, secure_sums, study
 
 VECTORS = Path(__file__).parents[1] / "vectors"
 CORPUS = Path(__file__).parent / "corpus"
@@ -507,7 +507,7 @@ def _decoders() -> dict[str, Decoder]:
         **files(),
         **{
             name: Decoder(decode, remote, seeds)
-            for name, (decode, seeds) in secure_sums.DECODERS.items()
+            for name, (decode, seeds) in (secure_sums.DECODERS | study.DECODERS).items()
         },
         **{
             name: Decoder(decode, (*remote, *admission.MALFORMED), seeds)

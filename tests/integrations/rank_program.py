@@ -33,7 +33,7 @@ from tests.peer.sites import mean, weights
 
 ROUNDS, STEPS, LR, COUNTS = 2, 2, 0.1, (4, 8)  # each step takes all samples of a site
 TRAINED = ("ddp", "fsdp2", "fsdp2 beside plain", "lora", "late", "huggingface", "lightning")
-FAILING = ("nan", "other call", "raises", "dies")
+FAILING = ("nan", "other sum", "other call", "raises", "dies")
 FORK = multiprocessing.get_context("fork")
 
 
@@ -120,6 +120,7 @@ class Rank:
                 self.disturb(case, round, model, peer)
                 self.reports.append(peer.exchange(COUNTS[self.site], {"site": self.site}))
                 assert peer.statistics().round == round + 1
+            assert peer.sum({"n": torch.tensor(COUNTS[self.site])})["n"] == sum(COUNTS)
         if kind is Peer:
             return weights(model)
         return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
@@ -127,6 +128,8 @@ class Rank:
     def disturb(self, case, round, model, peer):
         if case == "nan":
             next(model.parameters()).data[0] = torch.nan
+        elif case == "other sum":
+            peer.sum({"n": self.rank})
         elif case == "late" and round == 1:
             self.be_late(peer)
         elif self.rank and case == "other call":
@@ -174,6 +177,9 @@ class Rank:
         class Module(lightning.LightningModule):
             def training_step(self, x):
                 return self.net(input_ids=x, labels=x).loss
+
+            def on_train_end(self):
+                assert callback.peer.sum({"sites": 1})["sites"] == 2
 
             def configure_optimizers(self):
                 return torch.optim.SGD(self.parameters(), lr=LR)

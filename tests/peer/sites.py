@@ -118,7 +118,9 @@ class Sites:
         """The warnings that contain a text."""
         return [warning for warning in self.warnings if text in warning]
 
-    async def run(self, model, train=nudge, *, samples=10, only=None, changes=None, options=None):
+    async def run(
+        self, model, train=nudge, *, samples=10, only=None, changes=None, options=None, program=None
+    ):
         """Run the sites, and return them when all have left.
 
         Args:
@@ -128,6 +130,7 @@ class Sites:
             only: the numbers of the sites to start.
             changes: returns further settings for a site's number.
             options: returns further arguments of the peer for a site.
+            program: awaited with the site inside the peer's block, in place of the usual loop.
         """
         addresses, self.running = [], {}
         with warnings.catch_warnings(record=True) as caught, trio.fail_after(2 * TEST_TIMEOUT):
@@ -149,10 +152,19 @@ class Sites:
                         **(options(site) if options else {}),
                     )
                     self.running[number] = site
-                    nursery.start_soon(_take_part, site, train, samples)
+                    if program is None:
+                        nursery.start_soon(_take_part, site, train, samples)
+                    else:
+                        nursery.start_soon(_run_program, site, program)
                     await listens.wait()
         self.warnings = [str(each.message) for each in caught]
         return list(self.running.values())
+
+
+async def _run_program(site, program):
+    async with site.peer:
+        await program(site)
+    site.has_left.set()
 
 
 async def _take_part(site, train, samples):

@@ -1,0 +1,13 @@
+"""``Peer.sum``: exact sums of the members' named values, apart from the model.
+
+One member, the lead, collects the values and sends the result to all. docs/specs/sums.md specifies
+it. Read the modules in this order::
+
+    places       which call at one member belongs to which call at another
+    messages     the messages and their encoding
+    exact        values as integers of 192 bits, and back
+    masking      hides each owner's values under secure sums; privacy rests on this
+    attendance   who calls, who leads, and how long the lead waits
+    call         one call at one member: as owner, and as lead
+    value_sums   all calls of a peer, and their stored results
+"""

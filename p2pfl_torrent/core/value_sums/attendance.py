@@ -1,0 +1,117 @@
+"""Decides who leads a sum, whom a member asks next, and when the lead stops waiting."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping
+
+from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.value_sums.messages import Offer, shapes_of
+
+FIRST_PAUSE, MAX_PAUSE = 0.05, 2.0  # seconds before a member is asked again; the pause doubles
+LEAD_TIMEOUTS = 3  # exchange time-outs that a lead may take: to wait, to collect, and to retry
+
+
+class Attendance:
+    """What one member knows of the others in one sum.
+
+    Args:
+        live: returns the live members, each with the round from which it takes part.
+        expected: the number of members to wait for, even if some of them are dead now.
+
+    Attributes:
+        offers: of the members that are known to wait in the sum, this one included.
+        passed: the members that will not make this sum.
+    """
+
+    def __init__(
+        self,
+        local: PeerId,
+        own: Offer,
+        terms: RoundTerms,
+        live: Callable[[], Mapping[PeerId, int]],
+        expected: int,
+        now: float,
+    ) -> None:
+        self.offers = {local: own}
+        self.passed: set[PeerId] = set()
+        self.live = live
+        self._local, self._place, self._terms, self._expected = local, own.place, terms, expected
+        self._deadline = now + terms.train_timeout
+        self._leads_itself_at = self._deadline + LEAD_TIMEOUTS * terms.exchange_timeout
+        self._excluded: set[PeerId] = set()
+        self._pauses: dict[PeerId, tuple[float, float]] = {}  # their ends and lengths
+
+    def record(self, member: PeerId, offer: Offer) -> None:
+        """Record that a member waits in the sum."""
+        if member not in self._excluded:
+            self.offers[member] = offer
+            self.passed.discard(member)
+
+    def forget(self, member: PeerId) -> None:
+        """Drop the offer of another member, which may have restarted."""
+        if member != self._local:
+            self.offers.pop(member, None)
+
+    def record_failure(self, member: PeerId, now: float) -> None:
+        """Record that a member has not sent its values. After the deadline, it is left out."""
+        self.forget(member)
+        if now >= self._deadline and member != self._local:
+            self._excluded.add(member)
+
+    def lead(self, now: float) -> PeerId:
+        """Return the first live member that waits in the sum, preferably one with values."""
+        for member in self.offers.keys() - self.live().keys():
+            self.forget(member)
+        if now >= self._leads_itself_at:
+            return self._local
+        return min(self.offers, key=lambda member: (not self.offers[member].fields, member))
+
+    def to_ask(self, now: float) -> list[PeerId]:
+        """Return the members to send this one's offer to: its lead, or all that the lead lacks."""
+        lead = self.lead(now)
+        members = self._unknown() if lead == self._local else [lead]
+        return [member for member in members if self._pauses.get(member, (now, 0.0))[0] <= now]
+
+    def pause(self, member: PeerId, now: float) -> None:
+        """Do not ask a member again for a while."""
+        last = self._pauses.get(member, (now, FIRST_PAUSE / 2))[1]
+        seconds = min(MAX_PAUSE, 2 * last)
+        self._pauses[member] = now + seconds, seconds
+
+    def next_wakeup(self, now: float) -> float:
+        """Return when the next pause ends. The live members are looked at then, too."""
+        ends = (self._deadline, *(end for end, _ in self._pauses.values()))
+        return min([now + MAX_PAUSE, *(end for end in ends if end > now)])
+
+    def _unknown(self) -> list[PeerId]:
+        return sorted(self.live().keys() - self.offers.keys() - self.passed - self._excluded)
+
+    def is_gathered(self, now: float) -> bool:
+        """Whether the lead stops waiting. As in a round, a quorum starts the countdown."""
+        live, unknown = self.live(), self._unknown()
+        if len(live) - len(unknown) >= math.ceil(self._terms.quorum * len(live)):
+            self._deadline = min(self._deadline, now + self._terms.exchange_timeout)
+        if self._place.is_in_loop:  # one that joins in this round may skip the place
+            unknown = [m for m in unknown if live[m] <= self._place.round or m not in self._pauses]
+        return now >= self._deadline or not (unknown or len(live) < self._expected)
+
+    def is_hopeless(self, now: float) -> bool:
+        """Whether attempts to collect the values have failed for too long."""
+        return now >= self._deadline + LEAD_TIMEOUTS * self._terms.exchange_timeout
+
+    def absent(self) -> int:
+        """Return the number of expected members that do not wait in the sum."""
+        round = self._place.round if self._place.is_in_loop else math.inf
+        awaited = {member for member, since in self.live().items() if since <= round} - self.passed
+        return max(len(awaited - self.offers.keys()), self._expected - len(self.offers))
+
+    def split(self) -> tuple[list[PeerId], list[PeerId]]:
+        """Return the members that have the most common names and shapes, and those with others."""
+        shapes = {m: shapes_of(offer.fields) for m, offer in self.offers.items() if offer.fields}
+        counts = Counter(shapes.values())
+        common = max(sorted(counts), key=counts.__getitem__, default=())
+        usual = sorted(member for member in shapes if shapes[member] == common)
+        return usual, sorted(shapes.keys() - usual)

@@ -1,0 +1,98 @@
+"""The sums of values that a simulated program makes, and the check of their results."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from fractions import Fraction
+
+import numpy as np
+
+from p2pfl_torrent.core.errors import SumError
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.value_sums.exact import NamedArrays, unpack
+from p2pfl_torrent.core.value_sums.masking import Masking
+from p2pfl_torrent.core.value_sums.messages import Result
+from p2pfl_torrent.core.value_sums.places import Place, Stage
+from p2pfl_torrent.core.value_sums.value_sums import ValueSums
+from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
+from p2pfl_torrent.simulation.invariants import InvariantViolation
+from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.simulated_requests import SimulatedRequests
+
+
+@dataclass
+class Study:
+    """What the programs of one run have in common.
+
+    Attributes:
+        makes_sums: whether they sum before the rounds, after each, and after the last.
+        allowlist: the members, with secure sums.
+        is_faultless: whether every sum must have the values of all peers.
+        results: of each place, the result that each peer got last; None for a SumError.
+    """
+
+    makes_sums: bool
+    allowlist: frozenset[PeerId]
+    is_faultless: bool
+    results: defaultdict[Place, dict[PeerId, Result | None]] = field(
+        default_factory=lambda: defaultdict(dict)
+    )
+    sum_requests: dict[PeerId, SimulatedRequests] = field(default_factory=dict)
+
+
+class SimulatedStudy:
+    """Makes the sums of one process. Create it when the process has its lifecycle."""
+
+    def __init__(self, study: Study, process: SimulatedProcess, network: FaultyNetwork) -> None:
+        self._study, self._process, self._network = study, process, network
+        masking, genesis = None, network.genesis
+        if (terms := genesis.terms.secure_sums) is not None:
+            sign, draw = sign_as(process.name), process.rng.randrange
+            masking = Masking(genesis.swarm_id, study.allowlist, terms.needed, sign, verify, draw)
+        requests = SimulatedRequests(process, network, study.sum_requests)
+        self._sums = ValueSums(process.life, requests, process.disk.sums, masking)
+        requests.answer = self._sums.answer
+
+    async def reach(self, round: int, stage: Stage) -> None:
+        """Go on to a stage of the program, and make its sum if it has one."""
+        if stage is Stage.BEFORE:
+            self._sums.joined()
+        self._sums.places.enter(round, stage)
+        if stage is not Stage.TRAINING:
+            await self._sum()
+        if stage is Stage.AFTER:
+            self._sums.places.leave()
+
+    async def _sum(self) -> None:
+        study, name, place = self._study, self._process.name, self._sums.places.next
+        if not study.makes_sums:
+            return
+        try:
+            result = await self._sums.sum(_values(name, place), {"round": place.round})
+        except SumError:
+            result = None  # too few members; the program goes on without the sum
+        study.results[place][name] = result
+        owners = () if result is None else result.owners
+        if study.is_faultless and len(owners) < len(self._network.nodes):
+            raise InvariantViolation(f"{name} has a sum of only {owners} at {place}")
+        if result is not None and not _is_exact(result):
+            raise InvariantViolation(f"{name} has a wrong sum of {owners} at {place}")
+
+
+def _values(peer: PeerId, place: Place) -> NamedArrays:
+    rng = np.random.default_rng([int(peer[1:]), place.round, place.stage])
+    floats = rng.standard_normal(4) * [1e-9, 1.0, 1e9, 1e20]
+    return {"counts": rng.integers(-(1 << 52), 1 << 52, 2), "floats": floats}
+
+
+def _is_exact(result: Result) -> bool:
+    """Whether the counts are right, and the floats but for their last bit."""
+    owned = [_values(owner, result.place) for owner in result.owners]
+    for name, sums in unpack(result.fields, result.data).items():
+        for index, value in enumerate(sums.tolist()):
+            expected = sum(Fraction(values[name][index].item()) for values in owned)
+            if abs(Fraction(value) - expected) * 2**51 > abs(expected) * (name == "floats"):
+                return False
+    return bool(result.fields)

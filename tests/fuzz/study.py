@@ -1,0 +1,28 @@
+"""Decoders of the sums of values, used by ``decoders``. What decodes is also handled."""
+
+from __future__ import annotations
+
+from p2pfl_torrent.core.value_sums import messages as m
+from tests.core.value_sums.sum_owners import Owner, all_messages, collected
+
+SUM_MESSAGES = tuple(map(m.encode, all_messages()))
+
+
+def sum_request(data: bytes) -> None:
+    Owner(1).answer(m.decode_request(data))
+
+
+def sum_response(data: bytes) -> None:
+    response, total = m.decode_response(data), collected([Owner(k) for k in range(3)])
+    if isinstance(response, m.Values):
+        total.add(0, response)
+    elif isinstance(response, m.Pads):
+        for holder in range(3):
+            total.add_pads(holder, response)
+    total.unmasked()
+
+
+DECODERS = {
+    "values_request": (sum_request, SUM_MESSAGES[:4]),
+    "values_response": (sum_response, SUM_MESSAGES[3:]),
+}
