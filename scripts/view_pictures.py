@@ -35,8 +35,8 @@ def main() -> int:
     parser = ArgumentParser(description="Draw the live view of a run.")
     parser.add_argument("--run", type=Path, help="directory of a running swarm (a new demo)")
     parser.add_argument("--name", default="view", help="name of the picture, without .svg")
-    parser.add_argument("--peers", type=int, default=6, help="number of peers in the demo")
-    parser.add_argument("--mode", default="swarm", help="federate.mode of the demo")
+    parser.add_argument("--peers", type=int, default=4, help="number of peers in the demo")
+    parser.add_argument("--mode", default="auto", help="federate.mode of the demo")
     arguments = parser.parse_args()
     if arguments.run is not None:
         return draw(arguments.run, arguments.name, 1, lambda: True)
