@@ -142,8 +142,8 @@ class RunFiles:
                 f"Note: {some_of(hidden)} have no address, and need a relay to reach each other: "
                 "set network.relay: true in the file of a site that has one."
             )
-        where = f"the directory of {self.path.name}, which also has its state directory"
-        yield f"Send each site the files in its line. It starts in {where}:"
+        yield "Send each site the files that its command names."
+        yield "The site puts them beside its state directory, and runs the command there:"
         for site in self.sites:
             files = shlex.join([program, self.path.name, self._site_file(site).name])
             invitation = f", which also needs {self._invitation(site).name}" * self._invites

@@ -26,6 +26,7 @@ from p2pfl_torrent.core.errors import ConfigError, JoinError
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.learning.torch_installation import find_torch
 from p2pfl_torrent.system.processes import OPEN_FILES, RUNS_TESTNETS, allow_open_files
+from p2pfl_torrent.wording import counted
 
 PYTHONS = ((3, 10), (3, 13))  # oldest and newest that libp2p supports
 DISK = 1 << 30  # bytes; enough for two rounds of a 10 MB model on six peers
@@ -82,7 +83,7 @@ def _check_torch() -> Iterator[CheckResult]:
     except ConfigError as error:
         yield CheckResult("torch", "broken", str(error))
         return
-    yield CheckResult("torch", "works", f"{torch.version}, {torch.threads} threads")
+    yield CheckResult("torch", "works", f"{torch.version}, {counted(torch.threads, 'thread')}")
     if torch.gpus:
         yield CheckResult(
             "GPU", "works", f"{', '.join(torch.gpus)}; task.device: auto trains on it"

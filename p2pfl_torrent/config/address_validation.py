@@ -14,6 +14,8 @@ _PART = r"/[A-Za-z0-9._:%~-]+"
 _ADDRESS = re.compile(rf"({_PART}){{2,}}")
 _ADDRESS_OF_PEER = re.compile(rf"({_PART}){{2,}}/p2p/({_PEER_ID}|{_PEER_ID_AS_CID})")
 
+_LONGEST_SHOWN = 200  # characters of a wrong address that is quoted whole
+
 _BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 _CID_PREFIX = b"\x01\x72"  # version 1, a libp2p key
@@ -47,7 +49,9 @@ def check_addresses(config: Sections) -> None:
 def _check_form(name: str, values: Iterable[str], form: re.Pattern[str], example: str) -> None:
     for value in values:
         if not form.fullmatch(value):
-            raise ConfigError(f"{name}: {quoted(value)} is not of the form {example}.")
+            # Addresses are longer than other values, and often wrong only at their end.
+            shown = repr(value) if len(value) <= _LONGEST_SHOWN else quoted(value)
+            raise ConfigError(f"{name}: {shown} is not of the form {example}.")
 
 
 def _decode(peer_id: str) -> bytes:

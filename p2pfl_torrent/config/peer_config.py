@@ -346,7 +346,13 @@ def combine_sources(*sources: ConfigSource) -> PeerConfig:
 
 
 def _check_same_run(before: Mapping[str, Any], new: Mapping[str, Any], files: list[Path]) -> None:
-    """Refuse a site's file together with that of another run, given their sections ``swarm``."""
+    """Refuse a site's file with that of another run or site, given their sections ``swarm``."""
+    sites = before.get("site"), new.get("site")
+    if len(files) > 1 and all(sites) and sites[0] != sites[1]:
+        raise ConfigError(
+            f"{files[-1]} is for {sites[1]}, but an earlier file is for {sites[0]}: after the "
+            "swarm's file, give only this site's own file."
+        )
     names = before.get("name"), new.get("name")
     if len(files) > 1 and all(names) and names[0] != names[1] and "site" in {**before, **new}:
         raise ConfigError(

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import with_metrics
-from p2pfl_torrent.core.user_events import Left, TrainingProgress, WarningIssued
+from p2pfl_torrent.core.user_events import Left, TrainingProgress, WaitingForMembers, WarningIssued
 from p2pfl_torrent.core.value_sums.exact import NamedArrays
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.places import Stage
@@ -31,6 +31,7 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.connectivity import describe_unreachable
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
+from p2pfl_torrent.wording import duration
 
 NO_EXCHANGE = (
     "Round {} is repeated, and the others wait, because the loop has not called "
@@ -138,7 +139,8 @@ class ArrayPeer:
             unreachable = self._member.connection.connectivity.unreachable
             if unreachable:
                 raise JoinError(describe_unreachable(unreachable)) from error
-            if hint := self._member.refusals.describe_absent() or self._how_others_join():
+            how = "" if self._member.runtime.others() else self._how_others_join()
+            if hint := self._member.refusals.describe_absent() or how:
                 raise JoinError(f"{error} {hint}") from error
             raise
         if other is None:
@@ -148,12 +150,25 @@ class ArrayPeer:
     def _how_others_join(self) -> str:
         """Say what the others need if this peer has started a swarm that nobody has found."""
         network = self.config.network
-        if network.bootstrap or network.lan or self.member.runtime.others() or not self.addrs:
+        if network.bootstrap or network.lan or not self.addrs:
             return ""
-        advice = "Give each of them this peer's address, or it starts a swarm of its own."
+        advice = "Give the others this peer's address, or each starts a swarm of its own."
         if all(map(is_loopback, self.addrs)):
             advice += " For other machines, set network.listen to /ip4/0.0.0.0/tcp/4001."
         return advice
+
+    def advice_while_waiting(self, wait: WaitingForMembers) -> str:
+        """Say what the user can do about a wait for members; empty if only patience helps."""
+        if self._member is None or wait.members >= wait.wanted:
+            return ""
+        if not self._exchanges:
+            return self._how_others_join() if wait.members == 1 else ""
+        if self.round <= self._member.life.total:
+            return ""
+        return (
+            f"The run has ended after round {self._member.life.total}, but exchange was called "
+            "again: loop over peer.rounds(), or raise federate.total_round_num at every peer."
+        )
 
     async def leave(self, error: BaseException) -> None:
         """Announce that this peer leaves after an error. Takes two seconds at most."""
@@ -216,10 +231,12 @@ class ArrayPeer:
                 "(federate.patience), so there is nothing to train, and the model holds the result."
             )
         elif self.member.was_finished:
+            linger = self.config.bittorrent.linger if self.config.bittorrent.enable else 0
+            stays = f" This peer stays for up to {duration(linger)}, in case others lack the model."
             warn_user(
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "
-                "federate.total_round_num at every peer."
+                f"federate.total_round_num at every peer.{stays if linger else ''}"
             )
         while self.member.has_next_round():
             before = self._exchanges

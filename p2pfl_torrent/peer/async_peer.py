@@ -147,6 +147,8 @@ class AsyncPeer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = await trio.to_thread.run_sync(self._model.score)
         arrays = await trio.to_thread.run_sync(self._model.arrays)
+        if samples:
+            self._output.check_training(partial(self._model.is_as_loaded, arrays))
         self._inner.feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.
         with self._output.shown(EXCHANGING), keeping_subnormals():

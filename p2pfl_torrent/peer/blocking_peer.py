@@ -305,6 +305,8 @@ class Peer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = self._model.score()
         arrays = self._model.arrays()
+        if samples:
+            self._output.check_training(partial(self._model.is_as_loaded, arrays))
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._call(self._inner.exchange, arrays, samples, values)

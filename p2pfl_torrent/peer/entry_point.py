@@ -26,6 +26,9 @@ KEYS = {
 }
 """The arguments of `join` that set a key."""
 
+DEFAULTS = {"federate.mode": "auto", "federate.join_timeout": "1 day"}
+"""The values that ``init`` writes, too. People at different sites start hours apart."""
+
 
 def join(
     model: Module,
@@ -39,8 +42,9 @@ def join(
 ) -> Peer | DistributedPeer:
     """Return a peer for a ``with`` block, which prints its address and shows its progress.
 
-    It is a `Peer`, or a `DistributedPeer` in a process group of several ranks. Its
-    ``federate.mode`` is ``auto``, unless ``config`` sets another or is a `PeerConfig`.
+    It is a `Peer`, or a `DistributedPeer` in a process group of several ranks. Two defaults differ
+    from theirs, unless ``config`` is a `PeerConfig`: ``federate.mode`` is ``auto``, and
+    ``federate.join_timeout`` is a day.
 
     Args:
         model: any ``torch.nn.Module``.
@@ -75,11 +79,16 @@ def join(
         raise ConfigError(f"join takes no {unknown[0]}=; {_suggestion(unknown[0], known)}")
     given = {"address": address or None, "listen": listen, "peers": peers, "rounds": rounds}
     combined = combine_sources(
-        {"federate.mode": "auto"},
+        DEFAULTS,
         *(config if isinstance(config, (list, tuple)) else [config]),
         dotted(keys),
         {KEYS[name]: value for name, value in given.items() if value is not None},
     )
+    if peers is not None and combined.federate.client_num == 1 and combined.bittorrent.enable:
+        raise ConfigError(
+            "peers=1 leaves nobody to average with: count this peer and the others. To train "
+            "alone, pass bittorrent__enable=False."
+        )
     return kind(combined, model, **options)
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Mapping
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
-from p2pfl_torrent.core.errors import UpdateError, quoted
+from p2pfl_torrent.core.errors import ConfigError, UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_float, as_int
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.outputs.event_logging import log
@@ -17,6 +18,25 @@ def read_config(config: ConfigSource, *, show_progress: bool) -> PeerConfig:
     if show_progress:
         print_errors_briefly()
     return combine_sources(config)
+
+
+def check_evaluate(evaluate: object) -> None:
+    """Raise ConfigError if the user's ``evaluate`` cannot be called with a model."""
+    if not callable(evaluate):
+        raise ConfigError(
+            f"evaluate is {quoted(evaluate)}: pass the function itself, without calling it."
+        )
+    try:
+        signature = inspect.signature(evaluate, follow_wrapped=False)  # a decorator may add some
+    except (TypeError, ValueError):
+        return  # functions that are written in C may have none
+    try:
+        signature.bind(None)
+    except TypeError:
+        raise ConfigError(
+            "evaluate is called with the model as its only argument, which this function does not "
+            "take: write, for example, evaluate=lambda model: test(model, data)."
+        ) from None
 
 
 def sample_count(num_samples: object) -> int:

@@ -32,6 +32,7 @@ from p2pfl_torrent.wording import some_of
 __all__ = ["ExportError", "ExportedModel", "export_model"]
 
 ADAPTER_FILE = "adapter_model.safetensors"  # the name under which PEFT looks for an adapter
+OTHER_FORMATS = (".pt", ".pth", ".bin", ".ckpt", ".pkl", ".npz", ".h5", ".onnx")
 ADD_BASE = "add --base with the model that the training began with"
 
 
@@ -64,8 +65,10 @@ def export_model(
     check_format(state_dir)
     genesis, files = load_genesis(state_dir), checkpoint_files(state_dir)
     if genesis is None or not files:
+        raise ExportError(f"{state_dir} holds no model: {_where_else(state_dir)}")
+    if output.is_dir():
         raise ExportError(
-            f"{state_dir} holds no model: give the storage.state_dir of a peer that has trained."
+            f"{output} is a directory: give another file, such as {output / WHOLE_FILE}."
         )
     round = max(files)
     if not round:
@@ -112,9 +115,23 @@ def export_model(
             lacking = ["the frozen tensors"]
     if lacking:
         notes.append(_check_partial_file(output, lacking))
+    if output.suffix in OTHER_FORMATS:
+        notes.append(
+            f"Despite its name, {output.name} is a safetensors file: read it with "
+            "safetensors.torch.load_file."
+        )
     _check_replaced_file(output, tensors, is_whole=unshared is not None and not lacking)
     _write(output, tensors)
     return ExportedModel(round, tuple(notes))
+
+
+def _where_else(folder: Path) -> str:
+    """Suggest a state directory inside a folder, as in the run directory of ``run``."""
+    inside = chain(sorted(folder.glob("state*")), sorted(folder.glob("*/state")))
+    found = next((each for each in inside if each.is_dir() and checkpoint_files(each)), None)
+    if found is None:
+        return "give the storage.state_dir of a peer that has trained."
+    return f"did you mean {found}?"
 
 
 def _earlier_version(*, has_tied_names: bool) -> str:

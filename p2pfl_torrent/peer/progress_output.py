@@ -6,13 +6,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 import trio
 
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.user_events import RoundFinished
+from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.progress.peer_progress import PeerProgress
 from p2pfl_torrent.progress.status_line import open_status_line
@@ -23,6 +24,10 @@ JOINING = "joins the swarm"
 EXCHANGING = "shares its update"
 SUMMING = "waits for the other members' values"
 LEAVING = "uploads what the other members still need"
+UNTRAINED = (
+    "round {}: the model has not changed since the round began, so this site contributes nothing. "
+    "Check that your loop trains the same model object that the peer was given."
+)
 
 
 class ProgressOutput:
@@ -40,6 +45,7 @@ class ProgressOutput:
         self._names = SiteNames(inner.config).by_id
         self._reported: set[str] = set()
         self._snapshot: PeerStatistics | None = None
+        self._has_checked_training = False
 
     @contextmanager
     def shown(self, activity: str) -> Iterator[None]:
@@ -73,6 +79,15 @@ class ProgressOutput:
                 if thread.is_alive():
                     thread.join()
 
+    def check_training(self, is_untrained: Callable[[], bool]) -> None:
+        """Print a line if the first update that this peer shares has no training in it."""
+        if self._events is None or self._has_checked_training:
+            return
+        self._has_checked_training = True
+        if is_untrained():
+            with open_status_line() as line:
+                line.print(UNTRAINED.format(self._inner.round))
+
     def show_round(self, report: RoundReport) -> None:
         """Print the line of a round now; its event may reach the feed only later."""
         if self._events is not None:
@@ -83,7 +98,17 @@ class ProgressOutput:
 
     def _handle_events(self, progress: PeerProgress, seconds: float) -> None:
         for event in self._events.drain() if self._events is not None else ():
-            progress.handle_event(event, seconds)
+            progress.handle_event(self._with_advice(event), seconds)
+
+    def _with_advice(self, event: PeerEvent) -> PeerEvent:
+        """Add to a wait what the user can do about it, the first time that there is something."""
+        if not isinstance(event, WaitingForMembers) or event.advice:
+            return event
+        advice = self._inner.advice_while_waiting(event)
+        if advice in self._reported:
+            return event
+        self._reported.add(advice)
+        return replace(event, advice=advice)
 
     def _take_snapshot(self) -> None:
         self._snapshot = self._inner.snapshot()

@@ -64,7 +64,10 @@ class PeerProgress:
                     self._reported.add(text)
                     self._line.print(text)
             case events.MemberChanged():
-                is_printed = event.change in ("dead", "returned")
+                is_awaited = isinstance(self._wait, events.WaitingForMembers)
+                is_printed = event.change in ("dead", "returned") or (
+                    event.change == "left" and is_awaited
+                )
             case events.EdgeChanged():
                 is_printed = event.change == "unreachable"
         if is_printed:

@@ -74,6 +74,7 @@ def test_each_form_of_an_address():
         (f"--site a={A}@http://h --site b={B}", "is not of the form HOST:PORT"),
         (f"--site a={A}@h --site b", "b would be on this machine only"),
         (f"--site {A} --site {B}", "does not begin with one site's name"),
+        ("--site a,b,c", "with one option for each site"),
         ("--site a --site b --secure-sums", "needs 3 sites or more"),
         ("--secure-sums", "name each with --site"),
     ],
@@ -119,8 +120,11 @@ def test_the_numbered_sites_of_earlier_releases_have_a_next_run():
     [
         ("swarm.yaml --drop eats", "the sites are north, south, east and harbour"),
         ("swarm.yaml --drop east", "--authority"),
-        ("swarm.yaml --add north --authority keys", "the same name"),
-        ("swarm.yaml --drop east --drop north --authority keys", "needs 3 to"),
+        ("swarm.yaml --add north --authority keys", "north is a site already"),
+        (
+            "swarm.yaml --drop east --drop north --authority keys",
+            "needs 3 sites or more: drop fewer",
+        ),
         ("site-north.yaml", "swarm.sites is empty"),
     ],
 )
@@ -137,3 +141,9 @@ def test_the_files_of_two_runs_cannot_be_mixed():
     for pair in (("swarm.yaml", "site-north-2.yaml"), ("swarm-2.yaml", "site-north.yaml")):
         with pytest.raises(ConfigError, match="give the two files of one run"):
             PeerConfig.load(*pair)
+
+
+def test_the_files_of_two_sites_cannot_be_mixed():
+    assert run(f"init {FOUR} --yes") == 0
+    with pytest.raises(ConfigError, match="give only this site's own file"):
+        PeerConfig.load("swarm.yaml", "site-north.yaml", "site-south.yaml")

@@ -51,6 +51,19 @@ def test_a_directory_of_the_last_release_is_exported_without_tied_names(tmp_path
     assert set(model.state_dict()) - set(load_file(tmp_path / "out")) == {"2.weight"}
 
 
+@pytest.mark.parametrize("given", ["trial", "trial/peer-1"])
+def test_a_folder_above_a_state_directory_leads_to_it(given, tmp_path, capsys):
+    train(tied_model(), state := tmp_path / "trial" / "peer-1" / "state")
+    assert main(["export", str(tmp_path / given), str(tmp_path / "out")]) == 1
+    assert f"did you mean {state}?" in capsys.readouterr().err
+
+
+def test_a_name_that_promises_another_format_gets_a_note(tmp_path, capsys):
+    train(tied_model(), tmp_path)
+    assert main(["export", str(tmp_path), str(tmp_path / "model.pt")]) == 0
+    assert "safetensors.torch.load_file" in capsys.readouterr().err
+
+
 def test_mistakes_and_damage_are_named(tmp_path, capsys):
     def error(*arguments):
         assert main(["export", *map(str, arguments)]) == 1
@@ -61,6 +74,7 @@ def test_mistakes_and_damage_are_named(tmp_path, capsys):
     assert "the first is '0.weight'" in error(tmp_path, tmp_path / "out", "--prefix", "net")
     assert "no PEFT adapter" in error(tmp_path, tmp_path / "adapter_model.safetensors")
     assert "give another file" in error(tmp_path, tmp_path / "checkpoints")
+    assert "is a directory" in error(tmp_path, ".")
     last = tmp_path / "checkpoints" / "round-2.safetensors"
     last.write_bytes(last.read_bytes()[:-2] + b"xx")
     assert "other weights than were saved" in error(tmp_path, tmp_path / "out")

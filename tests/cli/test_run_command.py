@@ -44,9 +44,21 @@ def test_a_failing_program_is_shown_with_its_arguments_and_traceback(capsys) -> 
 
 @pytest.mark.parametrize(
     ("words", "sentence"),
-    [("missing.py", "missing.py is not a file"), ("--peers 1 empty.py", "without joining")],
+    [
+        ("missing.py", "missing.py is not a file"),
+        ("--peers 1 empty.py", "without joining"),
+        ("swarm.yaml empty.py", "swarm.yaml is a configuration: give the program first"),
+        ("python empty.py", "Leave out python"),
+    ],
 )
 def test_a_program_that_is_no_peer_gets_a_sentence(words: str, sentence: str, capsys) -> None:
     Path("empty.py").touch()
+    Path("swarm.yaml").write_text("swarm:\n  name: a")
     assert main(["run", *words.split()]) == 1
     assert sentence in capsys.readouterr().err
+
+
+def test_an_option_of_run_after_the_program_is_pointed_out(capsys) -> None:
+    Path("mine.py").write_text("import argparse\nargparse.ArgumentParser().parse_args()")
+    assert main(["run", "--peers", "1", "mine.py", "--run-dir=trial"]) == 1
+    assert "If --run-dir is meant for run, write it before mine.py" in capsys.readouterr().err

@@ -15,10 +15,13 @@ from p2pfl_torrent import (
     JoinError,
     P2PFLWarning,
     Peer,
+    PeerConfig,
     PeerStoppedError,
     join,
 )
+from p2pfl_torrent.cli import main
 
+ADDRESS = "/ip4/127.0.0.1/tcp/44973/p2p/12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
 ALONE = {"bittorrent.enable": False, "federate.total_round_num": 1}
 
 
@@ -59,6 +62,11 @@ def test_later_keys_and_arguments_replace_earlier_ones():
         ((nn.Linear(2, 2),), {"evalute": 3}, "did you mean evaluate="),
         ((nn.Linear(2, 2),), {"state_dir": "a"}, "did you mean storage__state_dir="),
         ((nn.Linear(2, 2),), {"config": 3}, "give a PeerConfig, the path of a YAML file"),
+        ((nn.Linear(2, 2),), {"peers": 1}, "To train alone, pass bittorrent__enable=False"),
+        ((nn.Linear(2, 2),), {"evaluate": {"loss": 1}}, "pass the function itself"),
+        ((nn.Linear(2, 2),), {"evaluate": lambda: 1}, "with the model as its only argument"),
+        ((nn.Linear(2, 2),), {"evaluate": lambda a, b: {}}, "with the model as its only argument"),
+        ((nn.Linear(2, 2), f"{ADDRESS}."), {}, f"'{ADDRESS}.' is not of the form"),
     ],
 )
 def test_a_mistake_ends_the_program_with_one_line(arguments, options, sentence, capsys):
@@ -106,6 +114,32 @@ def test_every_score_of_evaluate_is_reported():
     assert (report.scores_before, report.loss_before) == ({"auc": 0.75, "loss": 2}, 2)
 
 
-def test_a_peer_that_nobody_finds_says_that_the_others_need_its_address():
-    with pytest.raises(JoinError, match="Give each of them this peer's address"):
+def test_join_waits_as_long_as_the_files_of_init_do():
+    assert main(["init", "--yes"]) == 0
+    written = PeerConfig.load("swarm.yaml").federate.join_timeout
+    assert join(nn.Linear(2, 2)).config.federate.join_timeout == written == 24 * 3600
+    assert join(nn.Linear(2, 2), config=PeerConfig()).config.federate.join_timeout == 120
+
+
+def test_a_peer_that_nobody_finds_says_that_the_others_need_its_address(capsys):
+    with pytest.raises(JoinError, match="Give the others this peer's address"):
         join(nn.Linear(2, 2), federate__join_timeout=0.1).__enter__()
+    [waiting] = [line for line in capsys.readouterr().err.splitlines() if "waits" in line]
+    assert "this peer's address" in waiting
+    assert "set network.listen" in waiting
+
+
+def test_a_lone_peer_is_told_why_its_round_is_repeated():
+    with Peer({"federate.client_num": 1, "bittorrent.linger": 0}, nn.Linear(2, 2)) as peer:
+        with pytest.warns(P2PFLWarning, match="To train alone, set bittorrent.enable: false"):
+            peer.exchange(1)
+
+
+@pytest.mark.parametrize(("step", "samples", "notes"), [(0, 1, 1), (1, 1, 0), (0, 0, 0)])
+def test_a_model_that_was_not_trained_is_pointed_out_once(step, samples, notes, capsys):
+    model = nn.Linear(2, 2)
+    with join(model, config=ALONE, rounds=2) as peer:
+        for _ in peer.rounds():
+            model.bias.data += step
+            peer.exchange(samples)
+    assert capsys.readouterr().err.count("has not changed since") == notes

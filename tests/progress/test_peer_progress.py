@@ -13,7 +13,7 @@ from tqdm import tqdm
 from p2pfl_torrent import AsyncPeer, Peer, PeerConfig
 from p2pfl_torrent.progress.peer_progress import PeerProgress
 from p2pfl_torrent.progress.status_line import StatusLine, open_status_line
-from p2pfl_torrent.statistics import RoundFinished, StateProgress, WaitingForMembers
+from p2pfl_torrent.statistics import MemberChanged, RoundFinished, StateProgress, WaitingForMembers
 from tests.progress.swarms import IDS, report, snapshot
 
 
@@ -102,6 +102,15 @@ def test_a_closed_stream_does_not_stop_the_program():
     shown_on(stream).handle_event(RoundFinished(report(2)), 0.0)
 
 
+def test_a_member_that_leaves_gets_a_line_while_the_peer_waits_for_members():
+    progress, left = shown_on(stream := Terminal()), MemberChanged(IDS[1], "left")
+    progress.handle_event(left, 0.0)
+    assert not stream.getvalue()
+    progress.handle_event(WaitingForMembers(1, 2, 100.0), 0.0)
+    progress.handle_event(left, 0.0)
+    assert screen(stream)[0].endswith("has left")
+
+
 def test_a_bar_of_tqdm_returns_below_the_lines(monkeypatch):
     monkeypatch.setattr(sys, "stderr", stream := Terminal())
     monkeypatch.setattr(tqdm, "monitor_interval", 0)
@@ -114,15 +123,17 @@ def test_a_bar_of_tqdm_returns_below_the_lines(monkeypatch):
 
 
 def run_blocking(config, **options):
-    with Peer(config, nn.Linear(2, 2), **options) as peer:
+    with Peer(config, model := nn.Linear(2, 2), **options) as peer:
         for _ in peer.rounds():
+            model.bias.data += 1
             peer.exchange(1)
 
 
 def run_async(config, **options):
     async def main():
-        async with AsyncPeer(config, nn.Linear(2, 2), **options) as peer:
+        async with AsyncPeer(config, model := nn.Linear(2, 2), **options) as peer:
             async for _ in peer.rounds():
+                model.bias.data += 1
                 await peer.exchange(1)
 
     trio.run(main)

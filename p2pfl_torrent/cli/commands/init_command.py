@@ -141,9 +141,9 @@ def _named_sites(arguments: Namespace) -> list[Site]:
         raise InitError("--listen is not for named sites: write --site NAME=PEERID@HOST:PORT.")
     if given and (arguments.sites or len(given)) != len(given):
         raise InitError(f"--sites is {arguments.sites}, but {len(given)} are named: leave it out.")
+    sites = list(map(parse_site, given))
     if given and len(given) < (least := MIN_SUM_MEMBERS if arguments.secure_sums else 2):
         raise InitError(f"This swarm needs {least} sites or more: give --site once for each.")
-    sites = list(map(parse_site, given))
     check_distinct(sites)
     return sites
 

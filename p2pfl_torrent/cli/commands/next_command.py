@@ -22,6 +22,7 @@ from p2pfl_torrent.config.config_schema import absolute_path, iterate_keys
 from p2pfl_torrent.config.key_validation import check_keys, flatten
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, read_invitation
+from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
 from p2pfl_torrent.core.user_input import match_word
 from p2pfl_torrent.peer.admission_controller import MAX_INVITATION_FILE
 from p2pfl_torrent.peer.peer_identity import identity_of
@@ -39,7 +40,8 @@ def run(arguments: Namespace) -> int:
     config, common = PeerConfig.load(path), _read_keys(path)
     number = _number_of_run(path, config)
     old = _read_sites(path, config, number)
-    sites = _next_sites(list(old), arguments.drop or (), arguments.add or (), path.parent)
+    least = MIN_SUM_MEMBERS if config.federate.secure_sums or arguments.secure_sums else 2
+    sites = _next_sites(list(old), arguments.drop or (), arguments.add or (), path.parent, least)
     before = {site.peer: keys for site, keys in old.items()}
     if not any(site.peer in before for site in sites):
         raise ConfigError("No site of this run would be left to bring its model: keep one.")
@@ -63,7 +65,8 @@ def run(arguments: Namespace) -> int:
     files = RunFiles(target, common, own, number + 1)
     files.write({}, arguments.authority and Path(arguments.authority), arguments.days)
     print(*files.instructions("train.py", arguments.days), sep="\n")
-    print("Stop this run first. The sites go on from its last model, with their keys and accounts.")
+    print("If the current run is not over, all sites stop it first.")
+    print("The sites that stay keep its last model, their keys and their privacy accounts.")
     if added := [site.name for site in sites if site.peer not in before]:
         print(f"The others send that model to {joined(added)}.")
     if arguments.drop and common.get("security.admission", "open") == "open":
@@ -153,9 +156,13 @@ def _numbered_sites(path: Path) -> dict[str, str]:
 
 
 def _next_sites(
-    old: list[Site], drop: Sequence[str], add: Sequence[str], folder: Path
+    old: list[Site], drop: Sequence[str], add: Sequence[str], folder: Path, least: int
 ) -> list[Site]:
-    """Return the sites of the next run. A site that is added again gets its new address."""
+    """Return the sites of the next run. A site that is added again gets its new address.
+
+    Args:
+        least: the fewest sites with which the run can work.
+    """
     names = [site.name for site in old]
     dropped = {match_word(each, names) for each in drop}
     if unknown := dropped.difference(names):
@@ -165,9 +172,15 @@ def _next_sites(
     added = list(map(parse_site, add))
     again = {(site.name, site.peer) for site in added}
     kept = [s for s in old if s.name not in dropped and (s.name, s.peer) not in again]
+    if twice := [site.name for site in added if site.name in {each.name for each in kept}]:
+        raise ConfigError(
+            f"{twice[0]} is a site already, and stays unless you drop it. To give it another "
+            f"address, write --add {twice[0]}=PEERID@HOST:PORT with its present PeerId."
+        )
     check_distinct([*kept, *added])
-    if len(kept) + len(added) < 2:
-        raise ConfigError("A run needs two sites or more: drop fewer, or add one.")
+    if len(kept) + len(added) < least:
+        run = "A run with secure sums" if least > 2 else "A run"
+        raise ConfigError(f"{run} needs {least} sites or more: drop fewer, or add one.")
     return with_local_keys([*kept, *added], folder)
 
 

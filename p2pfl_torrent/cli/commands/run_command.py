@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import time
 from argparse import Namespace
@@ -25,6 +26,7 @@ from p2pfl_torrent.runlog import EVENTS
 POLL = 0.2  # seconds between two reads of the peers' logs
 SHOWN_LINES = 20  # of each of a program's two outputs
 SHOWN_BYTES = 1 << 14
+OWN_OPTIONS = ("--peers", "--run-dir", "--plain")
 STATE = "state"  # each copy's state directory, inside its run directory
 
 
@@ -34,11 +36,7 @@ class ProgramError(P2PFLError):
 
 def run(arguments: Namespace) -> int:
     """Run the copies and show their progress, then print the output of the first."""
-    if not Path(arguments.program).is_file():
-        raise ProgramError(
-            f"{arguments.program} is not a file: give a Python program that creates a Peer, such "
-            "as the train.py that `p2pfl-torrent init` writes."
-        )
+    _check_program(arguments.program)
     console = create_console(plain=arguments.plain)
     labels = [f"peer-{k}" for k in range(1, arguments.peers + 1)]
     swarm = SwarmState(Path(arguments.program).name, "", 0, labels)
@@ -57,9 +55,14 @@ def run(arguments: Namespace) -> int:
                         environment=_environment(file, len(labels)),
                     )
                 _show_progress(copies, node, dirs.run, display)
-        except P2PFLError:
+        except P2PFLError as error:
             for label in [label for label, peer in swarm.peers.items() if peer.problem][:1]:
                 _print_output(console, dirs.run, label)
+            if misplaced := _rejected_option(arguments.arguments, str(error)):
+                raise ProgramError(
+                    f"{str(error).rstrip('.')}. If {misplaced} is meant for run, write it before "
+                    f"{arguments.program}."
+                ) from error
             raise
         _print_output(console, dirs.run, labels[0])
         if arguments.run_dir:
@@ -69,6 +72,30 @@ def run(arguments: Namespace) -> int:
             hint = "To keep the logs, and the model for `p2pfl-torrent export`, add --run-dir DIR."
         console.print(hint, markup=False, highlight=False, soft_wrap=True)
     return 0
+
+
+def _check_program(program: str) -> None:
+    """Raise ProgramError if the first argument is not a file with a program."""
+    example = "`p2pfl-torrent run train.py swarm.yaml`"
+    if program.endswith((".yaml", ".yml")):
+        raise ProgramError(
+            f"{program} is a configuration: give the program first, as in {example}."
+        )
+    if Path(program).is_file():
+        return
+    if re.fullmatch(r"python[\d.]*", program):
+        raise ProgramError(f"Leave out {program}, and name only the program, as in {example}.")
+    raise ProgramError(
+        f"{program} is not a file: give a Python program that creates a Peer, such as the train.py "
+        "that `p2pfl-torrent init` writes."
+    )
+
+
+def _rejected_option(words: Sequence[str], failure: str) -> str:
+    """Return an option of ``run`` that the program got instead, and has refused; else ``""``."""
+    given = [word.partition("=")[0] for word in words]
+    is_refusal = re.search("unrecognized arguments|no such option", failure, re.IGNORECASE)
+    return next((o for o in OWN_OPTIONS if is_refusal and o in given and o in failure), "")
 
 
 def _write_overrides(dirs: RunDirectories, labels: Sequence[str], bootstrap: str) -> list[Path]:

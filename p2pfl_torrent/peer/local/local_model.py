@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
@@ -34,7 +35,7 @@ from p2pfl_torrent.learning.state import (
     weights_hash,
 )
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
-from p2pfl_torrent.peer.inputs import scores
+from p2pfl_torrent.peer.inputs import check_evaluate, scores
 from p2pfl_torrent.peer.local.optimizer_checks import optimizer_warnings, state_warnings
 from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.outputs.event_logging import log_event
@@ -101,6 +102,8 @@ class LocalModel:
             raise ConfigError(
                 "chunk.norm_policy is recalibrate: give the Peer batches, as calibration=..."
             )
+        if evaluate is not None:
+            check_evaluate(evaluate)
         for warning in config_warnings(config):
             warn_user(warning)
         self.model = model
@@ -182,6 +185,13 @@ class LocalModel:
         if problem := self._controls.problem():
             self._emit(WarningIssued("scaffold", problem))
         return {**arrays, **self._controls.controls()}
+
+    def is_as_loaded(self, arrays: Arrays) -> bool:
+        """Whether a result of ``arrays`` has the weights that this peer last put into the model."""
+        if self._loaded is None:
+            return False
+        loaded = self._loaded[0]
+        return all(np.array_equal(arrays[t.name], loaded[t.name]) for t in self.spec.tensors)
 
     def copy(self) -> dict[str, Array]:
         """Return a copy of the exchanged tensors."""

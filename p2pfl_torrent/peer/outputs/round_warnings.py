@@ -58,11 +58,13 @@ def _problems(
     report: RoundReport, terms: Terms, local: PeerId, live: Mapping[PeerId, int], num_chunks: int
 ) -> Iterator[tuple[str, str]]:
     if report.solo:
-        yield (
-            "solo round",
-            f"fewer than {terms.rounds.min_members} members were left, so nothing was averaged. "
-            "Start the others, or raise federate.wait_timeout to wait longer for them.",
+        advice = (
+            "Start the others, or raise federate.wait_timeout to wait longer for them."
+            if terms.rounds.client_num > 1
+            else "The run needs a second peer. To train alone, set bittorrent.enable: false."
         )
+        left = f"fewer than {terms.rounds.min_members} members were left"
+        yield "solo round", f"{left}, so nothing was averaged. {advice}"
     elif report.untouched == num_chunks and (resting := _lacking_data(report, terms, live)):
         names = ["this site" if peer == local else peer for peer in resting]
         rule = terms.aggregator if terms.secure_sums is None else "a secure sum"

@@ -17,10 +17,15 @@ _PACKAGE = __name__.partition(".")[0]
 
 def warn_user(message: str) -> None:
     """Issue a `P2PFLWarning`, attributed to the first caller outside this package."""
-    frame, level = inspect.currentframe(), 1
+    warnings.warn(message, P2PFLWarning, stacklevel=_first_caller()[1])
+
+
+def _first_caller() -> tuple[FrameType | None, int]:
+    """Return the first frame outside this package, and its ``stacklevel`` for the caller."""
+    frame, level = inspect.currentframe(), 0
     while frame is not None and _is_ours(frame):
         frame, level = frame.f_back, level + 1
-    warnings.warn(message, P2PFLWarning, stacklevel=level)
+    return frame, level
 
 
 def _is_ours(frame: FrameType) -> bool:
@@ -38,6 +43,7 @@ class UserWarnings:
         self._topics: set[str] = set()
         self._pending: deque[str] = deque()
         self._lock = threading.Lock()
+        self._last_call = _PACKAGE, 0, _PACKAGE  # the user's file, line and module
 
     def add(self, warning: WarningIssued, *, is_urgent: bool = False) -> bool:
         """Keep a warning until ``issue`` is called; return False if its topic is not new.
@@ -50,13 +56,18 @@ class UserWarnings:
                 return False
             self._topics.add(warning.topic)
         if is_urgent:
+            # This thread's callers are libraries. The user's line is the one that now waits.
+            file, line, module = self._last_call
             with suppress(P2PFLWarning):
-                warn_user(warning.message)
+                warnings.warn_explicit(warning.message, P2PFLWarning, file, line, module)
                 return True
         self._pending.append(warning.message)
         return True
 
     def issue(self) -> None:
         """Issue the warnings since the last call. Call this in the user's thread."""
+        if (frame := _first_caller()[0]) is not None:
+            module = str(frame.f_globals.get("__name__"))
+            self._last_call = frame.f_code.co_filename, frame.f_lineno, module
         while self._pending:
             warn_user(self._pending.popleft())

@@ -121,7 +121,7 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
             nursery.start_soon(first.take_part, late)
             await until_joined(late)
             again = second.peer([first.address], 2)
-            with pytest.warns(UserWarning, match=f"All {ROUNDS} rounds of this run are done"):
+            with pytest.warns(UserWarning, match=f"All {ROUNDS} rounds of .* stays for up to"):
                 await second.take_part(again)
     assert (
         first.reports[-1].round == ROUNDS - 1

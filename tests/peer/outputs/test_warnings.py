@@ -1,10 +1,14 @@
 """Warnings reach the user's program once, and only if something is wrong."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import torch
 from torch import nn
 
-from p2pfl_torrent import Peer, PeerConfig
+from p2pfl_torrent import P2PFLWarning, Peer, PeerConfig
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from tests.peer.sites import NOISE, OVERLAP, REDUCE, SECURE, STOP, Sites, merged, nudge
 
 SAME = {"federate": {"start_weights": "same"}}
@@ -79,3 +83,11 @@ async def test_copies_of_the_weights_in_an_optimizers_state_are_named(tmp_path, 
     await sites.run(nn.Linear(4, 2), train, options=options)
 
     assert len(sites.warned("has a copy of the weights, 'master'")) == 2 * has_copies
+
+
+def test_a_warning_from_another_thread_names_the_line_of_the_users_last_call():
+    collected = UserWarnings()
+    collected.issue()
+    with pytest.warns(P2PFLWarning) as caught, ThreadPoolExecutor() as pool:
+        pool.submit(collected.add, WarningIssued("a", "b"), is_urgent=True).result()
+    assert [each.filename for each in caught] == [__file__]
