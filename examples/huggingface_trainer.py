@@ -4,7 +4,7 @@ pip install -e '.[huggingface]'
 python examples/huggingface_trainer.py 1             # prints its ADDRESS
 python examples/huggingface_trainer.py 2 ADDRESS     # in another terminal
 
-With a model of yours, from_pretrained or not, only the callback is added to what you have.
+For a program of your own, add only the callback and its configuration.
 """
 
 import sys
@@ -13,11 +13,11 @@ from pydoc_data.topics import topics
 
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-from p2pfl_torrent import HuggingFaceCallback, PeerConfig
+from p2pfl_torrent import HuggingFaceCallback
 
 ROUNDS, WINDOW = 3, 32
 
-place, bootstrap = int(sys.argv[1]), sys.argv[2:]
+place, address = int(sys.argv[1]), sys.argv[2:]
 text = "".join(topics[name] for name in sorted(topics)).encode("ascii", "replace")
 windows = [list(text[start : start + WINDOW]) for start in range(0, 8192, WINDOW)]
 data = [{"input_ids": window, "labels": window} for window in windows[place % 2 :: 2]]
@@ -25,8 +25,7 @@ data = [{"input_ids": window, "labels": window} for window in windows[place % 2 
 model = GPT2LMHeadModel(
     GPT2Config(vocab_size=128, n_positions=WINDOW, n_embd=64, n_layer=2, n_head=4)
 )
-federate = {"mode": "auto", "client_num": 2, "total_round_num": ROUNDS}
-config = PeerConfig.from_mapping({"federate": federate, "network": {"bootstrap": bootstrap}})
+config = {"federate.mode": "auto", "federate.total_round_num": ROUNDS, "network.bootstrap": address}
 with tempfile.TemporaryDirectory() as folder:
     arguments = TrainingArguments(
         folder,

@@ -13,17 +13,17 @@ from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from p2pfl_torrent import LightningCallback, PeerConfig
+from p2pfl_torrent import LightningCallback
 
 ROUNDS = 3
 
-place, bootstrap = int(sys.argv[1]), sys.argv[2:]
+place, address = int(sys.argv[1]), sys.argv[2:]
 images, labels = map(torch.tensor, load_digits(return_X_y=True))
 data = TensorDataset((images / 16).float()[place % 2 :: 2], labels[place % 2 :: 2])
 
 
 class Digits(LightningModule):
-    """A module as one has it anyway."""
+    """An ordinary module: nothing in it concerns the swarm."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,8 +40,7 @@ class Digits(LightningModule):
 
 
 module = Digits()
-federate = {"mode": "auto", "client_num": 2, "total_round_num": ROUNDS}
-config = PeerConfig.from_mapping({"federate": federate, "network": {"bootstrap": bootstrap}})
+config = {"federate.mode": "auto", "federate.total_round_num": ROUNDS, "network.bootstrap": address}
 callback = LightningCallback(config, on_address=print)
 trainer = Trainer(
     max_epochs=-1,  # the callback ends the training

@@ -10,32 +10,27 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
-from p2pfl_torrent import Peer, PeerConfig, RoundReport
+import p2pfl_torrent
+from p2pfl_torrent import Peer, RoundReport
 
 ROUNDS = 4
 
 
 def digits(place: int) -> tuple[torch.Tensor, ...]:
-    """Images and labels of the digits that this peer has, then of all, to test with."""
+    """Return this peer's training images and labels, and the test images and labels."""
     images, labels = map(torch.tensor, load_digits(return_X_y=True))
     x, y = (images / 16).float(), labels
     mine = y[:1500] % 2 == place % 2
     return x[:1500][mine], y[:1500][mine], x[1500:], y[1500:]
 
 
-def swarm(bootstrap: list[str]) -> PeerConfig:
-    """What both peers agree on, and the address of one that is there already."""
-    federate = {"mode": "auto", "client_num": 2, "total_round_num": ROUNDS}
-    return PeerConfig.from_mapping({"federate": federate, "network": {"bootstrap": bootstrap}})
-
-
 def network() -> nn.Module:
-    """What they learn with."""
+    """Return the model."""
     return nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 
 
 def train(peer: Peer, model: nn.Module, place: int) -> list[RoundReport]:
-    """All rounds; the model is the swarm's after each."""
+    """Train all rounds, and return their reports."""
     x, y, x_test, y_test = digits(place)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     reports = []
@@ -52,10 +47,10 @@ def train(peer: Peer, model: nn.Module, place: int) -> list[RoundReport]:
 
 
 def main() -> None:
-    """One of the two peers."""
-    place, bootstrap = int(sys.argv[1]), sys.argv[2:]
+    """Run one of the two peers."""
+    place, address = int(sys.argv[1]), sys.argv[2:]
     model = network()
-    with Peer(swarm(bootstrap), model, on_address=print) as peer:
+    with p2pfl_torrent.join(model, address, peers=2, rounds=ROUNDS) as peer:
         train(peer, model, place)
 
 

@@ -13,12 +13,12 @@ from pydoc_data.topics import topics
 import torch
 from torch import nn
 
-from p2pfl_torrent import GradientStats, Peer, PeerConfig
+import p2pfl_torrent
 
 ROUNDS, STEPS, BATCH = 3, 20, 16
 WINDOW, WIDTH, LAYERS, HEADS = 32, 64, 2, 4
 
-place, bootstrap = int(sys.argv[1]), sys.argv[2:]
+place, address = int(sys.argv[1]), sys.argv[2:]
 text = "".join(topics[name] for name in sorted(topics)).encode("ascii", "replace")
 letters = torch.frombuffer(bytearray(text), dtype=torch.uint8).long()
 half = len(letters) // 2
@@ -26,7 +26,7 @@ mine = letters[:half] if place % 2 else letters[half:]
 
 
 class Writer(nn.Module):
-    """Which letter comes next, after each of a window's letters."""
+    """Predicts the next letter at each position of a window."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,7 +37,7 @@ class Writer(nn.Module):
         self.out = nn.Linear(WIDTH, 128)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Scores [batch, letters, 128]."""
+        """Return scores of the shape [batch, letters, 128]."""
         mask = nn.Transformer.generate_square_subsequent_mask(x.shape[1])
         hidden = self.letters(x) + self.places(torch.arange(x.shape[1]))
         return self.out(self.layers(hidden, mask=mask, is_causal=True))
@@ -45,7 +45,7 @@ class Writer(nn.Module):
 
 @torch.no_grad()
 def write(model: nn.Module, start: str, count: int) -> str:
-    """Go on from some text, letter by letter."""
+    """Continue a text, letter by letter."""
     written = torch.tensor([list(start.encode())])
     for _ in range(count):
         chances = model(written[:, -WINDOW:])[:, -1].softmax(-1)
@@ -53,17 +53,9 @@ def write(model: nn.Module, start: str, count: int) -> str:
     return bytes(written[0].tolist()).decode("ascii", "replace")
 
 
-config = PeerConfig.from_mapping(
-    {
-        "federate": {"mode": "auto", "client_num": 2, "total_round_num": ROUNDS},
-        "chunk": {"compression": "bf16"},  # half the bytes
-        "network": {"bootstrap": bootstrap},
-    }
-)
 model = Writer()
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-gradients = GradientStats(model, optimizer)  # so that each chunk's importance is known
-with Peer(config, model, gradients=gradients, on_address=print) as peer:
+with p2pfl_torrent.join(model, address, peers=2, rounds=ROUNDS) as peer:
     for round in peer.rounds():
         for _ in range(STEPS):
             starts = torch.randint(len(mine) - WINDOW - 1, (BATCH, 1))

@@ -19,7 +19,7 @@ from peft import LoraConfig
 from transformers.trainer_utils import get_last_checkpoint
 from trl import SFTConfig, SFTTrainer
 
-from p2pfl_torrent import HuggingFaceCallback, PeerConfig
+from p2pfl_torrent import HuggingFaceCallback
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ROUNDS, STEPS = 4, 5
@@ -71,14 +71,11 @@ trainer = SFTTrainer(
     eval_dataset=tickets(list(TEAMS), ["Sorry, but"]),
     peft_config=LoraConfig(r=8, lora_alpha=16, task_type="CAUSAL_LM"),
 )
-federate = {"mode": "auto", "client_num": 3, "total_round_num": ROUNDS, "join_timeout": 600}
-config = PeerConfig.from_mapping(
-    {
-        "federate": federate,
-        "network": {"bootstrap": options.bootstrap},
-        "storage": {"state_dir": str(folder / "state")},
-    }
-)
+config = {
+    "federate": {"mode": "auto", "client_num": 3, "total_round_num": ROUNDS, "join_timeout": 600},
+    "network": {"bootstrap": options.bootstrap},
+    "storage": {"state_dir": folder / "state"},
+}
 callback = HuggingFaceCallback(config, steps_per_round=STEPS, on_address=print)
 if not options.alone:
     trainer.add_callback(callback)
