@@ -73,8 +73,13 @@ def link_bytes(pid: int) -> tuple[int, int]:
 
 
 @contextmanager
-def shaped_namespaces(wanted: Sequence[LinkRates]) -> Iterator[list[NetworkNamespace]]:
+def shaped_namespaces(
+    wanted: Sequence[LinkRates], congestion: str = CONGESTION
+) -> Iterator[list[NetworkNamespace]]:
     """Create a namespace for each link. After the block, they and all processes in them are gone.
+
+    Args:
+        congestion: TCP's congestion control in them.
 
     Raises:
         NetworkError: this user may not create namespaces, or tools are missing.
@@ -87,7 +92,7 @@ def shaped_namespaces(wanted: Sequence[LinkRates]) -> Iterator[list[NetworkNames
     plan = Plan(
         run=process_run_name(PREFIX, os.getpid()), fleet="links", backend="netns", seed=0,
         peers=tuple(peers), bootstrap=where.bootstrap, bootstrap_port=0, shaping=_shaping(wanted),
-        congestion=CONGESTION,
+        congestion=congestion,
     )  # fmt: skip
     with tempfile.TemporaryDirectory(prefix="p2pfl-links-") as directory:
         backend = NetnsBackend(plan, Path(directory))

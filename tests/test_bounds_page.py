@@ -21,7 +21,7 @@ WIRE = (
     "core.model.tensors", "core.exchange.inbox", "core.secure_sums.secret_sharing",
     "core.secure_sums.sum_group", "core.secure_sums.sum_messages", "protocols.sum_protocol",
     "core.routes.reduce.committee_route", "core.transfer.average_manifest",
-    "core.transfer.manifest",
+    "core.transfer.manifest", "core.routes.reduce.uplinks", "protocols.probe_protocol",
     "core.transfer.manifest_requests", "core.transfer.messages", "core.transfer.reputation",
     "core.transfer.update_aliases", "drivers.edges", "drivers.exchange_driver",
     "drivers.membership_driver", "overlay.connection.dialing", "overlay.pubsub.gossip",

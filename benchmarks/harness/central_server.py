@@ -6,7 +6,7 @@ runs the server or a client. Every client sends its update to the server. In the
 server passes each update on to all others as soon as it has it, as the swarm does. In the mode
 ``fedavg`` it waits for all updates and sends everybody the average, which is how a central server
 is normally used, and takes only a fraction of the bytes. The mode ``fedavg_int8`` sends both ways
-in the codec ``int8``.
+in the codec ``int8``, and ``fedavg_layers`` in as many layers as the mode ``auto`` usually sends.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from p2pfl_torrent.core.model.compression import (
     encode_slice,
     slice_format,
 )
+from p2pfl_torrent.core.model.depths import USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import Array, array_bytes
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
@@ -41,7 +42,8 @@ from testnet.link_namespaces import NetworkNamespace
 
 PROTOCOL = "/p2pfl-torrent/benchmark/star/1.0.0"
 PATIENCE = 60.0  # seconds to connect
-MODES = ("spread", "fedavg", "fedavg_int8")
+MODES = ("spread", "fedavg", "fedavg_int8", "fedavg_layers")
+CHUNK_VALUES = 1 << 19  # layers are coded fastest in parts of about this size
 
 
 @dataclass(frozen=True)
@@ -92,6 +94,36 @@ class StarTask:
     def expected(self) -> int:
         """Return how many transfers each client receives."""
         return self.peers - 1 if self.mode == "spread" else 1
+
+
+class LayeredTask(StarTask):
+    """What one process does in the mode ``fedavg_layers``."""
+
+    _codec = Compression("progressive").layers
+
+    @cached_property
+    def _parts(self) -> list[tuple[int, int]]:
+        """The values and the bytes of each part that is coded by itself."""
+        count = self.size // 4
+        sizes = [min(CHUNK_VALUES, count - begin) for begin in range(0, count, CHUNK_VALUES)]
+        return [(size, sum(self._codec.layer_sizes(size, 1)[:USUAL_DEPTH])) for size in sizes]
+
+    @property
+    def sent_bytes(self) -> int:
+        return sum(nbytes for _, nbytes in self._parts)
+
+    def encode(self, values: Array) -> bytearray:
+        parts = np.split(
+            values.astype(np.float32, copy=False), range(CHUNK_VALUES, values.size, CHUNK_VALUES)
+        )
+        return bytearray().join(b"".join(self._codec.encode([part], USUAL_DEPTH)) for part in parts)
+
+    def decode(self, data: bytearray) -> bytearray:
+        values, rest = bytearray(), memoryview(data)
+        for size, nbytes in self._parts:
+            (prefix,), rest = self._codec.decode(rest[:nbytes], [size]), rest[nbytes:]
+            values += array_bytes(prefix.values)
+        return values
 
 
 class StarServer:
@@ -202,5 +234,6 @@ def measure(mode: str, namespaces: Sequence[NetworkNamespace], size: int) -> flo
 
 
 if __name__ == "__main__":
-    trio.run(main, StarTask(**json.loads(sys.argv[1])))
+    arguments = json.loads(sys.argv[1])
+    trio.run(main, (LayeredTask if arguments["mode"] == "fedavg_layers" else StarTask)(**arguments))
     sys.exit(0)

@@ -19,7 +19,7 @@ class ProgressiveRounds:
     """The results of all rounds.
 
     Attributes:
-        seconds: the median of ``rounds``.
+        seconds: the median of ``rounds``, without the first.
         rounds: the seconds of each, until the last peer has the average in its model.
         complete: whether every update counted in every chunk.
         depths: for each device, the median share of its update's bytes that counted.
@@ -39,7 +39,7 @@ class ProgressiveRounds:
         seconds = [max(row["seconds"] for row in rows) for rows in rounds]
         answers = [row for rows in rounds for row in rows]
         return cls(
-            seconds=median(seconds),
+            seconds=median(seconds[1:] or seconds),
             rounds=seconds,
             complete=all(row["owners"].get(peer) == 1 for row in answers for peer in peers),
             models_equal=all(len({row["hash"] for row in rows}) == 1 for rows in rounds),
@@ -48,10 +48,10 @@ class ProgressiveRounds:
 
 
 def measure(specs: Sequence[MemberSpec], places: Sequence[NetworkNamespace]) -> ProgressiveRounds:
-    """Run peers of the mode ``reduce`` with ``chunk.compression: progressive``."""
+    """Run peers of the mode ``auto``."""
     rounds = []
     within = [place.enter_command for place in places]
-    with joining_swarm(list(map(_with_layers, specs)), within) as fleet:
+    with joining_swarm(list(map(_in_auto, specs)), within) as fleet:
         peers = [process.wait_for("ready")["ready"] for process in fleet]
         for _ in range(ROUNDS):
             for process in fleet:
@@ -64,9 +64,10 @@ def measure(specs: Sequence[MemberSpec], places: Sequence[NetworkNamespace]) -> 
     return ProgressiveRounds.of(peers, rounds)
 
 
-def _with_layers(spec: MemberSpec) -> MemberSpec:
-    config: dict[str, Any] = {**spec.config, "chunk": {"compression": "progressive"}}
-    config["federate"] = {**config["federate"], "total_round_num": ROUNDS + 1}
+def _in_auto(spec: MemberSpec) -> MemberSpec:
+    config: dict[str, Any] = dict(spec.config)
+    del config["topology"]
+    config["federate"] = {**config["federate"], "mode": "auto", "total_round_num": ROUNDS + 1}
     return replace(spec, config=config)
 
 
@@ -74,7 +75,7 @@ def describe(result: Mapping[str, Any]) -> str:
     """Return results from ``measure``, given as a mapping, as a line."""
     wrong = "" if result["complete"] and result["models_equal"] else "; NOT the same everywhere"
     return (
-        f"progressive     {result['seconds']:7.1f} s ({min(result['rounds']):.1f} to "
-        f"{max(result['rounds']):.1f} in {len(result['rounds'])} rounds); updates counted with "
+        f"progressive     {result['seconds']:7.1f} s ({result['rounds'][0]:.1f} in the first round, "
+        f"then {min(result['rounds'][1:]):.1f} to {max(result['rounds'][1:]):.1f}); updates counted with "
         f"{min(result['depths']):.1%} to {max(result['depths']):.1%} of their bytes{wrong}"
     )

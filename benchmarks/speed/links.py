@@ -9,10 +9,11 @@ with it, which ends at a deadline; one in the mode ``reduce``, also without it, 
 only the average; and a central server at the best link. Only rates are shaped: there is no extra
 delay or loss.
 
-With ``--devices N``, N devices of the same mix average the same model: in the mode ``reduce``, also
-with progressive updates, and through a FedAvg server, also with ``int8`` both ways. ``--delays``
-repeats the mode ``reduce`` with the delays of the testnet's device profiles. ``--slowest`` runs
-only progressive updates, with all devices.
+With ``--devices N``, N devices of the same mix average the same model: in the modes ``reduce`` and
+``auto``, and through a FedAvg server, also with ``int8`` and with layers both ways. No peer is told
+its uplink. ``--profiles`` gives all links the delay and loss of the testnet's device profiles;
+``--delays`` only repeats the mode ``reduce`` with these delays. ``--slowest`` runs only the mode
+``auto``, with all devices.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from benchmarks.harness.links_meter import measure as goodputs
 from benchmarks.harness.results_output import add_json, write
 from benchmarks.swarm_member import MemberSpec
 from testnet.link_namespaces import (
+    CONGESTION,
     LinkRates,
     NetworkError,
     NetworkNamespace,
@@ -51,13 +53,14 @@ LOW: Device = ("low phone", LinkRates(5 * MBIT, 20 * MBIT))
 RASPBERRY: Device = ("Raspberry Pi", LinkRates(10 * MBIT, 50 * MBIT))
 IOT: Device = ("IoT device", LinkRates(0.128 * MBIT, 0.512 * MBIT))
 DELAYS = {EDGE: 0.005, HIGH: 0.02, LOW: 0.1, RASPBERRY: 0.03}  # seconds each way, as in profiles
+LOSSES = {EDGE: 0.001, HIGH: 0.005, LOW: 0.02, RASPBERRY: 0.01}
 
 SCENARIOS: dict[str, tuple[list[Device], list[Device]]] = {
     "seed": ([EDGE, *[HIGH] * 2, *[LOW] * 4, *[RASPBERRY] * 2], [IOT]),
 }
 """Devices that must complete the round, the best first, and those added in the second round."""
 
-SERVERS = ("fedavg", "fedavg_int8")  # that send only the average
+SERVERS = ("fedavg", "fedavg_int8", "fedavg_layers")  # that send only the average
 METER_SECONDS = 10.0
 SAMPLE_SECONDS = 0.25
 IDLE = 0.5  # a sample with less than this share of the mean rate counts as idle
@@ -202,10 +205,7 @@ class SwarmTrial:
                 index,
                 self.size / 1e6,
                 samples_memory=False,
-                network={
-                    "listen": [f"/ip4/{self.places[index].address}/tcp/0"],
-                    "uplink": 8 * self.goodputs[index].up / MBIT,
-                },
+                network={"listen": [f"/ip4/{self.places[index].address}/tcp/0"]},
             )
             for index in range(count)
         ]
@@ -354,9 +354,19 @@ def run(scenario: str, seconds: float, topology: dict[str, object], run_dir: str
 
 
 def run_averages(
-    scenario: str, seconds: float, count: int, run_dir: str, *, delays: bool = False
+    scenario: str,
+    seconds: float,
+    count: int,
+    run_dir: str,
+    *,
+    delays: bool = False,
+    profiles: bool = False,
+    congestion: str = CONGESTION,
 ) -> dict[str, Any]:
     """Run the mode ``reduce`` and a FedAvg server with ``count`` devices; return the result.
+
+    Args:
+        delays, profiles, congestion: as the options of the command.
 
     Raises:
         NetworkError: no namespaces can be created here.
@@ -366,6 +376,8 @@ def run_averages(
         measured = goodputs(namespaces, hub, METER_SECONDS)
         of_kind = dict(zip(devices, measured, strict=True))
         size = _update_size(seconds, [of_kind[device] for device in mix if device in of_kind])
+    links = [_with_profile(device) if profiles else device[1] for device in devices]
+    with shaped_namespaces(links, congestion) as namespaces:
         trial = _average_trial(namespaces, measured, size, seconds, run_dir and f"{run_dir}/reduce")
         average = trial.run_average()
         trial = replace(trial, run_dir=run_dir and f"{run_dir}/progressive")
@@ -374,7 +386,7 @@ def run_averages(
     delayed: dict[str, Any] = {}
     if delays:
         links = [replace(device[1], delay=DELAYS[device]) for device in devices]
-        with shaped_namespaces(links) as namespaces:
+        with shaped_namespaces(links, congestion) as namespaces:
             logs = run_dir and f"{run_dir}/delays"
             slower = replace(trial, places=namespaces, run_dir=logs).run_average()
         delayed = {
@@ -384,6 +396,8 @@ def run_averages(
     return {
         **delayed,
         "scenario": scenario,
+        "profiles": profiles,
+        "congestion": congestion,
         "megabytes": size / 1e6,
         "reduce": asdict(average),
         "reduce_over_fedavg": average.seconds / server["fedavg"],
@@ -391,6 +405,10 @@ def run_averages(
         **{f"progressive_over_{mode}": progressive.seconds / server[mode] for mode in SERVERS},
         "central": {f"{mode}_seconds": server[mode] for mode in SERVERS},
     }
+
+
+def _with_profile(device: Device) -> LinkRates:
+    return replace(device[1], delay=DELAYS[device], loss=LOSSES[device])
 
 
 def run_slowest(scenario: str, seconds: float, run_dir: str) -> dict[str, Any]:
@@ -443,18 +461,30 @@ def main(argv: Sequence[str]) -> int:
     only.add_argument("--devices", type=int, metavar="N", help="only averages, with N devices")
     only.add_argument("--slowest", action="store_true", help="only progressive, with all devices")
     parser.add_argument("--delays", action="store_true", help="with --devices: also with delays")
+    parser.add_argument(
+        "--profiles", action="store_true", help="with --devices: links with delay and loss"
+    )
+    parser.add_argument(
+        "--congestion", default=CONGESTION, metavar="NAME", help="with --devices: that of TCP"
+    )
     add_json(parser)
     args = parser.parse_args(argv)
     if args.devices is not None and args.devices < 2:
         parser.error("--devices must be at least 2")
-    if args.delays and not args.devices:
-        parser.error("--delays needs --devices")
+    if (args.delays or args.profiles) and not args.devices:
+        parser.error("--delays and --profiles need --devices")
     signal.signal(signal.SIGTERM, _stop)  # else the namespaces would not be removed
     topology: dict[str, object] = {"type": args.topology, "connections": args.connections}
     try:
         if args.devices:
             result = run_averages(
-                args.scenario, args.seconds, args.devices, args.run_dir, delays=args.delays
+                args.scenario,
+                args.seconds,
+                args.devices,
+                args.run_dir,
+                delays=args.delays,
+                profiles=args.profiles,
+                congestion=args.congestion,
             )
             lines = average_table(result)
         elif args.slowest:

@@ -778,8 +778,8 @@ class NetworkSection:
     )
     uplink: float = local_key(
         0.0,
-        "for mode `reduce`: how many Mbit/s this peer can send; 0: as many as most others",
-        "right for equal links; on others, faster peers should do more of the averaging",
+        "for mode `reduce`: how many Mbit/s this peer can send; 0: the peer measures that",
+        "faster peers do more of the averaging; set a low rate to spare a metered link",
         Bounds(0, 1e6),
         unit=MEGABITS,
     )

@@ -395,7 +395,7 @@ class ExchangeDriver:
         edge.round = hello.round
         edge.upload_opened.set()
         self._callbacks.mark_seen(peer)
-        self.feed(ev.FetcherOpened(peer))
+        self.feed(ev.FetcherOpened(peer, hello.revision))
         self._edge_tasks.update()
 
         async def read() -> None:

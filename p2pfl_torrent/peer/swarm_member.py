@@ -265,6 +265,7 @@ class SwarmMember:
         self.was_finished = self.life.round > self.life.total
         if self.life.is_networked:
             await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
+            await connection.uplink_meter.measure()
         self._resumed = self._with_old_remainder(await self.rounds.resume())
         self._has_joined = True
         self.value_sums.joined()

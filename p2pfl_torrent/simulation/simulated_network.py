@@ -186,7 +186,7 @@ class SimulatedNetwork:
             self._streams[fetcher, holder] = SimulatedStream(fetcher, holder)
         for x, y in ((a, b), (b, a)):
             self.feed(x, ev.HolderOpened(y, REVISION))
-            self.feed(x, ev.FetcherOpened(y))
+            self.feed(x, ev.FetcherOpened(y, REVISION))
 
     def unlink(self, a: PeerId, b: PeerId) -> None:
         """Close the connection between two peers; both notice it."""

@@ -64,9 +64,14 @@ class HolderClosed(msgspec.Struct, frozen=True):
 
 
 class FetcherOpened(msgspec.Struct, frozen=True):
-    """Another peer's stream to this one opened, so that peer can download from here."""
+    """Another peer's stream to this one opened, so that peer can download from here.
+
+    Attributes:
+        revision: of the protocol, from the fetcher's Hello.
+    """
 
     peer: PeerId
+    revision: int = 0
 
 
 class FetcherClosed(msgspec.Struct, frozen=True):
@@ -225,6 +230,12 @@ class ChunksSummed(msgspec.Struct, frozen=True):
     sums: Sums
 
 
+class UplinkMeasured(msgspec.Struct, frozen=True):
+    """This peer has measured how many bytes per second it can send; for the mode ``reduce``."""
+
+    rate: int
+
+
 ExchangeEvent = (
     HolderOpened
     | HolderClosed
@@ -246,6 +257,7 @@ ExchangeEvent = (
     | Tick
     | ChunksAveraged
     | ChunksSummed
+    | UplinkMeasured
 )
 
 # --- effects ---------------------------------------------------------------------------------

@@ -94,7 +94,7 @@ class Inbox:
         self.uploader.add_fetcher(event.peer)
         # The fetcher may be a round behind, and needs to know which of its updates were merged.
         known = self.announcer.add_fetcher(event.peer, self.state.oldest_round() - 1)
-        return self.route.greet(event.peer) + known
+        return self.route.greet(event) + known
 
     def _fetcher_closed(self, event: ev.FetcherClosed, now: float) -> list[TransferEffect]:
         self.uploader.remove_fetcher(event.peer)

@@ -171,7 +171,7 @@ class Route(ABC):
 
     # --- messages ----------------------------------------------------------------------------
 
-    def greet(self, fetcher: PeerId) -> list[TransferEffect]:
+    def greet(self, fetcher: ev.FetcherOpened) -> list[TransferEffect]:
         """The first messages to a fetcher that has connected."""
         return []
 

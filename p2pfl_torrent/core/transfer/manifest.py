@@ -322,9 +322,15 @@ class Manifest:
 
     def offered_depths(self, chunk: int) -> Sequence[int]:
         """The depths to which a chunk can be read, in the mode ``reduce``; the least first."""
-        depths = *range(1, self.num_layers + 1), self.file_depths.get(chunk, EXACT)
-        entries = self.entries[chunk :: self._layer_length]
-        return [depth for depth, entry in zip(depths, entries, strict=True) if entry.size]
+        if chunk not in self._offered:
+            depths = *range(1, self.num_layers + 1), self.file_depths.get(chunk, EXACT)
+            pairs = zip(depths, self.entries[chunk :: self._layer_length], strict=True)
+            self._offered[chunk] = [depth for depth, entry in pairs if entry.size]
+        return self._offered[chunk]
+
+    @cached_property
+    def _offered(self) -> dict[int, Sequence[int]]:
+        return {}
 
     @cached_property
     def level(self) -> Level:

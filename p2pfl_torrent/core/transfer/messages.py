@@ -19,7 +19,7 @@ from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliases
 
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
-REVISION = 2  # sent in a Hello; 1 adds StandingRequest and Delivery
+REVISION = 2  # sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport
 
 FRAME_HEADER = struct.Struct("!IB")  # length of the body, type of the frame
 MAX_CONTROL_FRAME = 1 << 20  # a manifest of 32,000 blocks; raised for models that need more
@@ -235,6 +235,23 @@ class Delivery(msgspec.Struct, frozen=True, array_like=True, tag=17):
     ]
 
 
+class UplinkReport(msgspec.Struct, frozen=True, array_like=True, tag=18):
+    """Holder to fetcher, in the mode ``reduce``: the sender's uplink, in bytes per second.
+
+    Attributes:
+        rate: before the round ``next_round``.
+        next_rate: from that round on.
+    """
+
+    rate: Annotated[int, msgspec.Meta(ge=1, le=MAX_UPLINK)]
+    next_rate: Annotated[int, msgspec.Meta(ge=1, le=MAX_UPLINK)]
+    next_round: Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]
+
+    def rate_in(self, round: int) -> int:
+        """Return the rate that counts in a round."""
+        return self.next_rate if round >= self.next_round else self.rate
+
+
 class Piece(msgspec.Struct, frozen=True):
     """Holder to fetcher: the blocks of one request.
 
@@ -264,6 +281,7 @@ ControlMessage = (
     | Sums
     | StandingRequest
     | Delivery
+    | UplinkReport
 )
 Message = ControlMessage | Piece
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import math
+
+import trio
+
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
@@ -11,13 +15,15 @@ from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.adapters import StreamAdapter
 from p2pfl_torrent.peer.network.neighbourhood import Neighbourhood
-from p2pfl_torrent.protocols import chunk_protocol, member_protocol, state_protocol
+from p2pfl_torrent.protocols import chunk_protocol, member_protocol, probe_protocol, state_protocol
 from p2pfl_torrent.protocols.member_protocol import RequestLimit
 from p2pfl_torrent.protocols.state_protocol import RateLimit, StateSource
 
+MIN_PROBE_PAUSE = 5.0  # seconds from one probe of a member to its next
+
 
 class ProtocolServer:
-    """Answers streams of the chunk, member and state protocols.
+    """Answers streams of the chunk, member, probe and state protocols.
 
     Args:
         swarm_id: checked in requests for checkpoints.
@@ -44,9 +50,11 @@ class ProtocolServer:
         self._checkpoint_rate = RateLimit()
         self._member_limits: dict[PeerId, RequestLimit] = {}  # a swarm has a limited size
         self._stranger_limit = RequestLimit()
+        self._probed_at: dict[PeerId, float] = {}
         self._handlers = {
             chunk_protocol.PROTOCOL_ID: self._serve_chunks,
             member_protocol.PROTOCOL_ID: self._serve_members,
+            probe_protocol.PROTOCOL_ID: self._serve_probe,
             state_protocol.PROTOCOL_ID: self._serve_state,
         }
 
@@ -78,6 +86,19 @@ class ProtocolServer:
             await member_protocol.serve_members(
                 StreamAdapter(stream), self._membership.answer, limit
             )
+        except RemoteProtocolError as error:
+            self._exchange.ban_for_violation(error.with_peer(peer))
+
+    async def _serve_probe(self, stream: Stream) -> None:
+        peer, now = PeerId(stream.remote), trio.current_time()
+        is_early = now < self._probed_at.get(peer, -math.inf) + MIN_PROBE_PAUSE
+        is_member = peer in self._membership.machine.member_table
+        if is_early or not is_member or self._exchange.banned_for(peer):
+            await stream.reset()
+            return
+        self._probed_at[peer] = now
+        try:
+            await probe_protocol.serve_probe(StreamAdapter(stream))
         except RemoteProtocolError as error:
             self._exchange.ban_for_violation(error.with_peer(peer))
 

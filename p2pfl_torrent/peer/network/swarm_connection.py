@@ -37,6 +37,7 @@ from p2pfl_torrent.peer.network.connectivity import Connectivity
 from p2pfl_torrent.peer.network.gossip_topics import GossipTopics
 from p2pfl_torrent.peer.network.neighbourhood import Neighbourhood
 from p2pfl_torrent.peer.network.protocol_server import ProtocolServer
+from p2pfl_torrent.peer.network.uplink_meter import UplinkMeter
 from p2pfl_torrent.peer.outputs.event_rate_limiter import EventRateLimiter
 from p2pfl_torrent.protocols import state_protocol
 from p2pfl_torrent.protocols.state_protocol import StateSource
@@ -94,6 +95,7 @@ class SwarmConnection:
         self.connectivity = Connectivity(
             local, self.exchange, self.membership, dialer, local.feed.emit
         )
+        self.uplink_meter = UplinkMeter(self.exchange, self._open_stream)
         self._server: ProtocolServer | None = None
 
     async def start(self, checkpoints: StateSource) -> None:
@@ -137,14 +139,20 @@ class SwarmConnection:
 
     async def open_state_stream(self, peer: PeerId) -> ByteStream:
         """Open a stream of the state protocol to a member; EdgeClosedError if that fails."""
-        addrs = self.membership.machine.addrs(peer)
-        return await open_stream(self._local.host, peer, addrs, state_protocol.PROTOCOL_ID)
+        return await self._open_stream(peer, state_protocol.PROTOCOL_ID)
+
+    async def _open_stream(self, peer: PeerId, protocol: str) -> ByteStream:
+        return await open_stream(
+            self._local.host, peer, self.membership.machine.addrs(peer), protocol
+        )
 
     def round_changed(self) -> None:
         """Announce the new round, and choose new neighbours if the terms require it."""
         self.membership.round_changed(self.exchange.machine.round)
         if self._genesis.terms.topology.redraw:
             self.neighbourhood.choose_neighbours()
+        if self.uplink_meter.is_due:  # the links are idle while all members train
+            self._nursery.start_soon(self.uplink_meter.measure)
 
     # --- callbacks of the membership driver and the admission controller ---------------------
 

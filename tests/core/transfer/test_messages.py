@@ -36,6 +36,7 @@ control = st.one_of(
     ),
     st.builds(m.Cancel, numbers),
     st.builds(m.StandingRequest, numbers),
+    st.builds(m.UplinkReport, st.integers(1, m.MAX_UPLINK), st.integers(1, m.MAX_UPLINK), numbers),
     st.builds(
         m.Delivery,
         st.binary(max_size=200),

@@ -35,6 +35,7 @@ from p2pfl_torrent.core.routes.reduce.receipts import (
 )
 from p2pfl_torrent.core.routes.reduce.round_result import RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
+from p2pfl_torrent.core.routes.reduce.uplinks import Uplinks
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, OwnerNeeds, UpdateId
@@ -46,6 +47,7 @@ from p2pfl_torrent.core.transfer.messages import (
     Message,
     Sums,
     Uplink,
+    UplinkReport,
 )
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
@@ -97,7 +99,7 @@ class CommitteeRoute(Route):
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
         self._is_linear = is_linear(exchange.terms, exchange.layout)
-        self._uplinks = {self.local: exchange.policy.uplink} if exchange.policy.uplink else {}
+        self._uplinks = Uplinks(self.local, exchange.policy.uplink)
         self._revoked: frozenset[PeerId] = frozenset()
         self._neighbours: Set[PeerId] = {self.local}
         self._followers: list[PeerId] = []
@@ -110,6 +112,7 @@ class CommitteeRoute(Route):
         self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
         self._begin_round()
         self.handlers[ev.ChunksAveraged] = self._chunks_averaged
+        self.handlers[ev.UplinkMeasured] = self._uplink_measured
         self.handlers[ev.ChunksSummed] = lambda event, now: [ev.ToFetcher(event.peer, event.sums)]
 
     @staticmethod
@@ -157,7 +160,8 @@ class CommitteeRoute(Route):
     def _choose_committees(self, round: int) -> Committees:
         exchange = self.exchange
         punctual = punctual_members(self.registry, round - 1)
-        candidates = rate_candidates(self.group, round, self._uplinks, punctual, self._delegates())
+        uplinks = self._uplinks.rates(self.group, round)
+        candidates = rate_candidates(self.group, round, uplinks, punctual, self._delegates())
         seed, is_balanced = exchange.terms.seed, exchange.layout.is_even
         return choose_committees(seed, round, exchange.num_chunks, candidates, is_balanced)
 
@@ -317,6 +321,7 @@ class CommitteeRoute(Route):
                 self.registry.set_wanted(known, Bitfield(len(known.held)))
                 effects += self.exchange.downloader.stop_update(known.manifest.update)
         self._num_summed.clear()
+        self._uplinks.begin_round(self.exchange.uploader.fetchers)
         for key in [key for key in self._signed if key[0] < self.exchange.oldest_round()]:
             del self._signed[key]
         self._begin_round()
@@ -505,26 +510,30 @@ class CommitteeRoute(Route):
         is_current = known.manifest.round == self.exchange.round
         return announced, known.held if is_current else known.wanted
 
-    def greet(self, fetcher: PeerId) -> list[TransferEffect]:
-        uplink = self.exchange.policy.uplink
-        return [ev.ToFetcher(fetcher, Uplink(uplink))] if uplink else []
+    def greet(self, fetcher: ev.FetcherOpened) -> list[TransferEffect]:
+        return self._uplinks.greet(fetcher)
+
+    def _uplink_measured(self, event: ev.UplinkMeasured, now: float) -> list[TransferEffect]:
+        self._are_committees_stale = True
+        return self._uplinks.add_measured(event.rate, self.exchange.round)
 
     def holder_closed(self, holder: PeerId) -> None:
         if holder in self.exchange.members:
             self._review_all()
         else:
-            self._uplinks.pop(holder, None)
+            self._uplinks.remove(holder)
 
     def take_answer(self, holder: PeerId, message: Message) -> bool:
-        if isinstance(message, Uplink):
-            self._are_committees_stale |= holder not in self._uplinks and holder in self.group
-            self._uplinks.setdefault(holder, message.rate)
+        if isinstance(message, Uplink | UplinkReport):
+            self._are_committees_stale |= (
+                self._uplinks.add(holder, message) and holder in self.group
+            )
         elif isinstance(message, Sums):
             for duties in self._duties.values():
                 self._to_review.update(duties.add_sums(holder, message))
         elif isinstance(message, Have | Availability) and holder in self.exchange.live:
             self._review_announced(message)
-        return isinstance(message, Uplink | Sums)
+        return isinstance(message, Uplink | UplinkReport | Sums)
 
     def _review_announced(self, message: Have | Availability) -> None:
         """Review the chunks whose averages may have had no holder, or whose lead has new layers."""
