@@ -84,7 +84,10 @@ RULES = {
     "statistics": may_import("core", "msgspec"),
     "runlog": may_import("core statistics system", "msgspec"),
     "metrics": may_import("core", "prometheus_client"),
-    "peer": may_import(f"{BELOW_PEER} progress system wording", f"{TRIO} multiaddr numpy msgspec"),
+    "peer": may_import(
+        f"{BELOW_PEER} progress system wording",
+        f"{TRIO} blake3 multiaddr numpy msgspec safetensors",
+    ),
     "integrations": may_import(
         "config core learning peer system", "transformers lightning msgspec"
     ),
@@ -114,6 +117,7 @@ CORE_LAYERS = (
     "lifecycle",
     "round",
     "value_sums",
+    "record",
 )
 """The packages in core, the lowest first. Each may import those below it.
 

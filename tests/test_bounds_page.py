@@ -31,7 +31,8 @@ WIRE = (
     "overlay.reach.hole_punching", "overlay.libp2p_messages", "overlay.reach.observed_address",
     "overlay.connection.http_proxy", "overlay.reach.lan_discovery", "overlay.connection.websocket",
     "peer.joining.lan_search", "peer.joining.refusals",
-    "core.value_sums.messages", "protocols.request_protocol",
+    "core.value_sums.messages", "protocols.request_protocol", "core.record.entries",
+    "core.record.record", "core.record.sync",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
 

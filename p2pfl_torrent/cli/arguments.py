@@ -67,6 +67,7 @@ def _parser(*, simulates: bool) -> CommandParser:
     _next(commands)
     _report(commands)
     _export(commands)
+    _verify(commands)
     _doctor(commands)
     _completion(commands)
     _simulate(commands, _scenarios() if simulates else {})
@@ -421,7 +422,7 @@ def _report(commands: Any) -> None:
 
 def _export(commands: Any) -> None:
     command = _add_command(
-        commands, "export", "write the model in a state directory as a safetensors file",
+        commands, "export", "write the model in a state directory, and its signed record",
         "p2pfl-torrent export state model.safetensors",
     )  # fmt: skip
     add = command.add_argument
@@ -433,6 +434,19 @@ def _export(commands: Any) -> None:
         help="write only this submodule, with the names that it has by itself")  # fmt: skip
     add("--base", metavar="PATH",
         help="file or model directory with the tensors that were not exchanged")  # fmt: skip
+
+
+def _verify(commands: Any) -> None:
+    command = _add_command(
+        commands, "verify", "check which sites have signed an exported model, without a network",
+        "p2pfl-torrent verify model.safetensors model.record",
+    )  # fmt: skip
+    add = command.add_argument
+    add("model", metavar="MODEL", help="file that export has written")
+    add("record", metavar="RECORD", nargs="?", help="its record (the .record file beside it)")
+    add("--site", action="append", metavar="PEERID",
+        help="fail unless this site confirms the model; once for each site")  # fmt: skip
+    add("--json", action="store_true", help="print the settings, sites and all rounds as JSON")
 
 
 def _whole_number(least: int, most: int = 1 << 31) -> Any:

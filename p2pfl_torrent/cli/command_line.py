@@ -42,6 +42,8 @@ def _load_command(name: str) -> Callable[[Namespace], int]:
         return _print_completion
     elif name == "export":
         from p2pfl_torrent.cli.commands.export_command import run
+    elif name == "verify":
+        from p2pfl_torrent.cli.commands.verify_command import run
     elif name == "report":
         from p2pfl_torrent.cli.commands.report_command import run
     else:

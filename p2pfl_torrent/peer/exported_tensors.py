@@ -9,10 +9,8 @@ from functools import partial
 from pathlib import Path
 
 from p2pfl_torrent.core.errors import P2PFLError, quoted
-from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
-from p2pfl_torrent.core.model.server_optimizers import STATE_SUFFIXES
 from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, Array, Arrays, ModelSpec
-from p2pfl_torrent.core.shared_metrics import METRIC_TENSORS
+from p2pfl_torrent.core.record.entries import weights_spec
 from p2pfl_torrent.learning.base_files import BaseFiles
 from p2pfl_torrent.store.unshared_tensors import (
     StoredAdapter,
@@ -36,11 +34,16 @@ class ExportError(P2PFLError):
 
 @dataclass(frozen=True, slots=True)
 class ExportedTensor:
-    """A tensor whose values are read when they are written."""
+    """A tensor whose values are read when they are written.
+
+    Attributes:
+        in_swarm: its name in the swarm; empty if it is not exchanged.
+    """
 
     dtype: str
     shape: tuple[int, ...]
     read: Callable[[], Array]
+    in_swarm: str = ""
 
 
 Tensors = dict[str, ExportedTensor]
@@ -48,15 +51,12 @@ Tensors = dict[str, ExportedTensor]
 
 def exchanged_tensors(spec: ModelSpec, arrays: Arrays) -> Tensors:
     """Return a checkpoint's tensors under all their names, without the swarm's own state."""
-    names = {tensor.name: tensor.name for tensor in spec.tensors}
-    added = {name + suffix for name in names for suffix in (CONTROL_SUFFIX, *STATE_SUFFIXES)}
-    added |= set(METRIC_TENSORS)
-    names |= dict(spec.aliases)
-    return {name: _of_array(arrays[first]) for name, first in names.items() if name not in added}
+    names = {tensor.name: tensor.name for tensor in weights_spec(spec).tensors} | dict(spec.aliases)
+    return {name: _of_array(arrays[first], name) for name, first in names.items()}
 
 
-def _of_array(array: Array) -> ExportedTensor:
-    return ExportedTensor(DTYPE_NAMES[array.dtype], array.shape, lambda: array)
+def _of_array(array: Array, in_swarm: str = "") -> ExportedTensor:
+    return ExportedTensor(DTYPE_NAMES[array.dtype], array.shape, lambda: array, in_swarm)
 
 
 def tensors_of_base(base: BaseFiles, missing: Sequence[UnsharedTensor]) -> Tensors:

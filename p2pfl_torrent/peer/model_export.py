@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
+
+from blake3 import blake3
 
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.model.chunking import safetensors_header
@@ -22,6 +23,7 @@ from p2pfl_torrent.peer.exported_tensors import (
     guessed_adapter_tensors,
     tensors_of_base,
 )
+from p2pfl_torrent.peer.model_record import NoRecordError, record_path, sealed_record
 from p2pfl_torrent.store import check_format, load_genesis, replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import recorded_hash
@@ -43,16 +45,20 @@ class ExportedModel:
     Attributes:
         round: the round that ended with this model.
         notes: sentences on how the file may differ from the site's model.
+        record: the file of the signed record; None if there is none.
+        no_record: why there is none.
     """
 
     round: int
     notes: tuple[str, ...]
+    record: Path | None = None
+    no_record: str = ""
 
 
 def export_model(
     state_dir: Path, output: Path, *, best: bool = False, prefix: str = "", base: Path | None = None
 ) -> ExportedModel:
-    """Write the model of the last round, or of the best one. The peer may be running.
+    """Write the model of the last round, or of the best one, and its record. The peer may run.
 
     Args:
         prefix: write only the tensors whose names begin with this, and leave it out of the names.
@@ -121,8 +127,14 @@ def export_model(
             "safetensors.torch.load_file."
         )
     _check_replaced_file(output, tensors, is_whole=unshared is not None and not lacking)
-    _write(output, tensors)
-    return ExportedModel(round, tuple(notes))
+    file_hash, record = _write(output, tensors), record_path(output)
+    names = {name: tensor.in_swarm for name, tensor in tensors.items() if tensor.in_swarm}
+    try:
+        sealed = sealed_record(state_dir, genesis, round, spec, arrays, names, file_hash)
+    except NoRecordError as error:
+        return ExportedModel(round, tuple(notes), no_record=str(error))
+    _replace(record, [sealed])
+    return ExportedModel(round, tuple(notes), record)
 
 
 def _where_else(folder: Path) -> str:
@@ -201,12 +213,27 @@ def _check_replaced_file(output: Path, tensors: Tensors, *, is_whole: bool) -> N
         )
 
 
-def _write(output: Path, tensors: Tensors) -> None:
+def _write(output: Path, tensors: Tensors) -> bytes:
+    """Write the model's file, and return its hash."""
     shapes = {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
     header, order = safetensors_header(shapes, {"format": "pt"})
+    hasher = blake3()
+
+    def parts() -> Iterator[bytes | memoryview]:
+        yield header
+        for name in order:
+            hasher.update(part := array_bytes(tensors[name].read()))
+            yield part
+
+    hasher.update(header)
+    _replace(output, parts())
+    return hasher.digest()
+
+
+def _replace(output: Path, parts: Iterable[bytes | memoryview]) -> None:
     try:
         output.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(output, chain([header], (array_bytes(tensors[n].read()) for n in order)))
+        replace_file(output, parts)
     except (OSError, P2PFLError) as error:
         reason = getattr(error.__cause__ or error, "strerror", error)
         raise ExportError(f"{output} cannot be written ({reason}): give another file.") from error

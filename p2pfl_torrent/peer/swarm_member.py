@@ -24,6 +24,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import FETCH_SHARE, Context
 from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds
 from p2pfl_torrent.core.round.plan import make_plan
+from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import (
@@ -52,6 +53,7 @@ from p2pfl_torrent.peer.local.joint_decisions import JointDecisions
 from p2pfl_torrent.peer.local.peer_storage import PeerStorage
 from p2pfl_torrent.peer.local.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.local.secure_sums import SecureSums
+from p2pfl_torrent.peer.local.stored_record import start_record
 from p2pfl_torrent.peer.local.stored_sums import start_value_sums
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
@@ -185,7 +187,15 @@ class SwarmMember:
             sums=sums,
             count_update=self._accountant.count_update,
         )
-        self.rounds = RoundRunner(context, self.life, storage.record_round)
+        self.keeper = start_record(local, context, self.life, self.connection, nursery)
+
+        async def record_round(
+            report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
+        ) -> None:
+            await storage.record_round(report, close, merged)
+            await self.keeper.sign_round(report, close, merged)
+
+        self.rounds = RoundRunner(context, self.life, record_round)
         self._user_rounds = choose_rounds(
             self.rounds,
             partial(_start_task, nursery),
@@ -267,6 +277,7 @@ class SwarmMember:
             await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
             await connection.uplink_meter.measure()
         self._resumed = self._with_old_remainder(await self.rounds.resume())
+        await self.keeper.confirm()
         self._has_joined = True
         self.value_sums.joined()
         return None
@@ -376,6 +387,8 @@ class SwarmMember:
             result = await self._user_rounds.run(arrays, num_samples, metrics, started_at)
         finally:
             self._is_exchanging = False
+        with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
+            await self.keeper.confirm()
         return replace(result, report=self._review(result.report))
 
     def _note_member_change(self, event: MemberChanged) -> None:
@@ -433,6 +446,7 @@ class SwarmMember:
         self.life.end_training()
         if self.life.is_networked and (self.was_finished or self._last_report is not None):
             await self._hand_over()
+            await self.keeper.complete()
         await self.leave()
 
     async def _hand_over(self) -> None:

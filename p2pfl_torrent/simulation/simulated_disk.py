@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.record.entries import SignedEntry
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.value_sums.places import Place
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
@@ -42,6 +43,7 @@ class SimulatedDisk:
         weights: its checkpoints, and what the stages of a round keep.
         dealt_round: the last round for which secrets of secure sums were drawn.
         sums: what it keeps of its sums of values.
+        record: the signed entries of the run.
     """
 
     finished: dict[int, tuple[str, bytes]] = field(default_factory=dict)
@@ -50,6 +52,7 @@ class SimulatedDisk:
     weights: StoredWeights = field(default_factory=StoredWeights)
     dealt_round: int = 0
     sums: StoredSums = field(default_factory=StoredSums)
+    record: list[SignedEntry] = field(default_factory=list)
 
     def recent_members(self) -> list[int]:
         """Return the number of live members in each of the last rounds averaged here."""

@@ -332,10 +332,14 @@ class SimulatedRun:
     def _settle(self) -> None:
         network = self.network
         until = network.now + SETTLING_SECONDS
-        while (violation := self.checker.unsettled()) is not None:
+        while (violation := self.checker.unsettled() or self._differing_records()) is not None:
             if network.now > until:
                 raise violation
             network.run(CHECK_INTERVAL)
+
+    def _differing_records(self) -> InvariantViolation | None:
+        members = (p.name for p in self.network.running() if p.has_finished and not p.has_left)
+        return self.study.differing_records(members)
 
     def _is_over(self) -> bool:
         if len(self.network.nodes) < self.case.peers or self._injector.num_open:

@@ -1,8 +1,9 @@
-"""The sums of values that a simulated program makes, and the check of their results."""
+"""The sums of values and the record of a simulated program, and their checks."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from fractions import Fraction
 
@@ -10,11 +11,14 @@ import numpy as np
 
 from p2pfl_torrent.core.errors import SumError
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.record.keeper import RecordKeeper
+from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.value_sums.exact import NamedArrays, unpack
 from p2pfl_torrent.core.value_sums.masking import Masking
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.core.value_sums.value_sums import ValueSums
+from p2pfl_torrent.simulation.coroutines import run_task
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
@@ -31,6 +35,7 @@ class Study:
         allowlist: the members, with secure sums.
         is_faultless: whether every sum must have the values of all peers.
         results: of each place, the result that each peer got last; None for a SumError.
+        keepers: of each peer's record.
     """
 
     makes_sums: bool
@@ -40,12 +45,24 @@ class Study:
         default_factory=lambda: defaultdict(dict)
     )
     sum_requests: dict[PeerId, SimulatedRequests] = field(default_factory=dict)
+    record_requests: dict[PeerId, SimulatedRequests] = field(default_factory=dict)
+    keepers: dict[PeerId, RecordKeeper] = field(default_factory=dict)
+
+    def differing_records(self, peers: Iterable[PeerId]) -> InvariantViolation | None:
+        """Return a violation unless these peers have the same record."""
+        records = {peer: self.keepers[peer].record for peer in peers}
+        if len({frozenset(record.digests().items()) for record in records.values()}) <= 1:
+            return None
+        sizes = {peer: record.size for peer, record in records.items()}
+        return InvariantViolation(f"the records differ; their signatures are {sizes}")
 
 
 class SimulatedStudy:
-    """Makes the sums of one process. Create it when the process has its lifecycle."""
+    """Makes the sums of one process, and keeps its record. The process must have its lifecycle."""
 
-    def __init__(self, study: Study, process: SimulatedProcess, network: FaultyNetwork) -> None:
+    def __init__(
+        self, study: Study, process: SimulatedProcess, network: FaultyNetwork, context: Context
+    ) -> None:
         self._study, self._process, self._network = study, process, network
         masking, genesis = None, network.genesis
         if (terms := genesis.terms.secure_sums) is not None:
@@ -54,12 +71,22 @@ class SimulatedStudy:
         requests = SimulatedRequests(process, network, study.sum_requests)
         self._sums = ValueSums(process.life, requests, process.disk.sums, masking)
         requests.answer = self._sums.answer
+        requests, log = (
+            SimulatedRequests(process, network, study.record_requests),
+            process.disk.record,
+        )
+        self.keeper = study.keepers[process.name] = RecordKeeper(
+            context, process.life, requests, verify, name="", stored=log, store=log.append
+        )
+        requests.answer = self.keeper.answer
+        run_task(self.keeper.run())
 
     async def reach(self, round: int, stage: Stage) -> None:
         """Go on to a stage of the program, and make its sum if it has one."""
         if stage is Stage.BEFORE:
             self._sums.joined()
         self._sums.places.enter(round, stage)
+        await self.keeper.confirm()
         if stage is not Stage.TRAINING:
             await self._sum()
         if stage is Stage.AFTER:

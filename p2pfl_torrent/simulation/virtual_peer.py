@@ -80,7 +80,7 @@ class VirtualPeer(TrainingPeer):
         self._leaves = leaves
         self._called_at = 0.0  # when the program last called ``exchange``
         super().__init__(process, network, process.membership, start, process.rng, sums)
-        self._study = SimulatedStudy(study, process, network)
+        self._study = SimulatedStudy(study, process, network, self._rounds.context)
 
     def _make_rounds(self, context: Context) -> RoundRunner:
         return _CheckedRounds(
@@ -107,6 +107,7 @@ class VirtualPeer(TrainingPeer):
                 pass  # the user starts the program again
         await self._train_all_rounds()
         await FinalHandover(life).run(is_restart=was_finished)
+        await self._study.keeper.complete()
         self._process.has_finished = True
         self._checker.finished(self._process)
         if self._leaves:
@@ -236,6 +237,7 @@ class VirtualPeer(TrainingPeer):
         else:
             self._checker.merged(self._process, close, merged)
         await super()._record_round(report, close, merged)
+        await self._study.keeper.sign_round(report, close, merged)
 
 
 class _CheckedRounds(RoundRunner):

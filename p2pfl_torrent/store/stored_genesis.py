@@ -70,6 +70,7 @@ def delete_swarm(state_dir: Path) -> None:
         "changes/checkpoints/*",
         "remainder/checkpoints/*",
         "sums/*",
+        "record.log",
         "members.json",
         "model.json",
         "genesis.json",

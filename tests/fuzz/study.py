@@ -1,8 +1,9 @@
-"""Decoders of the sums of values, used by ``decoders``. What decodes is also handled."""
+"""Decoders of sums of values and the record, for ``decoders``. What decodes is also handled."""
 
 from __future__ import annotations
 
 from p2pfl_torrent.core.value_sums import messages as m
+from tests.core.record import signed_runs
 from tests.core.value_sums.sum_owners import Owner, all_messages, collected
 
 SUM_MESSAGES = tuple(map(m.encode, all_messages()))
@@ -22,7 +23,12 @@ def sum_response(data: bytes) -> None:
     total.unmasked()
 
 
+def record_message(data: bytes) -> None:
+    signed_runs.receive(signed_runs.record_of(signed_runs.RUN[0]), data)
+
+
 DECODERS = {
     "values_request": (sum_request, SUM_MESSAGES[:4]),
     "values_response": (sum_response, SUM_MESSAGES[3:]),
+    "record_message": (record_message, tuple(signed_runs.MESSAGES)),
 }

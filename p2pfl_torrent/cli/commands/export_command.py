@@ -10,11 +10,15 @@ from p2pfl_torrent.peer.model_export import export_model
 
 
 def run(arguments: Namespace) -> int:
-    """Write the file, and print which round it is from."""
+    """Write the file and its record, and print which round it is from."""
     state_dir, output = Path(arguments.state_dir).expanduser(), Path(arguments.output).expanduser()
     base = Path(arguments.base).expanduser() if arguments.base else None
     model = export_model(state_dir, output, best=arguments.best, prefix=arguments.prefix, base=base)
     print(f"{output} has the model of round {model.round}.")
+    if model.record is None:
+        print(f"It has no signed record: {model.no_record}")
+    else:
+        print(f"{model.record} has its signed record, which p2pfl-torrent verify checks.")
     for note in model.notes:
         print(note, file=sys.stderr)
     return 0

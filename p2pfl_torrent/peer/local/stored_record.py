@@ -1,0 +1,36 @@
+"""Connects the record of the run to this peer's host and state directory."""
+
+from __future__ import annotations
+
+import trio
+
+from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.record.keeper import RecordKeeper
+from p2pfl_torrent.core.record.sync import MAX_MESSAGE, PROTOCOL_ID
+from p2pfl_torrent.core.round.context import Context
+from p2pfl_torrent.overlay.identity import verify
+from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.network.member_requests import MemberRequests
+from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.store.record_log import RecordLog
+
+
+def start_record(
+    local: LocalPeer,
+    context: Context,
+    life: Lifecycle,
+    connection: SwarmConnection,
+    nursery: trio.Nursery,
+) -> RecordKeeper:
+    """Return the keeper of this peer's record, which merges it with others from now on."""
+    log = RecordLog(local.state_dir, context.plan.swarm)
+    requests = MemberRequests(local.host, connection, PROTOCOL_ID, MAX_MESSAGE, nursery)
+    name = SiteNames(local.config).by_id.get(local.id, "")
+    keeper = RecordKeeper(
+        context, life, requests, verify, name=name, stored=log.read(), store=log.append
+    )
+    if life.is_networked:
+        nursery.start_soon(requests.serve, keeper.answer)
+        nursery.start_soon(keeper.run)
+    return keeper

@@ -1,0 +1,116 @@
+"""Writes the record of a run beside an exported model, and verifies the two."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+from blake3 import blake3
+from safetensors import SafetensorError, deserialize
+
+from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.record.entries import weights_spec
+from p2pfl_torrent.core.record.record import Record
+from p2pfl_torrent.core.record.record_file import (
+    Contents,
+    VerificationError,
+    Verified,
+    open_sealed,
+    seal,
+    verify_model,
+)
+from p2pfl_torrent.overlay.identity import Identity, verify
+from p2pfl_torrent.peer.site_key import KEY_FILE
+from p2pfl_torrent.store.record_log import RecordLog
+
+SUFFIX = ".record"
+
+
+class NoRecordError(P2PFLError):
+    """An exported model cannot get a record. The message completes "It has no record: "."""
+
+
+def record_path(model: Path) -> Path:
+    """Return where the record of a model's file is."""
+    return model.with_name(model.name.removesuffix(".safetensors") + SUFFIX)
+
+
+def sealed_record(
+    state_dir: Path,
+    genesis: Genesis,
+    round: int,
+    spec: ModelSpec,
+    arrays: Arrays,
+    names: Mapping[str, str],
+    file_hash: bytes,
+) -> bytes:
+    """Return the record's file for the exported state of a round.
+
+    Args:
+        names, file_hash: as in ``Contents``.
+
+    Raises:
+        NoRecordError: the file has a part of the model, or the state directory has no record.
+    """
+    weights, record = weights_spec(spec), Record(genesis.swarm_id)
+    exported = {dict(weights.aliases).get(name, name) for name in names.values()}
+    if not exported.issuperset(tensor.name for tensor in weights.tensors):
+        raise NoRecordError("the members have signed the whole model, and this is a part of it.")
+    try:
+        if not (state_dir / KEY_FILE).is_file():
+            raise NoRecordError(f"{state_dir} has no {KEY_FILE} to sign one with.")
+        identity = Identity.load_or_create(state_dir / KEY_FILE)
+    except P2PFLError as error:
+        raise NoRecordError(str(error)) from error
+    for signed in RecordLog(state_dir, genesis.swarm_id).read():
+        record.add(signed)
+    local, weights_hash = PeerId(identity.peer_id), model_hash(weights, arrays)
+    same = (each for each in record.entries(round) if each.entry.weights_hash == weights_hash)
+    if not any(signature.signer == local for each in same for signature in each.signatures):
+        raise NoRecordError(
+            f"this site has not signed round {round}. If an earlier version has run it, start all "
+            "sites once, and export the last round."
+        )
+    contents = Contents(
+        genesis.encode(),
+        tuple(record),
+        round,
+        weights.tensors,
+        weights.aliases,
+        dict(names),
+        file_hash,
+    )
+    return seal(contents, local, identity.sign)
+
+
+def verify_files(model: Path, record: Path) -> Verified:
+    """Return what a record proves of a model; VerificationError if they do not fit."""
+    contents, exporter = open_sealed(_read(record), verify)
+    data = _read(model)
+    if blake3(data).digest() != contents.file_hash:
+        raise VerificationError(
+            f"{model} is not the file that {record} was written for: it was changed, or belongs to "
+            "another export."
+        )
+    try:
+        arrays = {
+            name: np.frombuffer(each["data"], NUMPY_DTYPES[each["dtype"]]).reshape(each["shape"])
+            for name, each in deserialize(data)
+        }
+    except (SafetensorError, KeyError, ValueError) as error:
+        raise VerificationError(f"{model} is no model that export writes ({error}).") from error
+    return verify_model(contents, exporter, arrays, verify)
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise VerificationError(
+            f"{path} cannot be read ({error.strerror}): give a model and the record that export "
+            "wrote beside it."
+        ) from error

@@ -1,0 +1,161 @@
+"""``verify`` accepts what the members have signed, and nothing else."""
+
+from __future__ import annotations
+
+import json
+import random
+
+import pytest
+import torch
+from msgspec.structs import replace
+from safetensors.numpy import save
+
+from p2pfl_torrent.cli.command_line import main
+from p2pfl_torrent.core.record.record_file import VerificationError, seal
+from p2pfl_torrent.peer.model_record import verify_files
+from tests.core.record import signed_runs as run
+from tests.core.record.signed_runs import IDENTITIES, MODEL, PEERS, RECORD, RUN
+from tests.peer.sites import SECURE, Sites, no_linger
+
+
+def write(folder, model=MODEL, record=RECORD):
+    paths = folder / "model.safetensors", folder / "model.record"
+    for path, data in zip(paths, (model, record), strict=True):
+        path.write_bytes(data)
+    return paths
+
+
+def changed_bytes(data, rng):
+    at, length = rng.randrange(len(data)), rng.randrange(1, 70)
+    return rng.choice(
+        [
+            data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :],
+            data[:at] + data[at + length :],
+            data[:at] + rng.randbytes(length) + data[at:],
+        ]
+    )
+
+
+def changed_meaning(rng):
+    """Return a model and contents with one change that needs another member's key."""
+    weights, k = run.weights(3), rng.randrange(3)
+    entry, signatures = RUN[k].entry, RUN[k].signatures
+    one, others = signatures[-1], signatures[:-1]
+    weights[rng.choice(sorted(weights))].reshape(-1).view("u4")[k % 2] ^= 1 << rng.randrange(32)
+    usual = run.contents(MODEL)
+
+    def with_entry(**changes):
+        return MODEL, replace(usual, entries=(*RUN[:k], replace(RUN[k], **changes), *RUN[k + 1 :]))
+
+    genesis = replace(run.GENESIS, terms=replace(run.GENESIS.terms, seed=rng.randrange(1, 99)))
+    return rng.choice(
+        [
+            (save(weights), run.contents(save(weights))),
+            (MODEL, replace(usual, round=rng.choice([0, 1, 2, 4]))),
+            (MODEL, replace(usual, genesis=genesis.encode())),
+            (MODEL, replace(usual, names={"w": "w", "tied": "tied"})),
+            with_entry(entry=replace(entry, round=rng.randrange(4, 99))),
+            with_entry(entry=replace(entry, counted=entry.counted[1:])),
+            with_entry(entry=replace(entry, counted=(*entry.counted, PEERS[3]))),
+            with_entry(entry=replace(entry, start_hash=rng.randbytes(32))),
+            with_entry(entry=replace(entry, metrics=(("loss", rng.random()),))),
+            with_entry(signatures=(*others, replace(one, signer=PEERS[3]))),
+            with_entry(signatures=(*others, replace(one, name="another"))),
+        ]
+    )
+
+
+def removed(rng):
+    """Return contents without one round, or without one signature."""
+    entries, k = list(RUN), rng.randrange(3)
+    entries[k : k + 1] = rng.choice([[], [replace(RUN[k], signatures=RUN[k].signatures[:-1])]])
+    return run.contents(MODEL, entries)
+
+
+@pytest.mark.slow
+def test_none_of_a_thousand_changes_is_accepted(tmp_path):
+    for seed in range(1000):
+        rng, model, record = random.Random(seed), MODEL, RECORD
+        if seed % 4 == 0:
+            model = changed_bytes(MODEL, rng)
+        elif seed % 4 == 1:
+            record = changed_bytes(RECORD, rng)
+        elif seed % 4 == 2:  # by the exporting member, which seals it again
+            model, contents = changed_meaning(rng)
+            record = seal(contents, PEERS[0], IDENTITIES[0].sign)
+        else:  # by somebody else, who keeps the seal or makes one
+            sign = rng.choice([IDENTITIES[3].sign, lambda _: RECORD[-64:]])
+            record = seal(removed(rng), rng.choice([PEERS[0], PEERS[3]]), sign)
+        with pytest.raises(VerificationError):
+            verify_files(*write(tmp_path, model, record))
+
+
+def test_it_says_who_confirms_the_model_and_who_has_another(tmp_path, capsys):
+    other = replace(run.entry(3), model_hash=bytes(32), weights_hash=bytes(32))
+    contents = run.contents(MODEL, [*RUN[:2], run.signed(run.entry(3), 0, 1), run.signed(other, 2)])
+    model, _ = write(tmp_path, record=seal(contents, PEERS[0], IDENTITIES[0].sign))
+    assert main(["verify", str(model)]) == 0
+    out = capsys.readouterr().out
+    assert "after 3 rounds. It is confirmed by 2 of 3 sites." in out
+    assert f"a  {PEERS[0]}  confirms it; counted in rounds 1-3" in out
+    assert f"c  {PEERS[2]}  has signed another model; counted in rounds 1 and 3" in out
+    assert main(["verify", str(model), "--site", PEERS[0], "--site", PEERS[1]]) == 0
+    for site, text in ((PEERS[2], "no signature of this model"), (PEERS[1], "which is no --site")):
+        assert main(["verify", str(model), "--site", site]) == 1
+        assert text in capsys.readouterr().err
+    for record, text in ((model, "is no record"), (tmp_path / "none", "cannot be read")):
+        assert main(["verify", str(model), str(record)]) == 1
+        assert text in capsys.readouterr().err
+
+
+def exported(sites, number, capsys, *options):
+    model = str(sites.folder / f"{number}.safetensors")
+    assert main(["export", str(sites.state_dir(number)), model, *options]) == 0
+    if "no signed record" in (out := capsys.readouterr().out):
+        return out
+    assert main(["verify", model, "--json"]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+class Tied(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.last = torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)
+        self.last.weight = self.first.weight
+
+
+LARGER_STATE = {"federate": {"aggregator": "fedadam", "shared_metrics": ["loss"]}}
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"federate": {"mode": "auto"}}, SECURE, LARGER_STATE],
+    ids=["auto", "masked", "adam"],
+)
+async def test_all_sites_export_the_same_record(tmp_path, capsys, settings):
+    sites = Sites(tmp_path, 3, settings)
+    names = dict(zip(sites.ids, "abc", strict=True))
+    config = {"swarm": {"sites": {name: peer for peer, name in names.items()}}}
+    first, *_ = await sites.run(Tied(), changes=lambda _: config)
+    found = [exported(sites, number, capsys) for number in range(3)]
+    assert len({each["record_id"] for each in found}) == 1
+    assert (found[0]["sites"], found[0]["confirmed_by"]) == (names, sorted(names))
+    hashes = [found[0]["genesis"]["initial_hash"], *(r.model_hash for r in first.reports.values())]
+    for round, start, end in zip(found[0]["rounds"], hashes[:2], hashes[1:], strict=True):
+        assert (round["start_hash"], round["model_hash"]) == (start, end)
+        assert round["counted"] == round["signers"] == sorted(names)
+    assert "a part of it" in exported(sites, 0, capsys, "--prefix", "first")
+
+
+async def test_a_run_without_a_record_gets_one_from_the_next_start_on(tmp_path, capsys):
+    sites = Sites(tmp_path, 2)
+    await sites.run(Tied())
+    for number in range(2):
+        (sites.state_dir(number) / "record.log").unlink()
+    assert "has not signed round 2" in exported(sites, 0, capsys)
+    await sites.run(Tied(), changes=lambda k: {"federate": {"total_round_num": 3}, **no_linger(k)})
+    rounds = exported(sites, 0, capsys)["rounds"]
+    assert [(r["round"], len(r["counted"]), len(r["signers"])) for r in rounds] == [
+        (2, 0, 2),
+        (3, 2, 2),
+    ]
