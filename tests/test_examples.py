@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent import PeerConfig
+from p2pfl_torrent.cli.command_line import main
 from tests.stage import two_terminals
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
@@ -28,6 +29,10 @@ def test_two_peers_end_with_the_same_model(name: str, tmp_path: Path) -> None:
     models = [re.findall(r"^round (\d+): .*model (\w{16})$", out, re.MULTILINE) for out in shown]
     assert models[0] == models[1]
     assert [int(number) for number, _ in models[0]] == [1, 2, 3]
+    if name == "study":
+        assert shown[0].splitlines()[-1] == shown[1].splitlines()[-1]
+        assert main(["export", str(tmp_path / "study-1"), str(tmp_path / "model")]) == 0
+        assert main(["verify", str(tmp_path / "model")]) == 0
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ def main(argv: Sequence[str]) -> int:
         os.environ[DATA_VARIABLE] = args.data
     experiment = EXPERIMENTS[args.experiment]
     try:
-        if any(condition.task == "mnist" for condition in experiment.conditions):
+        if any(condition.task.startswith("mnist") for condition in experiment.conditions):
             prepare_dataset("mnist")
     except ConfigError as error:
         print(error, file=sys.stderr)

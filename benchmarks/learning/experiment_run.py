@@ -74,6 +74,7 @@ class Condition:
         lagging: share of the peers whose training takes ``slower`` times as long.
         patient: whether all peers are waited for.
         overlap: whether a round is exchanged while the next one is trained.
+        sample: how many peers train in a round; 0 for all.
     """
 
     task: str = "mnist"
@@ -112,6 +113,7 @@ class Condition:
     links: str = ""
     changing: bool = False
     training: float = TRAINING
+    sample: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,6 +360,7 @@ def _config(condition: Condition) -> PeerConfig:
         "federate.max_num_samples": 1 << 20,
         "federate.fragment_share": condition.fragment_share,
         "federate.overlap": condition.overlap,
+        "federate.sample": condition.sample,
         "federate.clip_norm": condition.clip_norm,
         "federate.aggregator": condition.aggregator,
         "federate.byzantine": _aggregation(condition).byzantine,

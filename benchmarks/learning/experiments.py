@@ -128,6 +128,9 @@ RARE = replace(REDUCED, scheme="rare")  # everything arrives
 RARE_CASES = (RARE, replace(RARE, overlap=True), replace(RARE, peers=3), replace(RARE, peers=30))
 RARE_LAYERS = replace(RARE, compression="progressive", links="unequal")
 PRETRAINED = replace(REDUCED, task="digits", scheme="iid", peers=3, rounds=10, chunks=24)
+SAMPLING = replace(REDUCED, peers=100, sample=10, rounds=20)
+PUBLISHED = replace(REDUCED, task="mnist_lenet", scheme="dirichlet(0.5)", rounds=50)
+"""Flower's baseline niid_bench reports 98.89 % for FedAvg in this setting."""
 
 EXPERIMENTS = {
     "importance": importance(),
@@ -247,6 +250,21 @@ EXPERIMENTS = {
         varied=("compression",),
         baseline=PRETRAINED,
         is_detailed=True,
+    ),
+    "sampling": Experiment(
+        what="100 peers, of which 10 train in a round",
+        conditions=[SAMPLING, replace(SAMPLING, compression="progressive", progressive_share=0.1)],
+        varied=("compression",),
+        baseline=SAMPLING,
+    ),
+    "published": Experiment(
+        what="all of MNIST as in Flower's baseline, which takes hours",
+        conditions=[
+            PUBLISHED,
+            replace(PUBLISHED, compression="progressive", progressive_share=0.1),
+        ],
+        varied=("compression",),
+        baseline=PUBLISHED,
     ),
     "settings": Experiment(
         what="every codec, fill and aggregator, for a ResNet-18 and a small Transformer",

@@ -6,7 +6,7 @@ import copy
 import pydoc_data.topics
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -135,6 +135,27 @@ def mnist(
         epochs=2,
         batch_size=32,
         optimizer=lambda parameters: SGD(parameters, lr=0.1, momentum=0.5),
+    )
+
+
+def mnist_lenet(peers: int, seed: int, scheme: str) -> LearningTask:
+    """All of MNIST, learned by LeNet in ten epochs a round, as in NIID-Bench (Li et al. 2022)."""
+
+    def lenet(number: int) -> nn.Module:
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(number)
+            return nn.Sequential(
+                *(nn.Conv2d(1, 6, 5), nn.ReLU(), nn.MaxPool2d(2)),
+                *(nn.Conv2d(6, 16, 5), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten()),
+                *(nn.Linear(256, 120), nn.ReLU(), nn.Linear(120, 84), nn.ReLU(), nn.Linear(84, 10)),
+            )
+
+    return replace(
+        mnist(peers, seed, scheme, samples=60_000, tested=10_000),
+        build=lenet,
+        epochs=10,
+        batch_size=64,
+        optimizer=lambda weights: torch.optim.SGD(weights, 0.01, momentum=0.9, weight_decay=1e-5),
     )
 
 
@@ -303,6 +324,7 @@ class TransformerBlock(nn.Module):
 
 TASKS: dict[str, Callable[[int, int, str], LearningTask]] = {
     "mnist": mnist,
+    "mnist_lenet": mnist_lenet,
     "digits": digits,
     "text": text,
 }

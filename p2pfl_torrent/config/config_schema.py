@@ -303,6 +303,14 @@ class FederateSection:
         "give chunks that their owner ranks as important more weight",
         "no experiment shows that it helps",
     )
+    sample: float = shared_key(
+        0.0,
+        "how many members are drawn to train in each round or, up to 1, which share of them; 0 for "
+        "all. The others skip their training if `peer.is_drawn` is false",
+        "every member's data count in every round",
+        Bounds(0, MAX_MEMBERS),
+        unit=SHARE,
+    )
     min_members: int = shared_key(
         2,
         "with fewer live members, nothing is averaged",

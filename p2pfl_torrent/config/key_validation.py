@@ -22,6 +22,7 @@ _OTHER_NAMES = {
     "federate.total_round_num": "rounds num_rounds n_rounds total_rounds num_server_rounds",
     "federate.client_num": "clients num_clients n_clients peers num_peers num_supernodes num_sites",
     "federate.min_members": "min_clients min_available_clients min_fit_clients min_peers",
+    "federate.sample": "fraction_fit fraction_train sample_client_num clients_per_round",
     "federate.aggregator": "strategy aggregation algorithm",
     "federate.secure_sums": "secure_aggregation secagg secure",
     "bittorrent.timeout": "timeout deadline round_timeout exchange_timeout",

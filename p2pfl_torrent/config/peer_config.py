@@ -258,6 +258,7 @@ class PeerConfig(Sections):
                 fill="renormalise" if is_reduced else self.bittorrent.fill,
                 fill_decay=self.bittorrent.fill_decay,
                 critical_share=self.bittorrent.critical_share,
+                sample=0.0 if federate.sample == 1 else federate.sample,
             ),
             compression=layout.compression.name + CODECS[layout.compression.codec].genesis_suffix,
             fragment_share=1.0

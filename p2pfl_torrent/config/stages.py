@@ -35,6 +35,7 @@ class Need(Enum):
     DENSE_VALUES = "every value of each update, not only its largest changes"
     WHOLE_FILES = "files that are read whole, not layer by layer"
     EVERY_MEMBER = "every member's values in the average"
+    SAME_MEMBERS = "the same members to train in every round"
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,11 +118,15 @@ def _change(config: Sections) -> Iterator[Stage]:
     federate = config.federate
     if federate.overlap:
         yield Stage("federate.overlap", prevents={Need.TIMELY_MODEL: True})
+    if federate.sample not in (0, 1):
+        # A group may have no two drawn members, whose updates could set its deadline.
+        needs = dict.fromkeys((Need.COMMON_MODEL, Need.TIMELY_MODEL, Need.ONE_GROUP), True)
+        yield Stage("federate.sample", needs, {Need.SAME_MEMBERS: True})
     if federate.shared_metrics:
         needs = {Need.COMMON_MODEL: True, Need.EVERY_MEMBER: True}
         yield Stage("federate.shared_metrics", needs, {Need.ONLY_PARAMETERS: True})
     if federate.best_metric:
-        yield Stage("federate.best_metric", {Need.TIMELY_MODEL: True})
+        yield Stage("federate.best_metric", {Need.TIMELY_MODEL: True, Need.SAME_MEMBERS: True})
 
 
 def _protect(config: Sections) -> Iterator[Stage]:
@@ -132,7 +137,7 @@ def _protect(config: Sections) -> Iterator[Stage]:
     if config.federate.secure_sums:
         yield Stage(
             "federate.secure_sums",
-            needs=dict.fromkeys((Need.SHARED_AVERAGES, Need.ONE_GROUP), True),
+            needs=dict.fromkeys((Need.SHARED_AVERAGES, Need.ONE_GROUP, Need.SAME_MEMBERS), True),
             prevents=dict.fromkeys((Need.SINGLE_VALUES, Need.READABLE_VALUES, Need.WEIGHTS), True),
             reads=(
                 "federate.secure_absent",
@@ -194,6 +199,7 @@ def _combine(config: Sections, aggregator: Aggregator) -> Iterator[Stage]:
         needs={
             Need.COMMON_MODEL: aggregator.optimizer is not None or aggregator.has_controls,
             Need.TIMELY_MODEL: aggregator.has_controls,
+            Need.SAME_MEMBERS: aggregator.has_controls,
             Need.WHOLE_UPDATES: chooses,
             Need.SINGLE_VALUES: aggregator.combine is not None,
             Need.DENSE_VALUES: chooses or aggregator.combine is not None or aggregator.has_controls,

@@ -94,6 +94,8 @@ class RoundTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
             encoded.
         critical_share: share of an update's chunks, those with the highest rank, that makes the
             update viable; ``CRITICAL_SHARE`` is not encoded.
+        sample: how many members train in a round or, below 1, which share of them; 0, for all, is
+            not encoded.
     """
 
     total: Count
@@ -110,6 +112,7 @@ class RoundTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     fill: Annotated[str, msgspec.Meta(min_length=1, max_length=64)] = "last"
     fill_decay: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
     critical_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = CRITICAL_SHARE
+    sample: Annotated[float, msgspec.Meta(ge=0, le=1 << 31)] = 0.0
 
 
 class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -218,9 +218,15 @@ class ExchangeSchedule:
                 "loaded again. Load other weights before you create the peer."
             )
 
+    def _next_drawn_round(self) -> int | None:
+        """Return the next round in which this site trains, and sit out those before it."""
+        while (round := next(self._rounds, None)) is not None and not self.peer.is_drawn:
+            self.reports.append(self.peer.exchange(0))
+        return round
+
     def _begin_round(self, *, is_first: bool = False) -> None:
         """Skip the steps of rounds that were missed, and decide at which step this round ends."""
-        round, steps, total = next(self._rounds, None), self._steps, self._training.total
+        round, steps, total = self._next_drawn_round(), self._steps, self._training.total
         is_repeated = round == self._round and not is_first
         self.is_over, self._round = round is None, round or 0
         self._evaluated = {}

@@ -189,6 +189,11 @@ class ArrayPeer:
         return self.member.round
 
     @property
+    def is_drawn(self) -> bool:
+        """Whether this peer trains in the current round."""
+        return self.member.life.is_drawn
+
+    @property
     def final_weights(self) -> FinalWeights | None:
         """The swarm's weights when this peer left; None before, or if nothing is exchanged."""
         return None if self._member is None else self._member.final_weights

@@ -131,6 +131,11 @@ class AsyncPeer:
         """This peer's multiaddrs, for the ``network.bootstrap`` of other peers."""
         return self._inner.addrs
 
+    @property
+    def is_drawn(self) -> bool:
+        """As ``Peer.is_drawn``."""
+        return self._inner.is_drawn
+
     async def rounds(self) -> AsyncGenerator[int, None]:
         """Yield the number of each round to train; call ``exchange`` once for each."""
         for round in self._inner.rounds():

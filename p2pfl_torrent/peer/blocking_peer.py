@@ -270,6 +270,14 @@ class Peer:
         """This peer's multiaddrs, for the ``network.bootstrap`` of other peers."""
         return self._inner.addrs
 
+    @property
+    def is_drawn(self) -> bool:
+        """Whether this peer trains in the round that ``rounds`` has yielded: ``federate.sample``.
+
+        If not, skip the training, and call ``exchange`` as usual. It then shares nothing.
+        """
+        return self._inner.is_drawn
+
     def rounds(self) -> Iterator[int]:
         """Yield the number of each round to train, until the last. Call ``exchange`` once for each.
 

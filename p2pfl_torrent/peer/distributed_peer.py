@@ -64,6 +64,7 @@ class DistributedPeer:
         self._group = RankGroup() if count_ranks() > 1 else None
         self._ranks: SiteRanks | None = None
         self._statistics: PeerStatistics | None = None
+        self._is_drawn = True
         self._summed = ""  # a hash of the values that this rank has last passed to `sum`
         make: Callable[..., Peer] = partial(Peer, config, model)
 
@@ -156,11 +157,23 @@ class DistributedPeer:
         """The model whose weights are exchanged."""
         return self._model
 
+    @property
+    def is_drawn(self) -> bool:
+        """As ``Peer.is_drawn``; the same at every rank."""
+        return self._is_drawn
+
     def rounds(self) -> Iterator[int]:
         """As ``Peer.rounds``."""
         self.statistics()  # raises outside a with block
         rounds = self._peer.rounds() if self._is_running else iter(())
-        while (round := self._call("rounds", partial(next, rounds, None), int | None)) is not None:
+
+        def begin() -> tuple[int | None, bool]:
+            return next(rounds, None), self._peer.is_drawn
+
+        while True:
+            round, self._is_drawn = self._call("rounds", begin, tuple[int | None, bool])
+            if round is None:
+                return
             yield round
 
     def exchange(self, num_samples: int, metrics: Mapping[str, float] | None = None) -> RoundReport:

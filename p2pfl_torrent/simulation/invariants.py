@@ -140,7 +140,7 @@ class Invariants:
         """No exchange window opens early before a quorum of the members has published."""
         if event.why != "quorum":
             return
-        members = process.machine.route.group.keys()
+        members = process.machine.state.training(process.machine.route.group.keys())
         number = len(self.published.get(event.round, set()) & members)
         if number < quorum(self.terms, len(members)):
             raise self._violation(process, f"a window opened when {number} had published")

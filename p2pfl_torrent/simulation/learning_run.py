@@ -264,6 +264,8 @@ class _LearningPeer(TrainingPeer):
         self.has_finished = True
 
     async def _train(self, model: Arrays, round: int) -> tuple[Arrays, int]:
+        if not self.life.is_drawn:
+            return model, 0
         await self.sleep(self._learner.training_seconds(round))
         if not self._plan.terms.overlap and not self.life.needs_update:
             return model, 1  # the update from before a restart is published again

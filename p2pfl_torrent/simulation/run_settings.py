@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from itertools import islice, product
@@ -102,4 +103,7 @@ def draw_settings(seed: int, peers: int) -> Settings:
             configure(settings)
         except ConfigError:
             continue
+        sampled = {**settings, "federate.sample": rng.choice([0, 0.5, 3])}
+        with suppress(ConfigError):
+            return sampled if configure(sampled).federate.sample else settings
         return settings

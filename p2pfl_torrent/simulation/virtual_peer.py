@@ -144,8 +144,10 @@ class VirtualPeer(TrainingPeer):
         self._checker.model_given(self._process, model)
 
     async def _train(self, model: Arrays, round: int) -> tuple[Arrays, int]:
-        await self.sleep(self._training_seconds(round))
-        trained = self._trained(model, round)
+        trained = model
+        if self.life.is_drawn:
+            await self.sleep(self._training_seconds(round))
+            trained = self._trained(model, round)
         self._checker.model_trained(self._process, trained)
         self._called_at = self.now()
         return trained, 10 + self._process.number

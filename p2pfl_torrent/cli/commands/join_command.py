@@ -143,9 +143,12 @@ def train_rounds(
     reports: list[RoundReport] = []
     solo = 0
     for _ in peer.rounds():
-        result = trainer.train(task.recipe.epochs, on_batch=peer.progress)
-        metrics = {"loss": result.loss, "train_seconds": result.seconds}
-        report = peer.exchange(num_samples=result.samples, metrics=metrics)
+        samples, metrics = 0, {}
+        if peer.is_drawn:
+            result = trainer.train(task.recipe.epochs, on_batch=peer.progress)
+            samples = result.samples
+            metrics = {"loss": result.loss, "train_seconds": result.seconds}
+        report = peer.exchange(num_samples=samples, metrics=metrics)
         trainer.weights_replaced()
         reports.append(report)
         solo = solo + 1 if report.solo and not allow_solo else 0

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.exchange.inbox import Inbox
 from p2pfl_torrent.core.exchange.round_clock import DeadlineChange, RoundClock
 from p2pfl_torrent.core.exchange.round_closing import expired_updates, predicted_miss
 from p2pfl_torrent.core.exchange.route import Handlers, Route
+from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms, TopologyTerms
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Verify
@@ -92,6 +93,7 @@ class ExchangeMachine:
         self.registry, self.reputation = state.registry, state.reputation
         self.picker, self.downloader, self.uploader = state.picker, state.downloader, state.uploader
         self.inbox = Inbox(state, self.route, genesis.swarm_id, verify)
+        self._roster = ev.RosterUpdated(dict(state.live), frozenset())
         self._was_left_behind = False  # the others finished this round before its deadline here
         self._leaves_out_late = False  # to get the same average as those that closed the round
         self._handlers: Handlers = {
@@ -139,6 +141,9 @@ class ExchangeMachine:
 
     def _members_now(self, event: ev.RosterUpdated, now: float) -> list[TransferEffect]:
         state = self.state
+        self._roster, state.joined = event, MappingProxyType(dict(event.live))
+        if state.draw is not None:
+            event = replace(event, live=state.draw.awaited_from(event.live))
         state.live, state.dead = MappingProxyType(dict(event.live)), event.dead
         state.members.update(event.live)
         effects = self.route.members_changed(event)
@@ -165,6 +170,9 @@ class ExchangeMachine:
             effects.extend(self.downloader.remove_update(update))
             self.registry.remove(update)
             state.restored_blocks.pop(update, None)
+        state.draw = draw_members(state.terms, state.round, state.joined)
+        if state.draw is not None:
+            effects.extend(self._members_now(self._roster, now))
         effects.extend(self.route.round_opened(event, last_round, now))
         self.registry.remove_headers_before(state.oldest_round())
         self.downloader.set_awaiting_state(
@@ -342,7 +350,7 @@ class ExchangeMachine:
         if clock is None or state.phase in ("missed", "closed"):
             return []
         effects: list[ExchangeEffect] = []
-        change = clock.advance(self.route.group.keys(), now)
+        change = clock.advance(state.training(self.route.group.keys()), now)
         if change is not None:
             effects.append(self._report_deadline(change, now))
         if state.phase != "exchanging":
@@ -395,7 +403,10 @@ class ExchangeMachine:
             completeness = 0.0  # not 1, although nothing was announced: this peer was cut off
             closed_by = "alone" if len(state.live) == 1 else closed_by
         absentees = Absentees()
-        if self.route.has_common_model:
+        if state.draw is not None:
+            absent = tuple(sorted(state.draw.drawn - {*present, *missing}))
+            absentees = Absentees(absent, expected=len(state.draw.drawn | present))
+        elif self.route.has_common_model:
             absentees = self.route.attendance.close_round({*present, *missing})
         close = ev.CloseRound(
             round=state.round,

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Literal
 
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
+from p2pfl_torrent.core.exchange.sampling import Draw
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
@@ -58,7 +59,9 @@ class ExchangeState:
         round: number of the current round; 0 before the first.
         opened_at: when it began here.
         clock: sets the deadline of the current round; None before the first.
-        live: the live members, each with the round from which it takes part.
+        joined: the live members, each with the round from which it takes part.
+        draw: the members that train in this round; None if all do.
+        live: as ``joined``, but a member that is not drawn takes part from the next round on.
         dead: the members that were declared dead, or whose access was revoked.
         members: the current and former members; the updates of former ones remain.
         registry: the known updates, which of their chunks are here, and when they were merged.
@@ -95,6 +98,8 @@ class ExchangeState:
         self.phase: Phase = "training"
         self.clock: RoundClock | None = None
         self.live: Mapping[PeerId, int] = MappingProxyType({local: 1})
+        self.joined = self.live
+        self.draw: Draw | None = None
         self.dead: frozenset[PeerId] = frozenset()
         self.members: set[PeerId] = {local}
         self.registry = UpdateRegistry(self.num_files, self.round_terms.critical_share)
@@ -121,6 +126,10 @@ class ExchangeState:
     def has_too_few_members(self) -> bool:
         """Whether there are too few live members for an exchange."""
         return len(self.live) < self.round_terms.min_members
+
+    def training(self, members: Set[PeerId]) -> Set[PeerId]:
+        """Those of these members that train in this round."""
+        return members if self.draw is None else self.draw.drawn.intersection(members)
 
     def oldest_round(self) -> int:
         """The oldest round whose updates a peer that is behind may still merge."""

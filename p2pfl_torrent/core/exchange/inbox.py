@@ -339,7 +339,8 @@ class Inbox:
         if state.clock is None or self._latest_rounds.furthest <= state.round + 1:
             return False
         has_passed, quorum = self._latest_rounds.has_passed, state.clock.quorum
+        most = len(state.live if state.draw is None else state.draw.drawn)  # that sign updates
         return any(
-            has_passed(state.round, set(members) - {state.local}, quorum(len(members)))
+            has_passed(state.round, set(members) - {state.local}, quorum(min(most, len(members))))
             for members in self.route.observed_members()
         )

@@ -253,7 +253,9 @@ class Lifecycle:
             await runtime.sleep(PAUSE)
 
     def _announce_no_update(self) -> None:
-        if self._awaited_from <= self.round:
+        draw, local = self.machine.state.draw, self.machine.local
+        may_be_awaited = draw is None or local in draw.drawn | draw.runners_up
+        if may_be_awaited and self._awaited_from <= self.round:
             self.runtime.set_ready(self.round + 1)
 
     async def _has_missed_the_end(self) -> bool:
@@ -261,7 +263,8 @@ class Lifecycle:
 
         Rounds with them would end at once, with a model that could replace their final one.
         """
-        rounds = [each for peer, each in self.machine.live.items() if peer != self.machine.local]
+        joined = self.machine.state.joined
+        rounds = [each for peer, each in joined.items() if peer != self.machine.local]
         finished = sum(joined_round > self.total for joined_round in rounds)
         if not finished or 2 * finished < len(rounds) or not self.machine.route.has_common_model:
             return False
@@ -314,6 +317,12 @@ class Lifecycle:
         return next(rounds, float("inf"))
 
     # --- one exchange ------------------------------------------------------------------------
+
+    @property
+    def is_drawn(self) -> bool:
+        """Whether this peer trains in the current round."""
+        draw = self.machine.state.draw
+        return draw is None or self.machine.local in draw.drawn
 
     @property
     def can_exchange(self) -> bool:

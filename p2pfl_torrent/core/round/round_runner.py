@@ -147,6 +147,7 @@ class RoundRunner:
             The result, where it is known at once since there are too few members; None otherwise.
         """
         life, ranker = self.life, self.context.ranker
+        num_samples = num_samples if life.is_drawn else 0
         if self._reporter is None:
             await life.prepare_exchange(has_data=num_samples != 0)
             await self._check(arrays, num_samples)

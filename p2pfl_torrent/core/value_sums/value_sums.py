@@ -142,7 +142,7 @@ class ValueSums:
         return result
 
     def _live(self) -> Mapping[PeerId, int]:
-        live, masking = self._life.machine.live, self._masking
+        live, masking = self._life.machine.state.joined, self._masking
         return live if masking is None else {p: live[p] for p in masking.members & live.keys()}
 
     def _expected(self, place: Place) -> int:

@@ -159,7 +159,8 @@ class CommitteeRoute(Route):
 
     def _choose_committees(self, round: int) -> Committees:
         exchange = self.exchange
-        punctual = punctual_members(self.registry, round - 1)
+        # With a draw, the members of the round before were others.
+        punctual = () if exchange.draw else punctual_members(self.registry, round - 1)
         uplinks = self._uplinks.rates(self.group, round)
         candidates = rate_candidates(self.group, round, uplinks, punctual, self._delegates())
         seed, is_balanced = exchange.terms.seed, exchange.layout.is_even

@@ -1,0 +1,52 @@
+"""Real peers with ``federate.sample``."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from p2pfl_torrent import ConfigError, PeerConfig
+from tests.peer.sites import Sites, are_equal, mean, nudge
+
+
+async def test_the_model_is_the_mean_of_the_drawn_sites_even_if_others_train(tmp_path):
+    sites = Sites(tmp_path, 4, {"federate": {"mode": "auto", "sample": 2, "total_round_num": 3}})
+    drawn = {1: [], 2: [], 3: []}
+
+    async def train(site, round):
+        if site.peer.is_drawn:
+            drawn[round].append(site)
+        if site.peer.is_drawn or site.number % 2:
+            await nudge(site, round)
+
+    first, *others = await sites.run(torch.nn.Linear(8, 8), train)
+    for round, pair in drawn.items():
+        report = first.reports[round]
+        assert report.counted == tuple(sorted(site.peer.peer_id for site in pair))
+        assert (len(pair), report.expected, report.lacking) == (2, 2, ())
+    expected = mean([site.trained[3] for site in drawn[3]], [1, 1])
+    torch.testing.assert_close(first.final, expected, check_dtype=False)
+    assert all(are_equal(site.final, first.final) for site in others)
+    assert not sites.warnings
+
+
+@pytest.mark.parametrize(
+    ("settings", "text"),
+    [
+        ({"federate.sample": 2.5}, "a whole number"),
+        ({"federate.sample": 2, "federate.aggregator": "fedmedian"}, "at least 3"),
+        ({"federate.overlap": True}, "federate.overlap"),
+        ({"federate.aggregator": "scaffold"}, "the same members to train"),
+        ({"federate.mode": "reduce", "topology.type": "groups"}, "one group"),
+    ],
+)
+def test_settings_that_do_not_fit_are_refused(settings, text):
+    with pytest.raises(ConfigError, match=text):
+        PeerConfig.from_mapping({"federate.client_num": 10, "federate.sample": 0.5, **settings})
+
+
+def test_auto_forms_no_groups():
+    keys = {"federate.mode": "auto", "federate.client_num": 100, "federate.sample": "10%"}
+    config = PeerConfig.from_mapping(keys)
+    assert (config.federate.sample, config.federate.mode) == (0.1, "reduce")
+    assert config.topology_type() == "full"

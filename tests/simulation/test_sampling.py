@@ -1,0 +1,50 @@
+"""``federate.sample`` on virtual time. The invariants check every average."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
+
+VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "sample.json").read_text("utf-8"))
+DRAWN, WINDOW = VECTORS["drawn"], 20.0
+
+
+def sampled(mode, sample=3, **options):
+    return SimulatedRun(
+        Case("calm", 8, 4, 0, (), mode, changes={"federate.sample": sample}, **options)
+    )
+
+
+def owners(process):
+    return [[each.manifest.owner for each in c.contributions] for c in process.closed.values()]
+
+
+@pytest.mark.parametrize(("mode", "sample"), [("auto", 3), ("swarm", 0.35)])
+def test_every_round_has_the_drawn_members_and_every_sum_has_all(mode, sample):
+    run = sampled(mode, sample, makes_sums=True)
+    assert run.run().violation == ""
+    for process in run.network.running():
+        assert owners(process) == DRAWN
+        for close in process.closed.values():
+            assert (close.closed_by, close.absentees.absent) == ("complete", ())
+            assert close.absentees.expected == 3
+
+
+@pytest.mark.parametrize("mode", ["auto", "swarm"])
+@pytest.mark.parametrize("is_drawn", [True, False])
+def test_a_dead_member_does_not_stall_a_round(mode, is_drawn):
+    victim = min(each for each in VECTORS["members"] if (each in DRAWN[0]) == is_drawn)
+    run = sampled(mode)
+    run.checker.open_faults += 1
+    run.network.run_until(lambda: sum(p.round for p in run.network.running()) == 8, 10.0)
+    run.network.kill(victim)
+    run.checker.conditions_changed()
+    assert run.run().violation == ""
+    for process in run.network.running():
+        assert owners(process)[0] == [each for each in DRAWN[0] if each != victim]
+        assert process.closed_at[1] < WINDOW
+        assert len(owners(process)[-1]) == 3
