@@ -1,14 +1,16 @@
-"""Draws the pictures of the live view in ``docs/pictures/`` from a running swarm.
+"""Draws the pictures of the live view and of the report in ``docs/pictures/``.
 
-python scripts/view_pictures.py                        # runs a demo: view.svg and view-wide.svg
-python scripts/view_pictures.py --run DIR --name NAME  # draws another running swarm
+python scripts/view_pictures.py                        # view.svg, view-wide.svg and report.png
+python scripts/view_pictures.py --run DIR --name NAME  # the view of another running swarm
 
-It draws one moment of round 3 or later in which a peer is exchanging updates.
+The first starts a fleet on slow links in network namespaces, and needs chromium for the report.
+The view shows a moment of round 4 or later in which the peers are exchanging updates.
 """
 
 from __future__ import annotations
 
 import io
+import os
 import re
 import subprocess
 import sys
@@ -18,6 +20,7 @@ from argparse import ArgumentParser
 from collections.abc import Callable
 from pathlib import Path
 
+from PIL import Image
 from rich.console import Console
 
 from p2pfl_torrent.cli.commands.watch_command import create_view
@@ -26,29 +29,61 @@ from p2pfl_torrent.progress.swarm_state import SwarmState
 
 PICTURES = Path(__file__).resolve().parent.parent / "docs" / "pictures"
 FONTS = "DejaVu Sans Mono, Menlo, Consolas, monospace"
-ROUND = 3  # first round to draw; earlier ones have no curves
+ROUND = 4  # first round to draw; earlier ones have no curves
 PATIENCE = 900.0  # seconds
+REPORT_PIXELS = "1100,1500"
+
+FLEET = """
+name = "digits"
+seed = 1
+backend = "netns"
+topology = "full"
+rounds = 6
+deadline = "60 s"
+tolerance = "90 %"  # a picture needs no exact links
+devices = {office = 1, home = 2, phone = 2}
+task = {recipe = "digits"}
+swarm.federate = {mode = "auto"}
+
+# The model has only 0.1 MB, so links must be this slow for layers to pay off.
+[profiles]
+office = {like = "edge_server", up = "1 Mbit", down = "1 Mbit", delay = "20 ms"}
+home = {like = "edge_server", up = "200 kbit", down = "600 kbit", delay = "20 ms"}
+phone = {like = "edge_server", up = "100 kbit", down = "300 kbit", delay = "40 ms"}
+"""
 
 
 def main() -> int:
     """Draw the pictures; 1 if the run ended too early."""
     parser = ArgumentParser(description="Draw the live view of a run.")
-    parser.add_argument("--run", type=Path, help="directory of a running swarm (a new demo)")
+    parser.add_argument("--run", type=Path, help="directory of a running swarm (a new fleet)")
     parser.add_argument("--name", default="view", help="name of the picture, without .svg")
-    parser.add_argument("--peers", type=int, default=4, help="number of peers in the demo")
-    parser.add_argument("--mode", default="auto", help="federate.mode of the demo")
     arguments = parser.parse_args()
     if arguments.run is not None:
         return draw(arguments.run, arguments.name, 1, lambda: True)
     with tempfile.TemporaryDirectory() as temporary:
-        run = Path(temporary) / "demo"
-        command = [sys.executable, "-m", "p2pfl_torrent", "demo", "--peers", str(arguments.peers)]
-        command += ["--mode", arguments.mode, "--run-dir", str(run)]
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as demo:
-            try:
-                return draw(run, arguments.name, arguments.peers, lambda: demo.poll() is None)
-            finally:
-                demo.terminate()
+        file, run = Path(temporary) / "digits.toml", Path(temporary) / "digits"
+        file.write_text(FLEET, encoding="utf-8")
+        command = [sys.executable, "-m", "testnet", "up", str(file), "--plain"]
+        environment = {**os.environ, "P2PFL_TESTNET_RUNS": temporary}
+        with subprocess.Popen(command, env=environment) as fleet:
+            if draw(run, arguments.name, 1, lambda: fleet.poll() is None) or fleet.wait():
+                fleet.terminate()
+                return 1
+        draw_report(run)
+    return 0
+
+
+def draw_report(run: Path) -> None:
+    """Write the report of a finished run, and save the top of its page as ``report.png``."""
+    subprocess.run([sys.executable, "-m", "p2pfl_torrent", "report", str(run)], check=True)
+    browser = ["chromium", "--headless", "--hide-scrollbars", f"--user-data-dir={run / 'browser'}"]
+    browser += ["--no-sandbox"] * (os.geteuid() == 0)  # chromium refuses root otherwise
+    picture = PICTURES / "report.png"
+    options = [f"--window-size={REPORT_PIXELS}", f"--screenshot={picture}"]
+    page = (run / "report" / "report.html").as_uri()
+    subprocess.run([*browser, *options, page], check=True, capture_output=True)
+    Image.open(picture).convert("RGB").quantize().save(picture, optimize=True)  # a third the size
 
 
 def draw(run: Path, name: str, peers: int, runs: Callable[[], bool]) -> int:
@@ -73,11 +108,14 @@ def draw(run: Path, name: str, peers: int, runs: Callable[[], bool]) -> int:
 
 
 def is_interesting(swarm: SwarmState) -> bool:
-    """Whether there are curves, and a peer is in the middle of an exchange."""
-    return swarm.round >= ROUND and any(
-        peer.shown_phase == "exchanging" and peer.snapshot and 0 < peer.snapshot.completeness < 1
+    """Whether there are curves, and most peers are in the middle of an exchange."""
+    midway = [
+        peer
         for peer in swarm.peers.values()
-    )
+        if peer.shown_phase == "exchanging" and peer.snapshot and peer.snapshot.round >= ROUND
+        and 0.2 < peer.snapshot.exchange_share < 1
+    ]  # fmt: skip
+    return 2 * len(midway) > len(swarm.peers)
 
 
 def save(swarm: SwarmState, width: int, height: int, path: Path) -> None:
