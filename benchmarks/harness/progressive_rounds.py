@@ -74,8 +74,9 @@ def _in_auto(spec: MemberSpec) -> MemberSpec:
 def describe(result: Mapping[str, Any]) -> str:
     """Return results from ``measure``, given as a mapping, as a line."""
     wrong = "" if result["complete"] and result["models_equal"] else "; NOT the same everywhere"
+    first, *later = result["rounds"]
     return (
-        f"progressive     {result['seconds']:7.1f} s ({result['rounds'][0]:.1f} in the first round, "
-        f"then {min(result['rounds'][1:]):.1f} to {max(result['rounds'][1:]):.1f}); updates counted with "
+        f"progressive     {result['seconds']:7.1f} s ({first:.1f} in the first round, "
+        f"then {min(later):.1f} to {max(later):.1f}); updates counted with "
         f"{min(result['depths']):.1%} to {max(result['depths']):.1%} of their bytes{wrong}"
     )

@@ -42,8 +42,8 @@ def check_config(config: Sections) -> None:
         )
     if federate.sample > 1 and (federate.sample % 1 or federate.sample < aggregator.least):
         raise ConfigError(
-            f"federate.sample is {federate.sample:g}: give a share up to 1, or a whole number of at "
-            f"least {max(2, aggregator.least)} members for {federate.aggregator}."
+            f"federate.sample is {federate.sample:g}: give a share up to 1, or a whole number of "
+            f"at least {max(2, aggregator.least)} members for {federate.aggregator}."
         )
     needed = 2 * federate.byzantine + 3
     if federate.aggregator in ("krum", "multi_krum") and federate.client_num < needed:

@@ -99,7 +99,7 @@ def verify_files(model: Path, record: Path) -> Verified:
     try:
         arrays = {
             name: np.frombuffer(each["data"], NUMPY_DTYPES[each["dtype"]]).reshape(each["shape"])
-            for name, each in deserialize(data)
+            for name, each in deserialize(data)  # type: ignore[no-untyped-call]
         }
     except (SafetensorError, KeyError, ValueError) as error:
         raise VerificationError(f"{model} is no model that export writes ({error}).") from error

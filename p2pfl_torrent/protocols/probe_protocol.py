@@ -78,9 +78,8 @@ async def serve_probe(stream: ByteStream) -> None:
                 while count:
                     if count > MAX_BLOCK or total + count > MAX_BYTES:
                         raise RemoteProtocolError("a probe with too many bytes")
-                    block = await stream.read_exactly(count + LENGTH.size)
-                    total += count
-                    (count,) = LENGTH.unpack_from(block, count)
+                    total += len(await stream.read_exactly(count))
+                    (count,) = LENGTH.unpack(await stream.read_exactly(LENGTH.size))
             await stream.write(LENGTH.pack(total), PATIENCE)
             with trio.move_on_after(PATIENCE):  # a reset now could overtake the answer
                 while True:

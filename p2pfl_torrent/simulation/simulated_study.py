@@ -119,7 +119,8 @@ def _is_exact(result: Result) -> bool:
     owned = [_values(owner, result.place) for owner in result.owners]
     for name, sums in unpack(result.fields, result.data).items():
         for index, value in enumerate(sums.tolist()):
-            expected = sum(Fraction(values[name][index].item()) for values in owned)
-            if abs(Fraction(value) - expected) * 2**51 > abs(expected) * (name == "floats"):
+            expected = sum((Fraction(each[name][index].item()) for each in owned), Fraction(0))
+            tolerance = abs(expected) / 2**51 if name == "floats" else 0
+            if abs(Fraction(value) - expected) > tolerance:
                 return False
     return bool(result.fields)

@@ -144,6 +144,7 @@ async def test_all_sites_export_the_same_record(tmp_path, capsys, settings):
     for round, start, end in zip(found[0]["rounds"], hashes[:2], hashes[1:], strict=True):
         assert (round["start_hash"], round["model_hash"]) == (start, end)
         assert round["counted"] == round["signers"] == sorted(names)
+    (sites.folder / "0.safetensors").unlink()
     assert "a part of it" in exported(sites, 0, capsys, "--prefix", "first")
 
 

@@ -17,7 +17,6 @@ from p2pfl_torrent.protocols.probe_protocol import (
 from tests.protocols.test_state_protocol import MemoryStream
 
 SIZE = 4_000_000
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
 def stream_pair():
@@ -49,16 +48,16 @@ async def measured(nursery, rate, *receivers):
 
 
 @pytest.mark.parametrize("rate", [60e3, 600e3, 6e6])
-async def test_a_link_is_measured_within_a_quarter(nursery, rate):
+async def test_a_link_is_measured_within_a_quarter(autojump_clock, nursery, rate):
     assert await measured(nursery, rate, *[serve_probe] * 8) == pytest.approx(rate, rel=0.25)
 
 
 @pytest.mark.parametrize("rate", [10e6, 1e9])
-async def test_fast_links_count_as_equal(nursery, rate):
+async def test_fast_links_count_as_equal(autojump_clock, nursery, rate):
     assert await measured(nursery, rate, serve_probe, serve_probe) == SIZE / FAST_SECONDS
 
 
-async def test_a_silent_receiver_holds_up_the_measurement_only_shortly(nursery):
+async def test_a_silent_receiver_holds_up_the_measurement_only_shortly(autojump_clock, nursery):
     async def silent(stream):
         pass
 
@@ -66,7 +65,7 @@ async def test_a_silent_receiver_holds_up_the_measurement_only_shortly(nursery):
     assert trio.current_time() <= MAX_SECONDS + PATIENCE
 
 
-async def test_a_receiver_cannot_claim_more_than_was_sent(nursery):
+async def test_a_receiver_cannot_claim_more_than_was_sent(autojump_clock, nursery):
     async def boast(stream):
         await stream.write(LENGTH.pack(2**32 - 1))
 

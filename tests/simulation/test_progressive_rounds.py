@@ -17,7 +17,6 @@ from p2pfl_torrent.simulation.seed_runner import run
 from p2pfl_torrent.simulation.simulated_run import Case
 
 MODEL = ModelSpec((TensorSpec("w", "F32", (400, 500)),))
-START = {"w": np.zeros((400, 500), np.float32)}
 FAST, SLOW, CRAWLING = 1e8, 4e4, 1e3  # bytes per second; the model has 800,000
 PROGRESSIVE = {"chunk.compression": "progressive"}
 REDUCE = {"federate.mode": "reduce"}
@@ -27,8 +26,10 @@ GROUPS = REDUCE | {"topology.type": "groups", "topology.group_size": 3}
 class Learner:
     """Adds noise of its own to the weights, in the first rounds."""
 
+    shape = (400, 500)
+
     def __init__(self, number, rounds):
-        self.change = np.random.default_rng(number).laplace(size=(400, 500)).astype(np.float32)
+        self.change = np.random.default_rng(number).laplace(size=self.shape).astype(np.float32)
         self.number, self.rounds = number, rounds
 
     def train(self, round, start):
@@ -49,15 +50,16 @@ def unstarted(links, settings, rounds, learning_rounds=99, learner=Learner):
         "topology.type": "full",
     }
     config = configure({**usual, **settings})
-    layout = config.plan_layout(MODEL)
-    genesis = Genesis(config.terms(MODEL, layout), "run", "0", model_hash(MODEL, START).hex())
+    model = ModelSpec((TensorSpec("w", "F32", learner.shape),))
+    layout, start = config.plan_layout(model), {"w": np.zeros(learner.shape, np.float32)}
+    genesis = Genesis(config.terms(model, layout), "run", "0", model_hash(model, start).hex())
     shared = SharedLinks({str(k): link for k, link in enumerate(links)})
     return LearningRun(
         lambda closed, missed: SimulatedNetwork(
             genesis=genesis, layout=layout, links=shared, seed=0, on_closed=closed, on_missed=missed
         ),
         {str(k): learner(k, learning_rounds) for k in range(len(links))},
-        START,
+        start,
     )
 
 
@@ -199,6 +201,8 @@ def test_what_a_member_has_learned_apart_from_the_others_counts(share):
 class GoesBack(Learner):
     """The first learner has a spike in round 3. In round 4, all load the weights of round 2."""
 
+    shape = (80, 500)  # a fifth of the usual model, for links with a fifth of the rate
+
     def train(self, round, start):
         if round == 3:
             self.good = np.array(start["w"])
@@ -209,8 +213,9 @@ class GoesBack(Learner):
 @pytest.mark.slow
 @pytest.mark.parametrize("route", [REDUCE, GROUPS, {}], ids=["reduce", "groups", "swarm"])
 def test_all_members_can_go_back_to_an_earlier_model(route):
-    run = federation([SLOW] * 6, route | PROGRESSIVE, rounds=5, learner=GoesBack)
+    run = finished([Link(SLOW / 5, 4 * SLOW / 5)] * 6, route | PROGRESSIVE, 5, GoesBack)
 
+    assert max(shares(run, 2)) < 0.2  # the links are too slow for exact updates in every round
     np.testing.assert_allclose(run.models["0"]["w"], run.learners["0"].good, atol=1e-6)
 
 

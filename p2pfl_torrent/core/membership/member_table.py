@@ -73,7 +73,7 @@ class MemberTable:
         self._by_fingerprint: dict[bytes, SignedStatement] = {}
         self._digest: bytes | None = EMPTY_DIGEST  # None after a change
 
-    def __contains__(self, peer: PeerId) -> bool:
+    def __contains__(self, peer: object) -> bool:
         return peer in self._records
 
     def __len__(self) -> int:
