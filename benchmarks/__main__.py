@@ -35,6 +35,7 @@ BENCHMARKS = {
     "reduce_traffic": "a round in the mode reduce on virtual time: seconds, bytes of each peer",
     "relay": "a relay with all circuits in use: memory, rate, and the share of each sender",
     "rounds": "time of a round with almost no data, and its gossip messages",
+    "scaling": "the mode auto among hundreds of devices, beside a server: virtual time",
     "schedule": "which chunks are sent to whom: virtual time, unequal links",
     "scoring": "ranking chunks by each method, as a share of the training time",
     "secure_sums": "a round with secure sums, beside plain reduce and Flower's SecAgg+",

@@ -52,7 +52,11 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
-from p2pfl_torrent.core.routes.reduce.committees import chunks_to_share_out, most_chunks
+from p2pfl_torrent.core.routes.reduce.committees import (
+    ENOUGH_CHUNKS,
+    chunks_to_share_out,
+    most_chunks,
+)
 
 OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
 """Names a YAML file whose keys replace those of every configuration; ``p2pfl-torrent run`` sets it
@@ -162,7 +166,9 @@ class PeerConfig(Sections):
         spec = make_aggregator(self.federate.aggregator).update_spec(spec)
         for_members = 0
         if MODES[self.federate.mode].has_committees:
-            if is_even and self.topology.type != "groups":
+            # Exact averages in groups need many chunks, to pass through the levels in a stream.
+            is_small = CODECS[self.chunk.compression].usual_share() < 1
+            if is_even and (is_small or self.topology.type != "groups"):
                 return self.with_stages(self._cut_into_shares(spec))
             for_members = most_chunks(self.federate.client_num)
         wanted = max(self.chunk.num_chunks, for_members)
@@ -185,8 +191,13 @@ class PeerConfig(Sections):
     def _cut_into_shares(self, spec: ModelSpec) -> Layout:
         """Cut a model so that all members can lead equal shares of it."""
         members = self.federate.client_num
-        sent = CODECS[self.chunk.compression].usual_share()
-        wanted = chunks_to_share_out(members, round(sent * spec.nbytes))
+        sent = round(CODECS[self.chunk.compression].usual_share() * spec.nbytes)
+        wanted = chunks_to_share_out(members, sent)
+        if self.topology.type == "groups":  # where the delegates need equal shares
+            members = min(self.topology_terms().sections, ENOUGH_CHUNKS)
+            wanted = members * max(
+                1, chunks_to_share_out(self.topology.group_size, sent) // members
+            )
         if self.chunk.num_chunks != ChunkSection().num_chunks:
             wanted = max(self.chunk.num_chunks, chunks_to_share_out(members, 0))
         num_chunks = max(1, min(wanted, spec.nbytes // MIN_CHUNK_BYTES))

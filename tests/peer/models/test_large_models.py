@@ -33,6 +33,15 @@ def test_swarms_of_earlier_versions_keep_their_chunks(monkeypatch):
         assert adapt_setup(config, old, new.terms).layout == new.layout
 
 
+def test_groups_with_layers_have_a_chunk_for_each_section_unless_the_swarm_is_older():
+    spec = ModelSpec((TensorSpec("w", "F32", (2048, 1024)),))
+    config = PeerConfig.from_mapping({"federate": {"mode": "auto", "client_num": 100}})
+    new, old = (make_setup(config, spec, None, {}, is_even=is_even) for is_even in (True, False))
+
+    assert (len(new.layout.chunks), len(old.layout.chunks)) == (new.terms.topology.sections, 128)
+    assert adapt_setup(config, new, old.terms).layout == old.layout
+
+
 async def test_keep_rounds_0_keeps_only_averages_and_two_checkpoints(tmp_path):
     async def check(member, round):
         store = member.swarm_member.store

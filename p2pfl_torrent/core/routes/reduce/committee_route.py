@@ -481,7 +481,7 @@ class CommitteeRoute(Route):
     # --- chunks and messages -----------------------------------------------------------------
 
     def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
-        if not self._duties[Level.GROUP].is_still_collecting(known.manifest.chunk_of(chunk)):
+        if self._duties[Level.GROUP].is_affected_by(known.manifest, chunk):
             self._to_review.add(known.manifest.chunk_of(chunk))
         if known.manifest.has_averages:
             self._announce_average(known.manifest, chunk)
@@ -533,17 +533,17 @@ class CommitteeRoute(Route):
             for duties in self._duties.values():
                 self._to_review.update(duties.add_sums(holder, message))
         elif isinstance(message, Have | Availability) and holder in self.exchange.live:
-            self._review_announced(message)
+            self._review_announced(holder, message)
         return isinstance(message, Uplink | UplinkReport | Sums)
 
-    def _review_announced(self, message: Have | Availability) -> None:
+    def _review_announced(self, holder: PeerId, message: Have | Availability) -> None:
         """Review the chunks whose averages may have had no holder, or whose lead has new layers."""
         for item in (message,) if isinstance(message, Have) else message.updates:
             known = self.registry.get(UpdateId(item.update))
             if known is not None:
                 chunks = known.manifest.sources
                 self._to_review.update(k for k in chunks if self._may_lack_holder(known, k))
-        self._to_review.update(self._duties[Level.GROUP].awaiting_layers())
+        self._to_review.update(self._duties[Level.GROUP].awaiting_layers(holder))
 
     def _may_lack_holder(self, known: KnownUpdate, chunk: int) -> bool:
         is_announced = self.exchange.downloader.is_announced(known.manifest.update, chunk)

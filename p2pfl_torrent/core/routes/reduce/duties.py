@@ -169,9 +169,25 @@ class Duties:
             return not state.registry.has_equivocated(duty.lacking, state.round)
         return chunk not in known.held
 
-    def awaiting_layers(self) -> Iterable[int]:
-        """The chunks that this peer will check, and whose fast leads are collecting layers."""
-        return filter(self._awaits_layers, self._upcoming)
+    def is_affected_by(self, manifest: Manifest, file: int) -> bool:
+        """Whether a file that has arrived can change what this peer does for its chunk.
+
+        Of an update, only the first file can, and the one that completes the needed depth.
+        """
+        chunk = manifest.chunk_of(file)
+        duty = self._duties.get(chunk)
+        if manifest.has_averages:
+            return True
+        if duty is None or self.is_still_collecting(chunk):
+            return False
+        depth = duty.depths.get(manifest.update, EXACT)
+        is_middle = file != chunk and manifest.update in duty.depths
+        return not is_middle or self._state.holds(manifest.update, chunk, depth)
+
+    def awaiting_layers(self, lead: PeerId) -> Iterable[int]:
+        """The chunks that this peer will check, and for which a fast lead is collecting layers."""
+        led = (chunk for chunk in self._upcoming if self._state.committees.of(chunk)[0] == lead)
+        return filter(self._awaits_layers, led)
 
     def _awaits_layers(self, chunk: int) -> bool:
         is_upcoming = self.is_stepwise and chunk in self._upcoming
@@ -182,10 +198,10 @@ class Duties:
         state, lead = self._state, self._state.committees.of(chunk)[0]
         found = []
         for update in state.inputs(chunk).values():
-            manifest = state.registry[update].manifest
-            announced = state.downloader.announced_by(lead, update) or ()
-            files = manifest.files(chunk, manifest.num_layers)
-            found += [(update, k) for k in files if k in announced and manifest.entries[k].size]
+            if announced := state.downloader.announced_by(lead, update):
+                manifest = state.registry[update].manifest
+                files = manifest.files(chunk, manifest.num_layers)
+                found += [(update, k) for k in files if k in announced and manifest.entries[k].size]
         return found
 
     def mark_signed(self, chunks: Iterable[int]) -> None:

@@ -175,8 +175,7 @@ class GroupRoute(CommitteeRoute):
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         exchange = self.exchange
         manifest = known.manifest
-        if not manifest.has_averages:
-            self._review_all()
+        effects = [] if manifest.has_averages else self._review_for_update(known)
         if manifest.level is Level.TOTAL or self._is_in_group(manifest.owner):
             exchange.announcer.add_chunks_for(self._followers, manifest.update)
         if manifest.level is Level.TOTAL or (
@@ -184,8 +183,8 @@ class GroupRoute(CommitteeRoute):
         ):
             exchange.announcer.add_chunks_for(self._followers_outside, manifest.update)
         if manifest.level is Level.TOTAL and via == manifest.owner and not self._is_in_group(via):
-            return exchange.announcer.send_to(self._group, manifest)
-        return []
+            effects += exchange.announcer.send_to(self._group, manifest)
+        return effects
 
     def _announce_signed(self, known: KnownUpdate, now: float) -> list[TransferEffect]:
         manifest = known.manifest
