@@ -131,7 +131,7 @@ def _depths(run: RunSummary) -> Iterator[str]:
     elif exact or lossy:
         yield f"The average was {'exact' if exact else 'lossy'} in every round."
     if depths := [depth for each in run.depths().values() for depth in each.values()]:
-        yield f"Progressive {describe_depths(depths)}; the rest was added to the next ones."
+        yield f"Progressive {describe_depths(depths)}."
 
 
 def _learning(run: RunSummary) -> Iterator[str]:

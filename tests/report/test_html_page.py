@@ -157,5 +157,5 @@ def test_the_page_says_how_deep_each_progressive_update_has_counted(tmp_path: Pa
 
     page = html_page(run, [])
 
-    assert "Progressive updates counted with 2.0% to 4.0% of their bytes" in page
+    assert "Progressive updates counted with 2.0% to 4.0% of their bytes." in page
     assert "<td>peer-1</td><td>2.0%</td><td>2.0%</td><td>4.0%</td>" in page
