@@ -56,8 +56,8 @@ class Sent(NamedTuple):
 
     Attributes:
         base_hash: of its base.
-        prefixes: if it has layers, the values that others get of a chunk at each depth.
-        boosts: likewise, the factors on its owner's weight.
+        prefixes: the values that others get of a chunk at each depth that it has.
+        boosts: if it has layers, likewise the factors on its owner's weight.
     """
 
     values: list[Vector]
@@ -68,10 +68,6 @@ class Sent(NamedTuple):
     base_hash: bytes
     prefixes: ByDepth
     boosts: ByDepth
-
-    def at(self, chunk: int, depth: int) -> Vector:
-        """Return the values of a chunk at a depth."""
-        return self.prefixes[chunk][depth] if self.prefixes else self.values[chunk]
 
 
 Counted = dict[UpdateId, int]
@@ -176,12 +172,12 @@ class Arithmetic:
     ) -> tuple[list[Vector], ByDepth, ByDepth]:
         """Check an update's files, and return ``values``, ``prefixes`` and ``boosts`` of `Sent`."""
         if self._layout.is_masked:
-            return meant, [], []
+            return meant, [{EXACT_DEPTH: each} for each in meant], []
         start = self._states[manifest.header.base_hash]
         files = (disk.read(manifest.update, chunk) for chunk in self._chunks)
         values = [decoded(self._layout, k, file, start) for k, file in enumerate(files)]
         self._check_sent(flat(values) - flat(meant), flat(meant), weights, manifest.round)
-        return values, [], []
+        return values, [{EXACT_DEPTH: each} for each in values], []
 
     def _confirmed_depth(self, update: UpdateId, chunk: int) -> int:
         """Return the least depth of an update in a chunk's confirmed averages; 0 without any."""
@@ -272,7 +268,7 @@ class Arithmetic:
         """Return the values and weights of the updates in an average."""
         counted = self._updates_in(average, chunk)
         sent = [self._sent[update] for update in counted]
-        rows = [self._sent[update].at(chunk, depth) for update, depth in counted.items()]
+        rows = [self._sent[update].prefixes[chunk][depth] for update, depth in counted.items()]
         changes = [row - each.base[chunk] for row, each in zip(rows, sent, strict=True)]
         if self._layout.is_masked:
             steps = [self._step / each.weight for each in sent]

@@ -28,8 +28,10 @@ from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS, MIN_SUM_ME
 
 _NOISE = {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
 _REDUCE = {"federate.mode": "reduce"}
-_PROGRESSIVE = [  # it works with few other settings, and so would seldom be drawn
-    {"chunk.compression": "progressive", "chunk.progressive_share": share}
+_SHARES = [  # codecs that read this key work with few other settings, and would seldom be drawn
+    {"chunk.compression": name, "chunk.progressive_share": share}
+    for name, codec in CODECS.items()
+    if "chunk.progressive_share" in codec.reads
     for share in (0.0, 0.0, 0.03, 1.0)
 ]
 _ROUTES: Sequence[Settings] = (
@@ -39,7 +41,7 @@ _ROUTES: Sequence[Settings] = (
     {**_REDUCE, "federate.secure_sums": True},
 )
 _CHOICES: Sequence[Sequence[Settings]] = (
-    [{}, *({"chunk.compression": name} for name in CODECS), *_PROGRESSIVE],
+    [{}, *({"chunk.compression": name} for name in CODECS), *_SHARES],
     [{}, {}, {"chunk.delta": True}],
     [{}, {}, {}, {"chunk.zstd_level": 1} if find_spec("zstandard") else {}],
     [{}, {}, {"federate.overlap": True}],

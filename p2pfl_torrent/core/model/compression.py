@@ -38,7 +38,7 @@ class Compression:
             version 0.1.0 started do; their genesis has ``int8`` without a number.
         names_base: whether a file ends with a hash of the values that it changes. Then only the
             slices that the codec makes smaller are changes.
-        progressive_share: share of the bytes that ``progressive`` sends; 0 if the links decide.
+        progressive_share: share of the bytes that a codec with layers sends; 0 if the links decide.
     """
 
     codec: str = "none"
@@ -136,8 +136,7 @@ def slice_format(
     if dtype not in FLOAT_DTYPES or not is_trained:
         return SliceFormat("none", False, dtype, shape, (plain,))
     delta = compression.needs_base
-    codec = CODECS[compression.codec]
-    fields = codec.fields(compression, dtype, shape) if isinstance(codec, SliceCodec) else ()
+    fields = CODECS[compression.codec].fields(compression, dtype, shape)
     if fields is not None and sum(field.nbytes for field in fields) < plain.nbytes:
         return SliceFormat(compression.codec, delta, dtype, shape, fields)
     return SliceFormat("none", delta and not compression.names_base, dtype, shape, (plain,))

@@ -8,12 +8,17 @@ import numpy as np
 import pytest
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.progressive import Progressive
 
 CODEC = Progressive()
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors/progressive.json").read_text("utf-8"))
 DENSE = np.random.default_rng(0).laplace(size=100_000).astype(np.float32)
 SEEDS = range(40)
+
+every_codec = pytest.mark.parametrize(
+    "codec", [pytest.param(codec, id=name) for name, codec in CODECS.items() if codec.is_layered]
+)
 
 
 def draw_slice(rng):
@@ -39,12 +44,12 @@ def draw_changes(seed):
     return [draw_slice(rng) for _ in range(rng.integers(1, 8))]
 
 
-def prefixes(layers, changes):
-    return CODEC.decode(memoryview(b"".join(layers)), [change.size for change in changes])
+def prefixes(layers, changes, codec=CODEC):
+    return codec.decode(memoryview(b"".join(layers)), [change.size for change in changes])
 
 
-def decoded(layers, changes):
-    return [prefix.values for prefix in prefixes(layers, changes)]
+def decoded(layers, changes, codec=CODEC):
+    return [prefix.values for prefix in prefixes(layers, changes, codec)]
 
 
 def left(change, values):
@@ -53,22 +58,33 @@ def left(change, values):
     return np.square(wide - values).sum() / np.square(wide).sum()
 
 
-@pytest.mark.parametrize("encode", [CODEC.encode, CODEC.encode_average])
+@every_codec
+@pytest.mark.parametrize("method", ["encode", "encode_average"])
+def test_a_chunk_without_changes_has_layers(codec, method):
+    layers = getattr(codec, method)([], 7)
+
+    assert len(layers) == 7
+    assert decoded(layers, [], codec) == []
+
+
+@every_codec
+@pytest.mark.parametrize("method", ["encode", "encode_average"])
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_value_that_has_not_changed_stays(seed, encode):
+def test_a_value_that_has_not_changed_stays(seed, method, codec):
     changes = draw_changes(seed)
 
-    found = decoded(encode(changes, 12), changes)
+    found = decoded(getattr(codec, method)(changes, len(codec.shares) - 1), changes, codec)
 
     assert not np.concatenate(found)[np.concatenate(changes) == 0].any()
 
 
+@every_codec
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_error_of_a_value_grows_with_a_further_layer(seed):
-    changes = draw_changes(seed)
-    layers, whole = CODEC.encode(changes, 12), np.concatenate(changes).astype(np.float64)
+def test_no_error_of_a_value_grows_with_a_further_layer(seed, codec):
+    changes, depths = draw_changes(seed), range(1, len(codec.shares))
+    layers, whole = codec.encode(changes, depths[-1]), np.concatenate(changes).astype(np.float64)
 
-    found = [np.concatenate(decoded(layers[:depth], changes)) for depth in range(1, 13)]
+    found = [np.concatenate(decoded(layers[:depth], changes, codec)) for depth in depths]
 
     errors = [np.abs(whole - each) for each in (0, *found)]
     rounding = 4 * np.finfo(np.float32).eps * np.abs(whole)
@@ -117,19 +133,21 @@ def test_each_slice_has_the_factor_by_which_its_layers_fall_short(seed):
         assert factor == pytest.approx(expected, rel=2e-3)
 
 
+@every_codec
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_stretched_slice_is_no_further_from_its_change_than_zero(seed):
+def test_a_stretched_slice_is_no_further_from_its_change_than_zero(seed, codec):
     changes = draw_changes(seed)
 
-    found = decoded(CODEC.encode_average(changes, 1 + seed % 7), changes)
+    found = decoded(codec.encode_average(changes, 1 + seed % 7), changes, codec)
 
     assert max(map(left, changes, found)) <= 1
 
 
-def test_stretched_layers_go_as_far_as_the_change():
+@every_codec
+def test_stretched_layers_go_as_far_as_the_change(codec):
     changes = [DENSE, 1000 * DENSE[:500]]
 
-    found = decoded(CODEC.encode_average(changes, 7), changes)
+    found = decoded(codec.encode_average(changes, 7), changes, codec)
 
     for change, values in zip(changes, found, strict=True):
         wide = change.astype(np.float64)

@@ -79,7 +79,7 @@ class Codec(ABC):
         name: as in ``chunk.compression``.
         is_exact: whether it keeps every value.
         largest_error: if not, the norm of its error over that of normally distributed values,
-            at most. The simulation checks it.
+            at most. The simulation checks it for a `SliceCodec`.
         needs_base: whether it always encodes changes, also without ``chunk.delta``.
         keeps_unsent: whether an owner adds what was left out to its next update.
         keeps_rounding: whether the state keeps what rounding to half precision takes from the
@@ -105,6 +105,15 @@ class Codec(ABC):
     for_averages: ClassVar[str | None] = None
     reads: ClassVar[tuple[str, ...]] = ()
 
+    @abstractmethod
+    def fields(
+        self, settings: CodecSettings, dtype: str, shape: tuple[int, ...]
+    ) -> tuple[Field, ...] | None:
+        """Return the tensors that store a slice; None to store it as it is.
+
+        It is also stored as it is if the fields are no smaller.
+        """
+
     def label(self, settings: CodecSettings) -> str:
         """Return its name in a genesis, with all numbers on which its files depend."""
         return self.name
@@ -120,15 +129,6 @@ class Codec(ABC):
 
 class SliceCodec(Codec):
     """Stores each slice of floats, or its change, in fewer bytes. A chunk is one file."""
-
-    @abstractmethod
-    def fields(
-        self, settings: CodecSettings, dtype: str, shape: tuple[int, ...]
-    ) -> tuple[Field, ...] | None:
-        """Return the tensors that store a slice; None to store it as it is.
-
-        It is also stored as it is if the fields are no smaller.
-        """
 
     @abstractmethod
     def encode(self, form: SliceFormat, values: Wide, base: Array | None) -> list[Array] | None:

@@ -10,7 +10,7 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl_torrent.core.model.codecs.codec import Codec, CodecSettings
+from p2pfl_torrent.core.model.codecs.codec import Codec, CodecSettings, Field
 from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 
 Vector = npt.NDArray[np.float32]
@@ -32,7 +32,8 @@ class LayeredCodec(Codec):
     """Codes the changes of all parameters of a chunk together, as a list of layers.
 
     Each layer can travel as a file of its own, and any first layers can be decoded. The codec gets
-    only the slices that have changed, flattened, and with finite values.
+    only the slices that have changed, flattened, and with finite values. That may be no slice at
+    all, and it must return layers even then.
 
     Attributes:
         shares: for each depth from 0, the bytes of that many layers as a share of the values in
@@ -53,23 +54,39 @@ class LayeredCodec(Codec):
 
     @abstractmethod
     def encode(self, changes: Sequence[Vector], depth: int) -> list[bytes]:
-        """Return the first layers of an update."""
+        """Return the first ``depth`` layers of an update.
 
+        A value that has not changed must be decoded as 0, and no layer may increase the error of a
+        value. The mean relies on the former, see ``layered_mean``.
+        """
+
+    @abstractmethod
     def encode_average(self, changes: Sequence[Vector], depth: int) -> list[bytes]:
-        """Return the first layers of an average. They must be the same bytes on every machine."""
-        return self.encode(changes, depth)
+        """Return the first ``depth`` layers of an average, as the same bytes on every machine.
+
+        Layers fall short of a change, which would slow learning. So each slice must be *stretched*:
+        if its change is x and its layers have y, readers must get y times
+        min(x . x / x . y, 1.5 x . y / y . y). The simulation checks that.
+        """
 
     @abstractmethod
     def decode(self, data: memoryview, sizes: Sequence[int]) -> list[Prefix]:
         """Return what some first layers, which follow each other in ``data``, have of each slice.
 
         Raises:
-            RemoteProtocolError: the data, which comes from another peer, is invalid.
+            RemoteProtocolError: the data, which comes from another peer, is invalid. That includes
+                values that are not finite, and factors beyond a bound that the codec sets.
         """
 
     @abstractmethod
     def layer_sizes(self, size: int, num_slices: int) -> list[int]:
         """Return the most bytes that each layer of ``size`` values can have."""
+
+    def fields(
+        self, settings: CodecSettings, dtype: str, shape: tuple[int, ...]
+    ) -> tuple[Field, ...]:
+        """Return no tensors, since the layers have the changes of all slices."""
+        return ()
 
     def usual_share(self) -> float:
         return self.nominal_shares[USUAL_DEPTH]
