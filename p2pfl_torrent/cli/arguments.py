@@ -376,6 +376,13 @@ def _exchange_modes() -> list[str]:
     return ["auto", *MODES]
 
 
+def _codecs() -> list[str]:
+    """The names of all codecs; importing them takes a moment."""
+    from p2pfl_torrent.core.model.codecs import CODECS
+
+    return list(CODECS)
+
+
 def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
     command = _add_command(
         commands, "simulate", "run many peers on a simulated network and clock, with faults",
@@ -391,6 +398,8 @@ def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
     add("--rounds", type=_whole_number(1), default=4, metavar="R", help="number of rounds (4)")
     add("--mode", choices=_exchange_modes() if scenarios else None, default="swarm",
         metavar="MODE", help="exchange mode, as federate.mode (swarm)")  # fmt: skip
+    add("--compression", choices=_codecs() if scenarios else None, metavar="CODEC",
+        help="codec, as chunk.compression (none; --mode auto chooses one)")  # fmt: skip
     add("--group-size", type=_whole_number(2), default=0, metavar="N",
         help="with --mode auto or reduce: average in groups, as topology.group_size")  # fmt: skip
     add("--secure-sums", action="store_true",

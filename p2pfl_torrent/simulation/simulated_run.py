@@ -67,6 +67,7 @@ class Case:
         draws_settings: whether the seed also chooses mode, codec, aggregator and the rest.
         changes: further settings.
         makes_sums: whether the programs call ``sum``. With drawn settings, the seed may choose so.
+        compression: as ``chunk.compression``; None for the codec that the mode has by default.
     """
 
     scenario: str
@@ -80,6 +81,7 @@ class Case:
     draws_settings: bool = False
     changes: Settings = field(default_factory=dict, hash=False)
     makes_sums: bool = False
+    compression: str | None = None
 
     def __post_init__(self) -> None:
         has_options = self.mode != DEFAULT_MODE or self.secure_sums or self.group_size
@@ -88,6 +90,8 @@ class Case:
                 "--draw-settings chooses the mode itself: leave out --mode, --group-size and "
                 "--secure-sums."
             )
+        if self.draws_settings and self.compression:
+            raise ConfigError("--draw-settings chooses the codec itself: leave out --compression.")
         if self.config().federate.secure_sums:
             self._check_secure_sums()
 
@@ -101,6 +105,7 @@ class Case:
             "federate.aggregator": SCENARIOS[self.scenario].aggregator,
             "federate.secure_sums": self.secure_sums,
             **(groups if self.group_size else {}),
+            **({"chunk.compression": self.compression} if self.compression else {}),
             **self.changes,
         }
         return resolve_auto(settings, self.peers) if self.mode == AUTO else settings

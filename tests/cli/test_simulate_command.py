@@ -10,6 +10,7 @@ import pytest
 
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
+from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.simulation.scenarios import SCENARIOS
 
 SMALL = ["--peers", "3", "--rounds", "2", "--jobs", "1"]
@@ -63,3 +64,28 @@ def test_an_unknown_scenario_is_an_error(capsys: pytest.CaptureFixture[str]) -> 
 def test_it_takes_the_mode_auto(options: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "calm", *SMALL, "--seed", "0", "--mode", "auto", *options]) == 0
     assert "all passed" in capsys.readouterr().out
+
+
+def test_a_mistake_in_the_chosen_codec_is_found_and_can_be_repeated(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Progressive, "encode_average", Progressive.encode)
+    command = ["simulate", "slow", *SMALL, "--seed", "0", "--mode", "reduce"]
+    assert main(command) == 0
+    assert main([*command, "--compression", "progressive"]) == 1
+    assert "--seed 0 --mode reduce --compression progressive\n" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("options", "status", "reason"),
+    [
+        (["--compression", "int9"], 2, "did you mean int8?"),
+        (["--compression", "int8", "--draw-settings"], 1, "leave out --compression"),
+        (["--compression", "int8", "--mode", "reduce", "--secure-sums"], 1, "not masked"),
+    ],
+)
+def test_a_codec_that_cannot_be_used_is_refused(
+    options: list[str], status: int, reason: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["simulate", "calm", *SMALL, *options]) == status
+    assert reason in capsys.readouterr().err

@@ -189,6 +189,7 @@ def test_a_failed_run_is_printed_with_its_mode(
         secure_sums=False,
         group_size=0,
         draw_settings=False,
+        compression=None,
         mishap=["1.0 slow 0.0 1.0"],
         jobs=1,
         json=None,

@@ -27,7 +27,10 @@ def run(arguments: Namespace) -> int:
     seeds = arguments.seeds or (DEFAULT_SEEDS if arguments.seed is None else 1)
     sizes = arguments.scenario, arguments.peers, arguments.rounds
     options = arguments.mode, arguments.secure_sums, arguments.group_size, arguments.draw_settings
-    cases = [Case(*sizes, seed, faults, *options) for seed in range(first, first + seeds)]
+    cases = [
+        Case(*sizes, seed, faults, *options, compression=arguments.compression)
+        for seed in range(first, first + seeds)
+    ]
     output, failed_cases = progress_stream(arguments.json), []
 
     def on_failure(result: Result) -> None:
@@ -64,6 +67,8 @@ def repeat_command(case: Case) -> str:
     words += ["--rounds", str(case.rounds), "--seed", str(case.seed)]
     if case.mode != DEFAULT_MODE:
         words += ["--mode", case.mode]
+    if case.compression:
+        words += ["--compression", case.compression]
     if case.group_size:
         words += ["--group-size", str(case.group_size)]
     if case.secure_sums:
