@@ -270,6 +270,21 @@ def test_averages_of_another_group_do_not_show_that_an_update_has_not_counted():
     assert run(case).violation == ""
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "changes"),
+    [
+        (3, {"bittorrent.fill": "round_start", "federate.sample": 0.5}),
+        (120, {"federate.overlap": True}),  # the start weights can be downloaded only once
+    ],
+)
+def test_in_the_mode_swarm_peers_with_different_starts_get_the_same_model(seed, changes):
+    noise = {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
+    changes = PROGRESSIVE | noise | changes | {"chunk.delta": True}
+
+    assert run(Case("churn", 12, 4, seed, mode="swarm", changes=changes)).violation == ""
+
+
 def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once():
     run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE)
 

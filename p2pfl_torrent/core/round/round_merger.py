@@ -83,6 +83,9 @@ class RoundMerger:
             chunk: [source for source in listed if source[1] not in baseless]
             for chunk, listed in plan.sources.items()
         }
+        for update, base in bases.items():
+            if base is not None:  # a second download could fail
+                self._fetched[self._registry[update].manifest.header.base_hash] = base
         start_hash, start = await self._start(
             close.round, base_hash, self._manifests_that_choose_start(close), common
         )
@@ -139,7 +142,9 @@ class RoundMerger:
             # Only updates of equal weights can be summed. If members kept their different weights,
             # too few might ever agree again.
             return self._updates_of(close.round)
-        if self._plan.steps_from_start:
+        # The mean of layers is a change of the start, so different starts would stay different.
+        has_layers = close.averages is None and self._layout.compression.is_layered
+        if self._plan.steps_from_start or has_layers:
             merged = (each.manifest for each in close.contributions)
             return [manifest for manifest in merged if manifest.round == close.round]
         return []
