@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import random
 
+import numpy as np
 import pytest
 import torch
 from msgspec.structs import replace
 from safetensors.numpy import save
 
 from p2pfl_torrent.cli.command_line import main
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.record.record_file import VerificationError, seal
 from p2pfl_torrent.peer.model_record import verify_files
 from tests.core.record import signed_runs as run
@@ -88,6 +90,38 @@ def test_none_of_a_thousand_changes_is_accepted(tmp_path):
             record = seal(removed(rng), rng.choice([PEERS[0], PEERS[3]]), sign)
         with pytest.raises(VerificationError):
             verify_files(*write(tmp_path, model, record))
+
+
+@pytest.mark.parametrize("prefix", ["", "net."])
+@pytest.mark.parametrize(
+    ("values", "names"),
+    [
+        ({"a.w": 2, "b.w": 1, "c.w": 1}, {"a.w": "b.w", "b.w": "a.w", "c.w": "c.w"}),
+        ({"a.w": 1, "b.w": 9, "c.w": 1, "x": 2}, {"a.w": "a.w", "x": "b.w", "c.w": "c.w"}),
+        ({"a.w": 1, "b.w": 2, "c.w": 9}, {"a.w": "a.w", "b.w": "b.w"}),
+    ],
+    ids=["swapped", "displaced", "untied"],
+)
+def test_the_exporter_cannot_put_other_values_under_a_name(tmp_path, prefix, values, names):
+    a, b, c = (f"{prefix}{name}.w" for name in "abc")
+    spec = ModelSpec((TensorSpec(a, "F32", (1,)), TensorSpec(b, "F32", (1,))), ((c, a),))
+    signed_hash = model_hash(spec, {a: np.float32([1]), b: np.float32([2])})
+    entries = [run.signed(replace(run.entry(3), weights_hash=signed_hash), 0, 1, 2)]
+
+    def verify(values, names):
+        model = save({name: np.float32([value]) for name, value in values.items()})
+        contents = replace(
+            run.contents(model, entries),
+            tensors=spec.tensors,
+            aliases=spec.aliases,
+            names={name: prefix + in_swarm for name, in_swarm in names.items()},
+        )
+        return verify_files(*write(tmp_path, model, seal(contents, PEERS[0], IDENTITIES[0].sign)))
+
+    honest = {"a.w": 1, "b.w": 2, "c.w": 1}
+    assert verify(honest | {"frozen": 5}, {name: name for name in honest}).confirmed_by
+    with pytest.raises(VerificationError, match="is not the swarm's tensor"):
+        verify(values, names)
 
 
 def test_it_says_who_confirms_the_model_and_who_has_another(tmp_path, capsys):

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
+from p2pfl_torrent.peer.model_export import export_model
+from p2pfl_torrent.peer.model_record import verify_files
 from scripts.record_swarms import RECORDED_ROUNDS, SWARMS, TOTAL_ROUNDS, run_swarm
 from tests.compatibility.archives import FORMATS, unpack
 
@@ -33,6 +35,10 @@ def logged_rounds(folder: Path) -> dict[Path, list[int]]:
     }
 
 
+def first_state_dir(folder: Path) -> Path:
+    return min(folder.glob("*/state"))
+
+
 @pytest.mark.filterwarnings("ignore:An earlier version of p2pfl-torrent has begun this swarm")
 @pytest.mark.parametrize("archive", ARCHIVES)
 async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_path: Path) -> None:
@@ -47,6 +53,11 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
     for path, after in logged_rounds(tmp_path).items():
         assert after[-len(rounds) :] == rounds
         assert set(after).issuperset(logged.get(path, []))  # a killed peer may have logged fewer
+    model = tmp_path / "model.safetensors"
+    exported = export_model(first_state_dir(tmp_path), model)
+    verified = verify_files(model, exported.record)
+    assert [each.round for each in verified.rounds if each.counted] == rounds
+    assert len(verified.confirmed_by) == len(reports)
 
 
 def mean_weight(state_dir: Path, round: int) -> float:

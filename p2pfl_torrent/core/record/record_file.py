@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 import msgspec
@@ -210,8 +210,27 @@ def _weights_hash(contents: Contents, arrays: Arrays) -> bytes:
             raise _changed(f"{quoted(name)} is not the swarm's tensor")
     if len(found) < len(contents.tensors):
         raise _changed("the model lacks some of the swarm's tensors")
+    _check_names(contents.names, arrays.keys(), specs.keys() | first_names.keys())
     spec_of_all = ModelSpec(contents.tensors, contents.aliases)
     return model_hash(spec_of_all, {in_swarm: arrays[name] for in_swarm, name in found.items()})
+
+
+def _check_names(names: Mapping[str, str], in_file: Set[str], in_swarm: Set[str]) -> None:
+    """Refuse a file that has other values under the name of one of the swarm's tensors.
+
+    Only the exporting site signs ``names``, and could swap two tensors of the same shape with it.
+    """
+    fitting = {name: source for name, source in names.items() if _is_short_for(name, source)}
+    for source in sorted(in_swarm - set(fitting.values())):
+        for name in sorted(in_file - fitting.keys()):
+            if _is_short_for(name, source):
+                raise _changed(f"{quoted(name)} is not the swarm's tensor")
+
+
+def _is_short_for(name: str, full_name: str) -> bool:
+    """Whether a name is another without some parts, such as a prefix or an adapter's name."""
+    parts = iter(full_name.split("."))
+    return all(part in parts for part in name.split("."))
 
 
 def _signers(entries: Iterable[SignedEntry]) -> tuple[PeerId, ...]:
