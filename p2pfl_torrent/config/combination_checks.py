@@ -40,13 +40,14 @@ def check_config(config: Sections) -> None:
             f"at least {aggregator.least}, not {federate.client_num}: with fewer updates it "
             "cannot tell which one is bad. Raise that, or use fedavg."
         )
-    if federate.sample > 1 and (federate.sample % 1 or federate.sample < aggregator.least):
+    needed, is_krum = 2 * federate.byzantine + 3, federate.aggregator in ("krum", "multi_krum")
+    least_drawn = needed if is_krum else max(2, aggregator.least)
+    if federate.sample > 1 and (federate.sample % 1 or federate.sample < least_drawn):
         raise ConfigError(
             f"federate.sample is {federate.sample:g}: give a share up to 1, or a whole number of "
-            f"at least {max(2, aggregator.least)} members for {federate.aggregator}."
+            f"at least {least_drawn} members for {federate.aggregator}."
         )
-    needed = 2 * federate.byzantine + 3
-    if federate.aggregator in ("krum", "multi_krum") and federate.client_num < needed:
+    if is_krum and federate.client_num < needed:
         raise ConfigError(
             f"federate.byzantine is {federate.byzantine}: for that {federate.aggregator} needs "
             f"federate.client_num of at least {needed}, not {federate.client_num}; raise that, "

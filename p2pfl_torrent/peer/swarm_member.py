@@ -380,7 +380,8 @@ class SwarmMember:
         started_at = trio.current_time()
         self._resumed = None
         if self._decisions is not None:
-            arrays = {**arrays, **self._decisions.tensors(self.round, metrics, num_samples)}
+            shared = metrics if self.life.is_drawn else {}
+            arrays = {**arrays, **self._decisions.tensors(self.round, shared, num_samples)}
         self._is_exchanging = True
         try:
             self._warn_of_departures()

@@ -111,3 +111,18 @@ def test_the_last_round_ends_with_the_trainers_last_step(rounds, ends, peer, mon
     while not schedule.step(lambda: None):
         pass
     assert found == ends
+
+
+@pytest.mark.parametrize("drawn", [[1, 4], [2, 3], []])
+def test_a_site_trains_only_in_the_rounds_for_which_it_is_drawn(drawn, peer, monkeypatch):
+    schedule, samples, trained, skipped = ExchangeSchedule(peer, 2, 7), [], [], []
+    schedule.config = peer.config.with_values(federate__total_round_num=4)
+    monkeypatch.setattr(peer, "rounds", lambda: iter(range(1, 5)))
+    monkeypatch.setattr(peer, "exchange", lambda count, *_: samples.append(count))
+    monkeypatch.setattr(Peer, "is_drawn", property(lambda _: len(samples) + 1 in drawn))
+    schedule.begin(Training(peer.model, seven, epoch=2, total=8, skip=skipped.append))
+    while not schedule.is_over:
+        trained.append(len(trained) + sum(skipped) + 1)
+        schedule.step(lambda: None)
+    assert samples == [7 * (round in drawn) for round in range(1, 5)]
+    assert trained == [step for round in drawn for step in (2 * round - 1, 2 * round)]

@@ -48,3 +48,19 @@ def test_a_dead_member_does_not_stall_a_round(mode, is_drawn):
         assert owners(process)[0] == [each for each in DRAWN[0] if each != victim]
         assert process.closed_at[1] < WINDOW
         assert len(owners(process)[-1]) == 3
+
+
+@pytest.mark.parametrize("mode", ["auto", "swarm"])
+@pytest.mark.parametrize("survivors", [0, 1])
+def test_a_round_ends_although_too_few_drawn_members_are_left_for_a_quorum(mode, survivors):
+    run = sampled(mode)
+    run.checker.open_faults += 1
+    run.network.run_until(lambda: sum(p.round for p in run.network.running()) == 8, 10.0)
+    for victim in DRAWN[0][survivors:]:
+        run.network.kill(victim)
+    run.checker.conditions_changed()
+    assert run.run().violation == ""
+    for process in run.network.running():
+        assert owners(process)[0] == DRAWN[0][:survivors]
+        assert process.closed_at[1] < 2 * WINDOW
+        assert len(owners(process)[-1]) == 3

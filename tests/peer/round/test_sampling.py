@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
+
 import pytest
 import torch
 
 from p2pfl_torrent import ConfigError, PeerConfig
-from tests.peer.sites import Sites, are_equal, mean, nudge
+from tests.peer.sites import NOISE, Sites, are_equal, mean, nudge
 
 
 async def test_the_model_is_the_mean_of_the_drawn_sites_even_if_others_train(tmp_path):
@@ -30,11 +32,34 @@ async def test_the_model_is_the_mean_of_the_drawn_sites_even_if_others_train(tmp
     assert not sites.warnings
 
 
+async def test_a_site_that_is_not_drawn_is_not_warned_of_its_metrics(tmp_path):
+    federate = {"mode": "auto", "sample": 2, "shared_metrics": ["k"]}
+    sites = Sites(tmp_path, 3, {"federate": federate})
+
+    async def program(site):
+        async with aclosing(site.peer.rounds()) as rounds:
+            async for _ in rounds:
+                report = await site.peer.exchange(10 * site.peer.is_drawn, {"k": site.number})
+                numbers = [sites.ids.index(peer) for peer in report.counted]
+                assert report.shared_metrics == pytest.approx({"k": sum(numbers) / 2}, abs=1e-3)
+
+    await sites.run(torch.nn.Linear(8, 8), program=program)
+    assert not sites.warnings
+
+
+async def test_epsilon_counts_the_rounds_in_which_a_site_was_drawn(tmp_path):
+    federate = {"mode": "auto", "sample": 2, "total_round_num": 3}
+    for site in await Sites(tmp_path, 3, NOISE, {"federate": federate}).run(torch.nn.Linear(8, 8)):
+        sent = sum(site.peer.peer_id in report.counted for report in site.reports.values())
+        assert site.reports[3].privacy.updates == sent
+
+
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
         ({"federate.sample": 2.5}, "a whole number"),
         ({"federate.sample": 2, "federate.aggregator": "fedmedian"}, "at least 3"),
+        ({"federate.sample": 4, "federate.aggregator": "krum"}, "at least 5"),
         ({"federate.overlap": True}, "federate.overlap"),
         ({"federate.aggregator": "scaffold"}, "the same members to train"),
         ({"federate.mode": "reduce", "topology.type": "groups"}, "one group"),
