@@ -81,6 +81,7 @@ ON_THE_PAGE_OF_LOGS = {
         "DeadlineSet",
         "RoundClosed",
         "RoundFinished",
+        "ScoresShown",
         "StorageChanged",
         "WarningIssued",
         "Left",

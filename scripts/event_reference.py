@@ -81,6 +81,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
             metrics={"loss": 0.38},
         )
     ),
+    user_events.ScoresShown(B, 1, {"accuracy": 0.912}),
     user_events.StorageChanged("full", "make room on its disk"),
     user_events.WarningIssued("no average", "Round 2 has no average, because ..."),
     user_events.Left("finished"),

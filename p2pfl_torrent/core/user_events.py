@@ -356,6 +356,21 @@ class RoundFinished:
 
 
 @dataclass(frozen=True, slots=True)
+class ScoresShown:
+    """A member has shown its own scores to all, by passing them to ``sum`` as ``show``.
+
+    Attributes:
+        member: the member, which may be this peer.
+        round: the last round before that sum; 0 for a sum before the rounds.
+        scores: the finite ones, by name.
+    """
+
+    member: PeerId
+    round: int
+    scores: Mapping[str, float] = field(hash=False)
+
+
+@dataclass(frozen=True, slots=True)
 class StorageChanged:
     """The state of the state directory changed.
 
@@ -414,6 +429,7 @@ PeerEvent = (
     | DeadlineSet
     | RoundClosed
     | RoundFinished
+    | ScoresShown
     | StorageChanged
     | WarningIssued
     | Left

@@ -39,6 +39,7 @@ class EventNarrator:
         self._joined: set[str] = set()
         self._has_begun = False
         self._held: dict[int, list[str]] = {}  # lines of a round, until the previous one is over
+        self._shown_scores: dict[int, set[str]] = {}  # the lines of each round
         self._dead: set[str] = set()
         self._relay_of: dict[tuple[str, str], str] = {}  # of each peer's edge to each neighbour
         self._last_described_round = 0  # the last round whose result was described
@@ -70,6 +71,8 @@ class EventNarrator:
                 | events.AverageRejected()
             ):
                 return [f"{label} {text}"]
+            case events.ScoresShown():
+                return self._scores_shown(event.round, text)
             case events.EdgeChanged():
                 return self._edge_changed(label, event, text)
             case events.RoundStarted():
@@ -137,6 +140,14 @@ class EventNarrator:
         else:
             text = f"is connected to {self._run.name_of(event.neighbour)} directly now"
         return [] if event.via == before else [f"{label} {text}"]
+
+    def _scores_shown(self, round: int, text: str) -> list[str]:
+        """Describe the first sites' scores after a round; the report has those of all."""
+        shown = self._shown_scores.setdefault(round, set())
+        if text in shown or len(shown) >= MAX_ANNOUNCED:
+            return []
+        shown.add(text)
+        return [text]
 
     def _is_new_status(self, event: events.MemberChanged) -> bool:
         """Whether a member is newly dead or returned; its own log shows when it joins or leaves."""

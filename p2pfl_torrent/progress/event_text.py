@@ -106,6 +106,10 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return f"round {event.round} closes within {event.in_seconds:.0f} s: {why}"
         case events.RoundFinished():
             return describe_round(event.report, name_of)
+        case events.ScoresShown():
+            scores = ", ".join(f"{name} {value:.4g}" for name, value in event.scores.items())
+            when = f"after round {event.round}" if event.round else "before the rounds"
+            return f"{name_of(event.member)} shows {scores} {when}"
         case events.StorageChanged():
             detail = event.detail and f": {event.detail}"
             return f"the state directory is {event.change}{detail}"

@@ -33,6 +33,7 @@ from p2pfl_torrent.wording import byte_share, duration, in_rounds, mean, named
 from p2pfl_torrent.wording import number as format_number
 
 MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
+MAX_SCORES = 32  # most columns of scores, whose names come from other members
 
 
 def create_plots(run: RunSummary) -> list[Plot]:
@@ -69,6 +70,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *_depths(run),
         *_rounds(run, attended),
         *_scores(run),
+        *_scores_by_site(run),
         *_peers(run),
         *_settings(run),
         *_fleet_events(run),
@@ -174,6 +176,18 @@ def _scores(run: RunSummary) -> Iterator[str]:
         for number, _ in run.reports()[-MAX_ROWS:]
     ]
     yield _table("Scores: the peers' means before and after merging", ("round", *columns), rows)
+
+
+def _scores_by_site(run: RunSummary) -> Iterator[str]:
+    shown = sorted(run.shown_scores.items(), key=lambda each: (each[0][0], run.name_of(each[0][1])))
+    shown = shown[-MAX_ROWS:]
+    names = list(dict.fromkeys(name for _, scores in shown for name in scores))[:MAX_SCORES]
+    rows = [
+        (str(round), run.name_of(member), *(format_number(scores.get(name)) for name in names))
+        for (round, member), scores in shown
+    ]
+    if rows:
+        yield _table("Scores that sites have shown", ("after round", "site", *names), rows)
 
 
 def _peers(run: RunSummary) -> Iterator[str]:

@@ -48,6 +48,8 @@ def load_run(directory: Path) -> RunSummary:
         reader = _PeerLogReader(peer)
         for logged in read_events(run_dir, errors.append):
             reader.handle_event(logged.t, logged.event)
+            if isinstance(shown := logged.event, events.ScoresShown):
+                run.shown_scores.setdefault((shown.round, shown.member), {}).update(shown.scores)
         for sample in _accumulate_counts(read_samples(run_dir, errors.append)):
             peer.samples.add(sample)
     run.unreadable_lines += len(errors)

@@ -127,6 +127,7 @@ class RunSummary(RunHistory[PeerSummary]):
 
     Attributes:
         fleet_events: the events of the fleet, in order.
+        shown_scores: the scores that members have shown in sums, by round and PeerId.
         unreadable_lines: number of log lines that could not be read.
         is_running: whether the run has not ended yet.
     """
@@ -134,6 +135,7 @@ class RunSummary(RunHistory[PeerSummary]):
     def __init__(self, fleet: FleetFile, *, is_running: bool) -> None:
         super().__init__(fleet.name, fleet.topology, fleet.rounds, fleet.seats, PeerSummary)
         self.fleet_events: list[FleetEvent] = []
+        self.shown_scores: dict[tuple[int, str], dict[str, float]] = {}
         self.unreadable_lines = 0
         self.is_running = is_running
 

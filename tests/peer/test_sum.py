@@ -10,6 +10,8 @@ import torch
 import trio
 
 from p2pfl_torrent import Peer, SumError
+from p2pfl_torrent.report.html_page import html_page
+from p2pfl_torrent.report.load_run import load_run
 from tests.peer.sites import NOISE, SECURE, Sites, nudge
 
 AUTO = {"federate": {"mode": "auto"}}
@@ -61,6 +63,27 @@ async def test_sums_are_exact_keep_their_types_and_survive_a_restart(tmp_path, s
         assert torch.equal(first["x"], torch.full((2, 2), 4.5, dtype=torch.float64))
         assert (first.members, first.by_site) == (("a", "b", "c"), {"b": {"k": 1}, "c": {"k": 2}})
         assert dict(last) == {"k": 3}
+
+
+async def test_a_site_that_only_validates_counts_and_the_report_has_its_scores(tmp_path):
+    sites, run_dir = Sites(tmp_path, 3, AUTO), tmp_path / "logs" / "run-a"
+
+    async def program(site):
+        async with aclosing(site.peer.rounds()) as rounds:
+            async for round in rounds:
+                await site.peer.exchange(0 if site.number == 2 else 10)
+                shown = {"dice": round / 4, "auc": np.nan} if site.number == 2 else None
+                assert (await site.peer.sum({"n": site.number}, show=shown))["n"] == 3
+
+    def changes(number):
+        names = {"swarm": {"sites": dict(zip("abc", sites.ids, strict=True))}}
+        return names if number else {**names, "storage": {"run_dir": str(run_dir)}}
+
+    await sites.run(MODEL, program=program, changes=changes)
+    run = load_run(run_dir.parent)
+    page = html_page(run, [])
+    assert run.unreadable_lines == 0
+    assert "<td>1</td><td>c</td><td>0.250</td></tr>\n<tr><td>2</td><td>c</td><td>0.500</td>" in page
 
 
 async def test_a_sum_of_the_largest_size_is_masked_and_exact(tmp_path):

@@ -16,6 +16,7 @@ from p2pfl_torrent.core.user_events import (
     ReachabilityChanged,
     RoundFinished,
     RoundStarted,
+    ScoresShown,
     StorageChanged,
 )
 from p2pfl_torrent.progress.swarm_state import SwarmState
@@ -172,3 +173,9 @@ def test_a_dead_peer_does_not_hold_back_the_lines_of_later_rounds() -> None:
     swarm, _ = joined(2)
     swarm.handle_event("peer-1", MemberChanged(PeerId("id-1"), "dead"))
     assert swarm.handle_event("peer-1", RoundFinished(report(1)))[-1].startswith("round 1 is over")
+
+
+def test_shown_scores_are_described_once() -> None:
+    swarm, _ = joined(3)
+    event = ScoresShown(PeerId("id-1"), 2, {"dice": 0.91234, "n": 120.0})
+    assert apply_to_all(swarm, event) == ["peer-2 shows dice 0.9123, n 120 after round 2"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -13,7 +14,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError, SumError, shorten
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.requests import Requests
-from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.core.user_events import ScoresShown, WarningIssued
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.attendance import Attendance
@@ -90,8 +91,12 @@ class ValueSums:
             self._last_seen = place.round, len(self._life.machine.live)
         self._check_shapes(fields, result)
         if result.is_failed:
-            return self._fail(offer, values, result)
-        self._warn_of_missing(fields, result)
+            result = self._fail(offer, values, result)
+        else:
+            self._warn_of_missing(fields, result)
+        for member, scores in result.shown.items():
+            if finite := {name: value for name, value in scores.items() if math.isfinite(value)}:
+                self._life.runtime.emit(ScoresShown(member, max(0, place.round - 1), finite))
         return result
 
     def _check_settings(self) -> None:
