@@ -264,7 +264,7 @@ def test_a_stream_names_an_update_by_its_hash_but_once() -> None:
 
 def test_every_message_has_its_vector() -> None:
     assert m.PROTOCOL_ID == EXCHANGE["protocol"]
-    assert len({case["name"] for case in EXCHANGE["messages"]}) == 15
+    assert len({case["name"] for case in EXCHANGE["messages"]}) == 16
 
 
 def test_a_hello_without_a_revision_has_the_first() -> None:
