@@ -142,6 +142,26 @@ def test_it_says_who_confirms_the_model_and_who_has_another(tmp_path, capsys):
         assert text in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ("renamed.safetensors", "give that as the second argument"),
+        ("model.record", "give the model first"),
+        ("model.record model.safetensors", "give the model first"),
+        (".", "is a directory: write a model with `p2pfl-torrent export"),
+        ("modle.safetensors", "There is no file modle.safetensors"),
+        ("model.safetensors --site a", "'a' is not a PeerId"),
+        (f"model.safetensors --site {PEERS[0][:-2]}", "is not a PeerId"),
+    ],
+)
+def test_wrong_arguments_get_advice_that_helps(tmp_path, monkeypatch, capsys, arguments, advice):
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path)
+    (tmp_path / "renamed.safetensors").write_bytes(MODEL)
+    assert main(["verify", *arguments.split()]) == 1
+    assert advice in capsys.readouterr().err
+
+
 def exported(sites, number, capsys, *options):
     model = str(sites.folder / f"{number}.safetensors")
     assert main(["export", str(sites.state_dir(number)), model, *options]) == 0

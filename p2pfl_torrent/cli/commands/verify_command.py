@@ -8,10 +8,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
+from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.record_file import VerificationError, Verified
-from p2pfl_torrent.peer.model_record import record_path, verify_files
+from p2pfl_torrent.overlay.identity import is_peer_id
+from p2pfl_torrent.peer.model_record import SUFFIX, record_path, verify_files
 from p2pfl_torrent.wording import counted, in_rounds, joined, printable, some_of
 
 COMPARE_KEYS = (
@@ -24,7 +26,8 @@ LIMITS = "The record shows who took part and what they agreed on, not that they 
 def run(arguments: Namespace) -> int:
     """Print what the record proves; VerificationError if it proves nothing."""
     model = Path(arguments.model).expanduser()
-    record = Path(arguments.record).expanduser() if arguments.record else record_path(model)
+    _check_model(model)
+    record = Path(arguments.record).expanduser() if arguments.record else _record_beside(model)
     verified = verify_files(model, record)
     _check_sites(verified, arguments.site or ())
     if arguments.json:
@@ -36,7 +39,38 @@ def run(arguments: Namespace) -> int:
     return 0
 
 
+def _check_model(model: Path) -> None:
+    if model.is_dir():
+        raise VerificationError(
+            f"{model} is a directory: write a model with `p2pfl-torrent export STATE_DIR "
+            "model.safetensors`, and verify that file."
+        )
+    if model.suffix == SUFFIX:
+        raise VerificationError(
+            f"{model} is a record: give the model first, as in `p2pfl-torrent verify "
+            "model.safetensors model.record`."
+        )
+    if not model.exists():
+        raise VerificationError(f"There is no file {model}: give the model that export wrote.")
+
+
+def _record_beside(model: Path) -> Path:
+    record = record_path(model)
+    if not record.exists():
+        raise VerificationError(
+            f"There is no {record.name} beside {model}. If its record has another name, give that "
+            "as the second argument. A model that your program saved has no record: write both "
+            "with `p2pfl-torrent export STATE_DIR model.safetensors`."
+        )
+    return record
+
+
 def _check_sites(verified: Verified, sites: Sequence[str]) -> None:
+    if wrong := [site for site in sites if not is_peer_id(site)]:
+        raise VerificationError(
+            f"--site {quoted(wrong[0])} is not a PeerId. Anybody can choose a name, so give the "
+            "whole PeerId (12D3KooW...) that the site has sent you."
+        )
     if lacking := [site for site in sites if site not in verified.confirmed_by]:
         raise VerificationError(
             f"The record has no signature of this model by {joined(lacking)}: ask for an export "
