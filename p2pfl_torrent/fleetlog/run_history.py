@@ -40,6 +40,11 @@ class PeerHistory:
     names: Mapping[str, str] = field(default_factory=dict)
 
     @property
+    def is_sampled(self) -> bool:
+        """Whether only some members are drawn to train in a round."""
+        return self.settings.get("federate.sample", "0") not in ("0", "0.0", "1", "1.0")
+
+    @property
     def last_report(self) -> RoundReport | None:
         """The report of the last finished round."""
         return next(reversed(self.reports.values()), None)

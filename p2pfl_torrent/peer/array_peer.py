@@ -35,7 +35,7 @@ from p2pfl_torrent.wording import duration
 
 NO_EXCHANGE = (
     "Round {} is repeated, and the others wait, because the loop has not called "
-    "peer.exchange(num_samples=...): call it at the end of each round."
+    "peer.exchange(num_samples=...): call it at the end of each round{}."
 )
 
 
@@ -248,7 +248,8 @@ class ArrayPeer:
             self.member.value_sums.places.enter(self.round, Stage.TRAINING)
             yield self.round
             if self._exchanges == before:
-                self.feed.emit(WarningIssued("no exchange", NO_EXCHANGE.format(self.round)))
+                also = "" if self.is_drawn else ", also if this peer is not drawn"
+                self.feed.emit(WarningIssued("no exchange", NO_EXCHANGE.format(self.round, also)))
                 self.feed.warnings.issue()
         self.member.value_sums.places.enter(self.round, Stage.AFTER)
         self.feed.warnings.issue()

@@ -188,8 +188,9 @@ class Peer:
 
     def _stopped_error(self) -> PeerStoppedError:
         _wait(self._ended)
-        why = f": {self._error}" if self._error is not None else ""
-        return PeerStoppedError(f"This peer has stopped{why.rstrip('.')}.")
+        if self._error is None:
+            return PeerStoppedError("This peer has stopped: make this call inside its with block.")
+        return PeerStoppedError(f"This peer has stopped: {str(self._error).rstrip('.')}.")
 
     def __enter__(self) -> Peer:
         if self._thread.ident is not None:

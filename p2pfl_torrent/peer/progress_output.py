@@ -81,7 +81,7 @@ class ProgressOutput:
 
     def check_training(self, is_untrained: Callable[[], bool]) -> None:
         """Print a line if the first update that this peer shares has no training in it."""
-        if self._events is None or self._has_checked_training:
+        if self._events is None or self._has_checked_training or not self._inner.is_drawn:
             return
         self._has_checked_training = True
         if is_untrained():

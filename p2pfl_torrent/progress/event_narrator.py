@@ -79,7 +79,9 @@ class EventNarrator:
                 if not self._has_begun and not any(p.reports for p in self._run.peers.values()):
                     self._last_described_round = event.round - 1  # the logs begin in this round
                 self._has_begun = True
-                text = f"round {event.round} begins: each peer trains on its own data"
+                is_sampled = any(peer.is_sampled for peer in self._run.peers.values())
+                who = "each drawn peer" if is_sampled else "each peer"
+                text = f"round {event.round} begins: {who} trains on its own data"
                 key = (event.round,)
             case events.DeadlineSet():
                 key = (event.round, event.why)

@@ -127,6 +127,8 @@ def _describe_wait(event: events.WaitingForMembers, name_of: NameOf) -> str:
         whom = some_of(names) if len(names) == needed else f"{needed} of {some_of(names)}"
     here = f"{event.members} of {event.wanted} are here"
     text = f"waits up to {duration(event.in_seconds)} for {whom}: {here}"
+    if 0 < len(names) < needed:  # the others are online, and still download the model
+        text += f"; {some_of(names)} {'is' if len(names) == 1 else 'are'} missing"
     if refused := list(map(name_of, event.refused)):
         text += f"; {some_of(refused)} {'was' if len(refused) == 1 else 'were'} refused"
     return f"{text}{event.advice and f'. {event.advice}'}"

@@ -109,6 +109,8 @@ def _mode(run: RunSummary) -> Iterator[str]:
     if run.mode in MODE_TEXTS:
         groups = " Each group averaged first, and delegates combined the groups' averages."
         yield f"Mode {run.mode}: {MODE_TEXTS[run.mode]}.{groups * run.has_groups}"
+    if any(peer.is_sampled for peer in run.peers.values()):
+        yield "Only the members that were drawn for a round have counted in it (federate.sample)."
     unconfirmed = {
         number: count
         for number, by_peer in run.reports()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import runpy
 import shlex
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from safetensors.torch import load_file
@@ -17,13 +19,26 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+def test_the_program_of_init_trains_only_if_it_is_drawn(monkeypatch) -> None:
+    assert main(["init", "--peers", "2", "--rounds", "2", "--yes"]) == 0
+    Path("alone.yaml").write_text("bittorrent: {enable: false}")
+    monkeypatch.setattr("sys.argv", ["train.py", "swarm.yaml", "alone.yaml"])
+    draws = iter([False, True])
+    monkeypatch.setattr("p2pfl_torrent.Peer.is_drawn", property(lambda _: next(draws)))
+    program, calls = runpy.run_path("train.py")["main"], []
+    program.__globals__["train"] = lambda *_: calls.append(1) or 0.5
+    program.__globals__["signal"] = Mock()  # keeps the handlers of this process
+    program()
+    assert len(calls) == 1
+
+
 @pytest.mark.slow
 def test_the_program_of_init_learns_and_saves_its_model(capsys) -> None:
     assert main(["init", "--sites", "2", "--authority", "keys", "--rounds", "3", "--yes"]) == 0
     command = shlex.split(capsys.readouterr().out.splitlines()[-1])
     assert main([*command[1:], "site-1.yaml"]) == 0
     output = capsys.readouterr().out
-    assert "Saved the model in model-1.safetensors" in output
+    assert "Saved the model in model-1.safetensors\n\nMessages of peer-1:" in output
     assert float(output.rpartition("round 3: accuracy ")[2].partition("%")[0]) > 50
     assert Path("model-1.safetensors").read_bytes() == Path("model-2.safetensors").read_bytes()
     assert not Path("state-1").exists()  # the site's real key and progress are not touched

@@ -56,8 +56,10 @@ def test_calls_outside_the_block_are_errors(tmp_path: Path) -> None:
     assert peer.snapshot() is None
     with peer:
         peer.exchange(num_samples=1)
-    with pytest.raises(PeerStoppedError, match="has stopped"):
+    with pytest.raises(PeerStoppedError, match="has stopped: make this call inside its with"):
         peer.exchange(num_samples=1)
+    with pytest.raises(PeerStoppedError, match="has stopped: make this call inside its with"):
+        peer.sum({"n": 1})
     assert peer.snapshot() is None
 
 

@@ -61,6 +61,15 @@ def test_the_wait_for_members_counts_down_in_one_line(kind):
     assert screen(stream) == ["waits up to 60 s for 2 more members: 1 of 3 are here"]
 
 
+def test_a_missing_site_is_named_while_others_still_download_the_model():
+    progress = PeerProgress(StatusLine(stream := Terminal()), "", set(), {"id-4": "south"})
+    progress.handle_event(WaitingForMembers(1, 4, 60.0, missing=("id-4",)), 0.0)
+    progress.show_status(None, 0.0)
+    assert screen(stream) == [
+        "waits up to 60 s for 3 more members: 1 of 4 are here; south is missing"
+    ]
+
+
 def test_a_download_has_a_bar_with_rate_and_remaining_time():
     progress = shown_on(stream := Terminal())
     progress.handle_event(StateProgress(10_000_000, 40_000_000, (), 5.0), 5.0)

@@ -169,10 +169,11 @@ def _show_progress(
 
 def _print_output(console: Console, directory: Path, label: str) -> None:
     """Print the last lines that a copy wrote to its standard output and standard error."""
-    console.print(f"\nOutput of {label}:")
-    for stream in ("stdout", "stderr"):
+    for stream, title in (("stdout", "Output"), ("stderr", "Messages")):
         with (directory / f"{label}.{stream}").open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - SHOWN_BYTES))
             lines = file.read().decode(errors="replace").splitlines()
+        if lines:
+            console.print(f"\n{title} of {label}:")
         for line in lines[-SHOWN_LINES:]:
             console.print(f"  {line}", markup=False, highlight=False, soft_wrap=True)

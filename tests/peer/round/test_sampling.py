@@ -8,6 +8,9 @@ import pytest
 import torch
 
 from p2pfl_torrent import ConfigError, PeerConfig
+from p2pfl_torrent.cli import main
+from p2pfl_torrent.report.highlights import highlights
+from p2pfl_torrent.report.load_run import load_run
 from tests.peer.sites import NOISE, Sites, are_equal, mean, nudge
 
 
@@ -52,6 +55,32 @@ async def test_epsilon_counts_the_rounds_in_which_a_site_was_drawn(tmp_path):
     for site in await Sites(tmp_path, 3, NOISE, {"federate": federate}).run(torch.nn.Linear(8, 8)):
         sent = sum(site.peer.peer_id in report.counted for report in site.reports.values())
         assert site.reports[3].privacy.updates == sent
+
+
+async def test_a_site_that_is_not_drawn_gets_true_messages(tmp_path, capsys):
+    sites = Sites(tmp_path, 3, {"federate": {"mode": "auto", "sample": 2, "total_round_num": 1}})
+
+    async def program(site):
+        has_skipped = False
+        async for round in site.peer.rounds():
+            if site.peer.is_drawn:
+                await nudge(site, round)
+            elif not has_skipped:
+                has_skipped = True
+                continue
+            await site.peer.exchange(10)
+
+    await sites.run(
+        torch.nn.Linear(8, 8),
+        program=program,
+        changes=lambda number: {"storage": {"run_dir": str(tmp_path / "logs" / str(number))}},
+        options=lambda _: {"show_progress": True},
+    )
+    assert "has not changed" not in capsys.readouterr().err
+    assert len(sites.warned("at the end of each round, also if this peer is not drawn")) == 1
+    assert "were drawn for a round" in " ".join(highlights(load_run(tmp_path / "logs")))
+    assert main(["watch", str(tmp_path / "logs"), "--plain"]) == 0
+    assert "round 1 begins: each drawn peer trains" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
