@@ -102,6 +102,7 @@ class Arithmetic:
         self._last_level = Level.TOTAL if plan.terms.topology.groups > 1 else Level.GROUP
         self._sent: dict[UpdateId, Sent] = {}
         self._own: dict[tuple[PeerId, int], UpdateId] = {}
+        self._wiped: set[UpdateId] = set()  # updates that their owners have lost with the disk
         self._averages: dict[UpdateId, Manifest] = {}
         self._copies: dict[tuple[UpdateId, int], bytes] = {}
         self._models: dict[PeerId, _Model] = {}
@@ -120,6 +121,10 @@ class Arithmetic:
     def round_begins(self, state_hash: bytes, state: Arrays) -> None:
         """Remember weights that a peer starts a round from."""
         self._states[state_hash] = state
+
+    def disk_wiped(self, peer: PeerId) -> None:
+        """Remember that a peer can no longer carry over its updates so far."""
+        self._wiped.update(update for (owner, _), update in self._own.items() if owner == peer)
 
     # --- overlap -----------------------------------------------------------------------------
 
@@ -405,6 +410,7 @@ class Arithmetic:
         update = self._own.get((peer, report.round))
         counted = self._counted.get((report.round, state_hash))
         is_common = report.next_round > self._plan.terms.rounds.total
+        may_lose = is_common or (report.late and not report.owners) or update in self._wiped
         needs_base = self._layout.compression.needs_base
         carried = self._carried[peer, report.round] = set()
         for chunk in self._chunks:
@@ -422,7 +428,7 @@ class Arithmetic:
             if update is None or has_counted or not self._may_carry(chunk):
                 if added.any():
                     raise WrongValues(f"a peer kept a change of chunk {chunk} that it must not")
-            elif added.any() or not ((report.late and not report.owners) or is_common or is_unsure):
+            elif added.any() or not (may_lose or is_unsure):
                 sent = self._sent[update]
                 if _differ(added, sent.values[chunk] - sent.base[chunk], EXACT):
                     raise WrongValues(f"a peer lost its change of chunk {chunk}")

@@ -59,8 +59,10 @@ class InvariantChecker:
         self._invariants.killed_at[process.name] = self._network.now
         self._invariants.exchange_limits.pop(process.name, None)
 
-    def started(self, process: SimulatedProcess) -> None:
+    def started(self, process: SimulatedProcess, *, has_disk: bool) -> None:
         """A peer has started, or restarted."""
+        if not has_disk:
+            self._invariants.arithmetic.disk_wiped(process.name)
         self._invariants.killed_at.pop(process.name, None)
         self._invariants.final_models.pop(process.name, None)
 

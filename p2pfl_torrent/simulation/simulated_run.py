@@ -238,7 +238,7 @@ class SimulatedRun:
         if isinstance(old, SimulatedProcess) and has_disk:
             for event in process.restore_from(old):
                 self.network.feed(peer, event)
-        self.checker.started(process)
+        self.checker.started(process, has_disk=has_disk)
         process.start_ticks()
         allowlist = tuple(map(PeerId, self._config.security.allow))
         sums = SimulatedSums(process, self.network, allowlist, self.sums) if allowlist else None

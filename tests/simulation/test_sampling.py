@@ -64,3 +64,12 @@ def test_a_round_ends_although_too_few_drawn_members_are_left_for_a_quorum(mode,
         assert owners(process)[0] == DRAWN[0][:survivors]
         assert process.closed_at[1] < 2 * WINDOW
         assert len(owners(process)[-1]) == 3
+
+
+def test_a_drawn_member_that_has_lost_its_update_with_its_disk_goes_on():
+    case = Case(
+        "churn", 4, 3, 100050, None, "auto", changes={"federate.sample": 3}, makes_sums=True
+    )
+
+    assert "wipe" in {fault.kind for fault in case.all_faults()}
+    assert SimulatedRun(case).run().violation == ""
