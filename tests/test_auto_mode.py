@@ -30,8 +30,11 @@ def route_of(config):
     ("peers", "settings", "mode", "overlay"),
     [
         (1, {}, "reduce", "full"),
-        (64, {}, "reduce", "full"),
-        (65, {}, "reduce", "groups"),
+        (39, {}, "reduce", "full"),
+        (40, {}, "reduce", "groups"),
+        (64, {"chunk": {"compression": "none"}}, "reduce", "full"),
+        (65, {"chunk": {"compression": "none"}}, "reduce", "groups"),
+        (64, {"federate": {"aggregator": "scaffold"}}, "reduce", "full"),
         (9, {"topology": {"group_size": 3}}, "reduce", "groups"),
         (9, {"topology": {"type": "groups"}}, "reduce", "groups"),
         (65, {"topology": {"type": "full"}}, "reduce", "full"),

@@ -23,6 +23,7 @@ from p2pfl_torrent.core.routes import MODES
 OVERLAY, CODEC = "topology.type", "chunk.compression"
 
 MOST_PEERS_WITHOUT_GROUPS = 64
+MOST_PEERS_BY_CODEC = {"progressive": 39}  # its manifests list eight files for each chunk
 PREFERRED_CODECS = ("progressive", "none")
 
 
@@ -57,13 +58,20 @@ def choose(config: Config) -> Config:
 def _candidates(config: Sections) -> Iterator[Settings]:
     """Yield the possible choices, the best one first."""
     routes = [("reduce", "groups"), ("reduce", "full"), ("swarm", "mesh")]
-    is_large = config.federate.client_num > MOST_PEERS_WITHOUT_GROUPS
-    if not is_large and config.topology.group_size == TopologySection().group_size:
-        del routes[0]
     if config.topology.type == "mesh" and config.topology.use and OVERLAY in config._origin.given:
         del routes[:-1]  # reduce would replace the mesh by a full overlay
     for (mode, overlay), codec in product(routes, PREFERRED_CODECS):
-        yield {MODE: mode, OVERLAY: overlay, CODEC: codec}
+        if overlay != "groups" or _suits_groups(config, codec):
+            yield {MODE: mode, OVERLAY: overlay, CODEC: codec}
+
+
+def _suits_groups(config: Sections, preferred_codec: str) -> bool:
+    """Whether a swarm is faster with groups, or the user has chosen their size."""
+    codec = config.chunk.compression if CODEC in config._origin.given else preferred_codec
+    is_large = config.federate.client_num > MOST_PEERS_BY_CODEC.get(
+        codec, MOST_PEERS_WITHOUT_GROUPS
+    )
+    return is_large or config.topology.group_size != TopologySection().group_size
 
 
 def _count_unread(config: Sections) -> int:
