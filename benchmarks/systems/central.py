@@ -25,7 +25,7 @@ from p2pfl_torrent.overlay.stream import Stream
 PROTOCOL = "/p2pfl-torrent/benchmark/fedavg/1.0.0"
 LISTEN = ("/ip4/127.0.0.1/tcp/0",)
 PIECE = 1 << 20  # bytes, as in the exchange of chunks
-PATIENCE = 120.0
+PATIENCE = 1800.0  # seconds; all wait for the slowest upload, which takes minutes on a lossy link
 HASH_BYTES = 32
 
 
