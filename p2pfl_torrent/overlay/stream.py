@@ -88,7 +88,7 @@ class Stream:
     @property
     def connection(self) -> YamuxConn:
         """The connection that carries the stream."""
-        return cast(YamuxConn, self._muxed.conn)
+        return cast("YamuxConn", self._muxed.conn)
 
     @property
     def path(self) -> ConnectionPath:

@@ -325,7 +325,7 @@ class Manifest:
         if chunk not in self._offered:
             depths = *range(1, self.num_layers + 1), self.file_depths.get(chunk, EXACT)
             pairs = zip(depths, self.entries[chunk :: self._layer_length], strict=True)
-            self._offered[chunk] = [depth for depth, entry in pairs if entry.size]
+            self._offered[chunk] = tuple([depth for depth, entry in pairs if entry.size])
         return self._offered[chunk]
 
     @cached_property
