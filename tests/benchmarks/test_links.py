@@ -119,7 +119,7 @@ def test_progressive_rounds_take_their_median_and_notice_an_update_that_lacks() 
 
     found = ProgressiveRounds.of("ab", [rows(9.0), rows(4.0), rows(5.0)])
 
-    assert (found.seconds, found.depths) == (5.0, [0.09, 0.005])
+    assert (found.seconds, found.depths) == (4.5, [0.09, 0.005])  # without the first round
     assert found.complete
     assert not ProgressiveRounds.of("ab", [rows(4.0), rows(4.0, 0.5)]).complete
 

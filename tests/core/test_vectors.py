@@ -16,7 +16,9 @@ import msgspec
 import numpy as np
 import pytest
 
+from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.genesis import decode_genesis, decode_terms, encode_terms
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.model.averaging import average_slice
@@ -311,3 +313,12 @@ def test_a_later_key_is_encoded_where_it_is_unusual_alone() -> None:
     changed = msgspec.structs.replace(usual.rounds, critical_share=0.5)
     assert unusual == msgspec.structs.replace(usual, rounds=changed)
     assert encode_terms(unusual).decode() == GENESIS["unusual_terms"]
+
+
+def test_these_members_are_drawn() -> None:
+    sample = vectors("sample")
+    config = PeerConfig().with_values(swarm__seed=0, federate__client_num=8, federate__sample=3)
+    spec = ModelSpec((TensorSpec("w", "F32", (4,)),))
+    terms = config.terms(spec, config.plan_layout(spec))
+    for round, drawn in enumerate(sample["drawn"], 1):
+        assert sorted(draw_members(terms, round, sample["members"]).drawn) == drawn

@@ -255,7 +255,7 @@ async def test_two_members_synchronise_on_one_stream() -> None:
         response = await request_members(stream, request, PATIENCE)
         assert isinstance(response, Statements)
         ours.receive_statements(response.news, PeerId(other.peer_id), trio.current_time())
-        assert ours.digest() == theirs.digest()
+        assert ours.member_table.digest() == theirs.member_table.digest()
         assert ours.roster() == theirs.roster()
         assert {member.addrs for member in ours.roster()} == {host.addrs(), other.addrs()}
 

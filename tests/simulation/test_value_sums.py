@@ -36,6 +36,8 @@ def kill_at_request(monkeypatch, run, victim, place, kind, *, back_after):
         run._injector.num_open -= 1
 
     def answer_and_kill(requests, sender, data):
+        if requests._everybody is not run.study.sum_requests:  # it is about the record
+            return answer(requests, sender, data)
         request, now = messages.decode_request(data), run.network.now
         is_due = isinstance(request, kind) and request.place == place
         if is_due and pending and victim in (sender, requests._process.name):

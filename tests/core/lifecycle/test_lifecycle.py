@@ -180,7 +180,9 @@ async def test_a_peer_that_waits_for_min_members_is_joining() -> None:
     life.round_terms = msgspec.structs.replace(life.round_terms, client_num=2, min_members=3)
     life.round, life.total, life._phase = 2, 5, "training"
     life.machine.live = {PeerId("e"): 1, OTHERS[0]: 1}
-    life.machine.state = SimpleNamespace(has_too_few_members=True)
+    life.machine.state = SimpleNamespace(
+        has_too_few_members=True, joined=life.machine.live, draw=None
+    )
     runtime.claims = {OTHERS[0]: (2, life.base_hash)}
     seen = []
     runtime.emit = lambda event: seen.append((event.members, life.phase, life.is_waiting))
