@@ -25,7 +25,9 @@ def start_record(
 ) -> RecordKeeper:
     """Return the keeper of this peer's record, which merges it with others from now on."""
     log = RecordLog(local.state_dir, context.plan.swarm)
-    requests = MemberRequests(local.host, connection, PROTOCOL_ID, MAX_MESSAGE, nursery)
+    requests = MemberRequests(
+        local.host, connection, PROTOCOL_ID, MAX_MESSAGE, nursery, keeps_streams=False
+    )
     name = SiteNames(local.config).by_id.get(local.id, "")
     keeper = RecordKeeper(
         context, life, requests, verify, name=name, stored=log.read(), store=log.append

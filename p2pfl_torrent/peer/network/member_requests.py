@@ -24,6 +24,8 @@ class MemberRequests:
     Args:
         max_bytes: of a message.
         nursery: runs the requests.
+        keeps_streams: whether a stream stays open for the next request. That saves a round trip,
+            and costs the other member a task for as long as it is open.
     """
 
     def __init__(
@@ -33,9 +35,11 @@ class MemberRequests:
         protocol: str,
         max_bytes: int,
         nursery: trio.Nursery,
+        *,
+        keeps_streams: bool = True,
     ) -> None:
         self._host, self._connection, self._nursery = host, connection, nursery
-        self._protocol, self._max_bytes = protocol, max_bytes
+        self._protocol, self._max_bytes, self._keeps_streams = protocol, max_bytes, keeps_streams
         self._streams: dict[PeerId, ByteStream] = {}  # open, and without a request
         self._turns: defaultdict[PeerId, trio.Lock] = defaultdict(trio.Lock)
         self._handled = trio.Event()
@@ -113,7 +117,8 @@ class MemberRequests:
         is_kept = False
         try:
             response = await send_request(stream, request, self._max_bytes)
-            is_kept = self._streams.setdefault(stream.remote, stream) is stream
+            if self._keeps_streams:
+                is_kept = self._streams.setdefault(stream.remote, stream) is stream
             return response
         finally:
             if not is_kept:

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import pytest
 import trio
 
 from benchmarks.attacks.stock_attacks import ATTACKS, CRASHES, Target
 from p2pfl_torrent.core.membership.member_messages import PROTOCOL_ID as MEMBERS
-from p2pfl_torrent.core.record import keeper
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped
 from p2pfl_torrent.drivers.edges import MAX_WAITING_ANSWERS
@@ -100,12 +98,6 @@ async def running_pair() -> AsyncIterator[Pair]:
             assert each.closed_by == "complete"
             assert each.completeness == 1.0
             assert len(each.owners) == 2
-
-
-@pytest.fixture(autouse=True)
-def no_merges_of_records(monkeypatch):
-    """They open streams between the members at any time, whose tasks would count as left behind."""
-    monkeypatch.setattr(keeper, "FIRST_PAUSE", 1e9)
 
 
 def num_tasks() -> int:
