@@ -13,6 +13,7 @@ TESTS = Path(__file__).parents[1]
 FORKS = "it forks"
 MEASURES = "the benchmarks measure with Linux's /proc and resource"
 MODES = "it reads or sets a file's mode; tests/system has those of access lists"
+DELETES = "it deletes the checkpoints of a peer that this program still refers to"
 
 SKIPPED = {
     "overlay/test_attacks.py": MEASURES,
@@ -21,6 +22,17 @@ SKIPPED = {
     "overlay/test_identity.py::test_key_is_created_once": MODES,
     "overlay/test_identity.py::test_key_readable_by_others_is_refused": MODES,
     "overlay/test_no_dns_server.py": "it hides /etc/resolv.conf",
+    **dict.fromkeys(
+        (
+            f"peer/faults/test_start_again.py::test_a_member_{what}"
+            for what in (
+                "without_its_rounds_takes_part_in_the_next_one",
+                "without_its_weights_takes_part_although_the_other_was_ready_first",
+                "that_lost_its_disk_joins_a_run_with_more_rounds",
+            )
+        ),
+        DELETES,
+    ),
     "peer/models/test_memory.py": MEASURES,
     "peer/network/test_attack_table.py": MEASURES,
     "peer/network/test_attacks.py": MEASURES,

@@ -138,7 +138,8 @@ async def test_without_other_members_the_error_says_what_to_do(
         await peers.run_second()
         nursery.cancel_scope.cancel()
     peers.damage(how)
-    kept = {path: path.read_bytes() for path in (tmp_path / "2" / "checkpoints").iterdir()}
+    files = (tmp_path / "2" / "checkpoints").iterdir()
+    kept = {path: path.read_bytes() for path in files if path.suffix != ".tmp"}  # those are deleted
     clock.rate = 1000.0  # it waits for the other peer before it gives up
     alone = peers.member(2, [])
     with pytest.raises(StoreError) as messages:
