@@ -85,6 +85,7 @@ class Site:
     trained: dict = field(default_factory=dict)
     after: dict = field(default_factory=dict)
     reports: dict = field(default_factory=dict)
+    has_joined: trio.Event = field(default_factory=trio.Event)
     has_left: trio.Event = field(default_factory=trio.Event)
 
     @property
@@ -155,15 +156,19 @@ class Sites:
                     if program is None:
                         nursery.start_soon(_take_part, site, train, samples)
                     else:
-                        nursery.start_soon(_run_program, site, program)
+                        nursery.start_soon(_run_program, site, program, self.running)
                     await listens.wait()
         self.warnings = [str(each.message) for each in caught]
         return list(self.running.values())
 
 
-async def _run_program(site, program):
+async def _run_program(site, program, running):
     async with site.peer:
+        site.has_joined.set()
         await program(site)
+        # If it left before the others have seen it, they would wait for it to come.
+        for other in list(running.values()):
+            await other.has_joined.wait()
     site.has_left.set()
 
 
