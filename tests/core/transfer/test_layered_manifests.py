@@ -50,7 +50,7 @@ def test_an_update_says_which_files_hold_each_depth():
     manifest = received(update([10, 20, 30, 0, 0, 0, 0, 200_100], ranks=(1, 0)))
 
     assert manifest.ranks == (1, 0)
-    assert manifest.offered_depths(1) == [1, 2, 3, EXACT]
+    assert manifest.offered_depths(1) == (1, 2, 3, EXACT)
     assert [list(manifest.files(1, depth)) for depth in (3, EXACT)] == [[1, 3, 5], [15]]
 
 
