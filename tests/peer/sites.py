@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 
 import torch
@@ -154,26 +154,35 @@ class Sites:
                     )
                     self.running[number] = site
                     if program is None:
-                        nursery.start_soon(_take_part, site, train, samples)
+                        nursery.start_soon(_take_part, site, self.running, train, samples)
                     else:
-                        nursery.start_soon(_run_program, site, program, self.running)
+                        nursery.start_soon(_run_program, site, self.running, program)
                     await listens.wait()
         self.warnings = [str(each.message) for each in caught]
         return list(self.running.values())
 
 
-async def _run_program(site, program, running):
-    async with site.peer:
+@asynccontextmanager
+async def _with_the_others(site, running):
+    """Enter the peer's block, and wait until all sites have.
+
+    Otherwise a site could leave, or finish a round without them, before the others have seen it.
+    """
+    async with site.peer as peer:
         site.has_joined.set()
-        await program(site)
-        # If it left before the others have seen it, they would wait for it to come.
         for other in list(running.values()):
             await other.has_joined.wait()
+        yield peer
+
+
+async def _run_program(site, running, program):
+    async with _with_the_others(site, running):
+        await program(site)
     site.has_left.set()
 
 
-async def _take_part(site, train, samples):
-    async with site.peer as peer, aclosing(peer.rounds()) as rounds:
+async def _take_part(site, running, train, samples):
+    async with _with_the_others(site, running) as peer, aclosing(peer.rounds()) as rounds:
         async for round in rounds:
             site.starts[round] = weights(site.model)
             if await train(site, round) == STOP:
