@@ -128,6 +128,7 @@ RARE = replace(REDUCED, scheme="rare")  # everything arrives
 RARE_CASES = (RARE, replace(RARE, overlap=True), replace(RARE, peers=3), replace(RARE, peers=30))
 RARE_LAYERS = replace(RARE, compression="progressive", links="unequal")
 PRETRAINED = replace(REDUCED, task="digits", scheme="iid", peers=3, rounds=10, chunks=24)
+HUNDRED = replace(DEVICES, peers=100, topology="groups", chunks=9)  # as auto cuts this model
 SAMPLING = replace(REDUCED, peers=100, sample=10, rounds=20)
 PUBLISHED = replace(REDUCED, task="mnist_lenet", scheme="dirichlet(0.5)", rounds=50)
 """Flower's baseline niid_bench reports 98.89 % for FedAvg in this setting."""
@@ -239,6 +240,13 @@ EXPERIMENTS = {
         varied=("peers", "overlap", "compression", "changing", "chunks", "order"),
         baseline=RARE,
         within=("peers", "overlap"),
+        is_detailed=True,
+    ),
+    "progressive-hundred": Experiment(
+        what="progressive updates of 100 devices in groups, as the mode auto chooses them",
+        conditions=[HUNDRED, replace(HUNDRED, compression="progressive")],
+        varied=("compression",),
+        baseline=HUNDRED,
         is_detailed=True,
     ),
     "progressive-pretrained": Experiment(
