@@ -129,7 +129,7 @@ class RunResult:
         loss: on the test set. Older files lack this list and the next two.
         rare_accuracy: on the rare labels; empty unless the scheme is ``rare``.
         depths: for each peer, the share of its updates' bytes that counted, averaged over the
-            rounds; empty unless they are progressive.
+            rounds; empty unless they are progressive. With groups, only one group has figures.
     """
 
     condition: Condition

@@ -247,7 +247,6 @@ EXPERIMENTS = {
         conditions=[HUNDRED, replace(HUNDRED, compression="progressive")],
         varied=("compression",),
         baseline=HUNDRED,
-        is_detailed=True,
     ),
     "progressive-pretrained": Experiment(
         what="progressive updates of a pretrained ResNet-18",
