@@ -111,8 +111,8 @@ class SimulatedStorage:
     async def write(self, function: Callable[[], _T]) -> _T:
         return function()
 
-    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
-        return list(map(function, chunks))
+    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
+        return map(function, chunks)
 
     def random_bytes(self, count: int) -> bytes:
         return self._rng.randbytes(count)

@@ -58,7 +58,7 @@ def distances(sites, settings, monkeypatch, rounds=ROUNDS):
     targets = rng.standard_normal(SHAPE) + spread * rng.standard_normal((len(names), *SHAPE))
     owners = np.arange(SHAPE[0])[:, None] * len(names) // SHAPE[0]
     for route in (CommitteeRoute, EverybodyRoute):  # as links would that carry no more than this
-        monkeypatch.setattr(route, "choose_offer", lambda r, *_: Offer(depths[int(r.local)], False))
+        monkeypatch.setattr(route, "choose_offer", lambda r, *_: Offer([depths[int(r.local)]]))
     usual = {"chunk.compression": "progressive", "chunk.num_chunks": 2, "topology.type": "full"}
     sizes = {"federate.client_num": len(names), "federate.total_round_num": rounds}
     config = configure(usual | sizes | settings)

@@ -9,6 +9,7 @@ from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.round.reports import owner_reports
+from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.user_events import ChunkReceived
 from p2pfl_torrent.simulation import LearningRun, Link, SharedLinks, SimulatedNetwork
 from p2pfl_torrent.simulation.fault_injector import parse_fault
@@ -124,6 +125,21 @@ def test_after_a_quick_exact_round_no_layers_are_coded():
     assert offered(run, 2) == {(EXACT,)}
 
 
+@pytest.mark.parametrize(("coding_seconds", "has_layers"), [(0.0, True), (3.0, False)])
+def test_layers_are_left_out_where_coding_takes_longer_than_they_save(
+    coding_seconds, has_layers, monkeypatch
+):
+    def begun_earlier(route, now, is_jump):  # on virtual time, coding takes no time
+        return choose_offer(route, now - coding_seconds, is_jump)
+
+    choose_offer = CommitteeRoute.choose_offer
+    monkeypatch.setattr(CommitteeRoute, "choose_offer", begun_earlier)
+
+    run = federation([10 * SLOW] * 4, REDUCE | PROGRESSIVE)
+
+    assert (offered(run, 2) != {(EXACT,)}) == has_layers
+
+
 def test_layers_return_when_a_link_becomes_slow():
     links = [Link(FAST, FAST)] * 4
     run = unstarted(links, REDUCE | PROGRESSIVE, rounds=4)
@@ -132,7 +148,25 @@ def test_layers_return_when_a_link_becomes_slow():
     run.run()
 
     assert offered(run, 2) == {(EXACT,)}
-    assert offered(run, 3) == {(*range(1, USUAL_DEPTH + 1), EXACT)}
+    assert offered(run, 3) == {(5, USUAL_DEPTH, EXACT)}
+
+
+def test_layers_share_a_file_where_no_lead_stops_between_them():
+    run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=4)
+
+    slowest = range(1, int(depths(run, 1)[-1]) + 3)
+    assert offered(run, 1) == {(*range(1, USUAL_DEPTH + 1), EXACT)}
+    assert offered(run, 2) == {(5, USUAL_DEPTH, EXACT), (*slowest, EXACT)}
+
+
+def test_the_first_file_gets_smaller_again_when_a_link_collapses():
+    run = unstarted([Link(SLOW, 4 * SLOW)] * 5, REDUCE | PROGRESSIVE, rounds=5)
+    run.world.at(6.0, lambda: run.world.links.links.update({"4": Link(CRAWLING, 4 * SLOW)}))
+
+    run.run()
+
+    assert [depths(run, round)[-1] for round in (1, 2, 3)] == [USUAL_DEPTH, 5, 3]
+    assert depths(run, 4)[-1] <= 3
 
 
 def test_slow_links_send_a_tenth_and_end_much_sooner():

@@ -7,7 +7,7 @@ time, and less if its owner's link is far slower than those of the others.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
@@ -17,25 +17,21 @@ from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
 
 MIN_SPARE_SECONDS = 1.0
 SPARE_SHARE = 0.05  # of the training time; with the way back, an exchange gets a tenth
-CODING_RATE = 40e6  # bytes of a model for each second that a round's coding and decoding take
+DEPTH_MARGIN = 2  # layers more and fewer than counted last; each about doubles the bytes
 FAR_SLOWER = 1.5  # times the seconds that the median member needs
 
 
 class Offer(NamedTuple):
-    """What an update has of each chunk: a number of layers, the exact values, or both.
+    """The files that an update has of each chunk.
 
     Attributes:
+        depths: at which the files end, the least first. A file has the layers that those before it
+            lack, or the exact values.
         needs: for leads, which choose among these files.
     """
 
-    layers: int
-    has_exact: bool
+    depths: Sequence[int]
     needs: OwnerNeeds = NO_NEEDS
-
-    @classmethod
-    def of_depth(cls, depth: int) -> Offer:
-        """Return the offer of one file with this depth."""
-        return cls(0, True) if depth == EXACT else cls(depth, False)
 
 
 def spare_seconds(training_seconds: float) -> float:
@@ -43,24 +39,25 @@ def spare_seconds(training_seconds: float) -> float:
     return max(MIN_SPARE_SECONDS, SPARE_SHARE * training_seconds)
 
 
-def exact_seconds(spare: float, model_bytes: int) -> float:
-    """Return how long exact files may take one way, for layers not to be worth their coding."""
-    return spare + model_bytes / CODING_RATE
-
-
 def usual_seconds(seconds: Collection[float]) -> float:
     """Return the time in which half of the members deliver; infinite if there are none."""
     return median_low(seconds) if seconds else math.inf
 
 
-def layers_to_offer(num_layers: int, counted: Collection[int]) -> int:
-    """Return how many layers to offer to leads, which take as many as arrive in time.
+def depths_to_offer(num_layers: int, counted: Collection[int]) -> Sequence[int]:
+    """Return the depths of the files of layers for leads, which take as many as arrive in time.
+
+    Each file costs messages, so layers share one where a lead is unlikely to stop between them.
 
     Args:
         counted: the depths with which the chunks of the last update have counted. On a slow link,
             layers far beyond those would only be in the way of the averages.
     """
-    return min(num_layers, median_low(counted) + 2) if counted else num_layers
+    if not counted:
+        return range(1, num_layers + 1)
+    usual = min(median_low(counted), num_layers)
+    least, most = max(1, usual - DEPTH_MARGIN), min(usual + DEPTH_MARGIN, num_layers)
+    return sorted({least, most}) if usual == num_layers else range(least, most + 1)
 
 
 class DeliverySeconds(NamedTuple):

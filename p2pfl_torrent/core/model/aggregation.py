@@ -12,6 +12,7 @@ merged slices are written one by one.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -30,7 +31,7 @@ from p2pfl_torrent.core.model.chunk_values import (
     RefusedChunk,
     SourceReader,
 )
-from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
+from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, MapChunks
 from p2pfl_torrent.core.model.clipping import clip_changes
 from p2pfl_torrent.core.model.layered_mean import average_layers
 from p2pfl_torrent.core.model.robust_rules import UpdateDistances
@@ -100,6 +101,7 @@ class AggregationPlan:
         start: Arrays,
         write_slice: SliceWriter,
         bases: BaseLookup = lambda _: None,
+        map_chunks: MapChunks | None = None,
     ) -> AggregateResult:
         """Merge all chunks, and pass the merged model to ``write_slice``.
 
@@ -115,6 +117,7 @@ class AggregationPlan:
                 ``start`` must hold too; chunks that are not merged keep theirs.
             bases: returns the model that an update was trained from. That of a compressed or
                 recycled update must be known.
+            map_chunks: merges some chunks at once, each of which takes that memory.
 
         Raises:
             LocalProtocolError: sources are out of order, a weight is out of range, or a registered
@@ -122,9 +125,13 @@ class AggregationPlan:
         """
         combiner = Combiner(self, read, start, bases)
         step = Step(self.layout, self.aggregator.optimizer, start, combiner.is_unchanged)
-        unmerged = 0
-        for chunk in self.layout.chunks:
-            merged = combiner.merge(chunk.index)
+        unmerged, indices = 0, range(len(self.layout.chunks))
+        results = (
+            map_chunks(combiner.merge_apart, indices)
+            if map_chunks
+            else map(combiner.merge, indices)
+        )
+        for chunk, merged in zip(self.layout.chunks, results, strict=True):
             if merged is None:
                 unmerged += 1
                 step.keep(chunk, combiner.own_values(chunk), write_slice)
@@ -225,6 +232,12 @@ class Combiner:
         """Return a chunk's values, until the next call; None if too few owners delivered it."""
         chunk = self._layout.chunks[index]
         return self._merge_into(chunk, self._averager.slices(chunk))
+
+    def merge_apart(self, index: int) -> list[Array] | None:
+        """As ``merge``, but in new buffers, so that other threads can merge other chunks."""
+        apart = copy.copy(self)
+        apart._averager = Averager(self._layout)
+        return apart.merge(index)
 
     def _merge_into(self, chunk: ChunkLayout, merged: list[Array]) -> list[Array] | None:
         sources = self._selected.get(chunk.index, ())

@@ -45,8 +45,8 @@ _Item = TypeVar("_Item")
 class MapChunks(Protocol):
     """Calls a function for each of some chunks, perhaps in several threads at once."""
 
-    def __call__(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
-        """Return the results in the order of the chunks."""
+    def __call__(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
+        """Yield the results in the order of the chunks. Few are computed before they are taken."""
         ...
 
 

@@ -136,7 +136,7 @@ def l2_norm_scores(
         square, size, depth = 0.0, 0, 0.0
         for part in _trained_slices(layout, chunk):
             values = _rows(layout, arrays, part)
-            square += _squared_sum(layout.spec.tensors[part.tensor].dtype, values)
+            square += squared_sum(layout.spec.tensors[part.tensor].dtype, values)
             size += values.size
             depth += part.tensor / len(chunk.slices)
         norm = np.sqrt(square / size) if normalize_by_size and size else np.sqrt(square)
@@ -158,7 +158,7 @@ def change_scores(
         delivered = dict(zip(chunk.slices, last(chunk.index), strict=True))
         for part in _trained_slices(layout, chunk):
             now = _rows(layout, arrays, part)
-            square += _squared_sum(layout.spec.tensors[part.tensor].dtype, now, delivered[part])
+            square += squared_sum(layout.spec.tensors[part.tensor].dtype, now, delivered[part])
             size += now.size
         scores.append(float(np.sqrt(square / size)) if size else 0.0)
     return scores
@@ -178,8 +178,8 @@ def delta_scores(layout: Layout, arrays: Arrays, start: Arrays) -> list[float]:
         for part in _trained_slices(layout, chunk):
             dtype = layout.spec.tensors[part.tensor].dtype
             old = _rows(layout, start, part)
-            squared_change += _squared_sum(dtype, _rows(layout, arrays, part), old)
-            start_square += _squared_sum(dtype, old)
+            squared_change += squared_sum(dtype, _rows(layout, arrays, part), old)
+            start_square += squared_sum(dtype, old)
         if start_square:
             scores.append(float(np.sqrt(squared_change) / np.sqrt(start_square)))
         else:
@@ -240,7 +240,7 @@ def _rows(layout: Layout, arrays: Arrays, part: TensorSlice) -> Array:
     return slice_of(np.asarray(arrays[layout.spec.tensors[part.tensor].name]), part)
 
 
-def _squared_sum(dtype: str, now: Array, before: Array | None = None) -> float:
+def squared_sum(dtype: str, now: Array, before: Array | None = None) -> float:
     """Return the sum of the squares of values, or of their differences."""
     now = now.reshape(-1)
     square = 0.0

@@ -30,9 +30,18 @@ class LayeredFiles(SliceFiles):
     """Writes and reads the files of one chunk, with layers or exact."""
 
     def encode_layers(
-        self, slices: Sequence[Array], bases: Bases, depth: int, *, is_average: bool = False
+        self,
+        slices: Sequence[Array],
+        bases: Bases,
+        depth: int,
+        *,
+        least: int = 1,
+        is_average: bool = False,
     ) -> list[bytes]:
         """Return a chunk's first layers. Joined, they are its file of that depth.
+
+        Args:
+            least: as in ``LayeredCodec.encode``.
 
         Raises:
             CompressionError: a change does not fit into float32.
@@ -52,7 +61,11 @@ class LayeredFiles(SliceFiles):
                 "A parameter has changed by more than float32 can hold, which chunk.compression: "
                 f"{codec.name} cannot code: lower the learning rate."
             )
-        first, *others = (codec.encode_average if is_average else codec.encode)(changes, depth)
+        first, *others = (
+            codec.encode_average(changes, depth)
+            if is_average
+            else codec.encode(changes, depth, least)
+        )
         head = encode_fields(self.layout, self.index, slices, bases)
         return [b"".join([*head, np.packbits(np.array(bits, bool)).tobytes(), first]), *others]
 
@@ -110,7 +123,8 @@ def add_change(form: SliceFormat, values: Array, change: Wide) -> Array:
     """Return values plus a flat change in the slice's dtype. What is finite stays finite."""
     before, largest = widen(form.dtype, values).reshape(-1), largest_finite(form.dtype)
     with np.errstate(over="ignore", invalid="ignore"):
-        after = before - (0 - change)  # adding 0 would turn -0.0 into 0.0
+        after = np.subtract(0, change, dtype=np.result_type(before, change))
+        np.subtract(before, after, out=after)  # adding 0 would turn -0.0 into 0.0
     if not -largest <= after.min() <= after.max() <= largest:
         after = np.where(np.isfinite(before), np.clip(after, -largest, largest), after)
     return np.asarray(narrow(form.dtype, after)).reshape(form.shape)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
@@ -56,7 +56,7 @@ class Storage(Protocol):
         """Run a function that writes to the disk, again and again while that is full."""
         ...
 
-    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
         """As ``chunking.MapChunks``. It blocks, so call it within ``compute`` or ``write``."""
         ...
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import partial
+from itertools import pairwise
 from statistics import median_low
 
 import numpy as np
@@ -13,8 +14,9 @@ from p2pfl_torrent.core.model.chunking import (
     encode_plain_chunk_parts,
     write_tensors,
 )
+from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.importance import squared_sum
 from p2pfl_torrent.core.model.layered_files import LayeredFiles
-from p2pfl_torrent.core.model.robust_rules import squared_distance
 from p2pfl_torrent.core.model.slice_files import base_slices
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.round.context import Context, FileParts, LastDelivered
@@ -32,22 +34,29 @@ class LayerEncoder(Encoder):
         layout, count = self._layout, len(self._layout.chunks)
         measure = partial(is_jump, self._context, draft.round, draft.arrays, draft.start)
         offer = draft.choose_offer(await self._storage.write(measure))
+        depths = [depth for depth in offer.depths if depth != EXACT]
 
         def encode_chunk(chunk: int) -> list[bytes]:
             slices, bases = (
                 layout.slices(draft.arrays, chunk),
                 base_slices(layout, chunk, draft.start),
             )
-            return LayeredFiles(layout, chunk).encode_layers(slices, bases, offer.layers)
+            return LayeredFiles(layout, chunk).encode_layers(
+                slices, bases, depths[-1], least=depths[0]
+            )
 
-        encode_all = partial(self._storage.map_chunks, encode_chunk, range(count))
-        layers = await self._storage.compute(encode_all) if offer.layers else [[]] * count
+        def encode_all() -> list[list[bytes]]:
+            return list(self._storage.map_chunks(encode_chunk, range(count)))
+
+        layers = await self._storage.compute(encode_all) if depths else []
+        parts = {end: slice(begin, end) for begin, end in pairwise([0, *depths])}
 
         def make_file(index: int) -> FileParts:
-            layer, chunk = divmod(index, count)
-            if layer == layout.num_layers and offer.has_exact:
+            place, chunk = divmod(index, count)
+            if place == layout.num_layers and EXACT in offer.depths:
                 return list(encode_plain_chunk_parts(layout, chunk, draft.arrays))
-            return list(layers[chunk][layer : layer + 1] if layout.num_layers else layers[chunk])
+            part = parts.get(place + 1 if layout.num_layers else depths[-1])
+            return [] if part is None else list(layers[chunk][part])
 
         return Files(make_file, offer.needs)
 
@@ -66,10 +75,9 @@ def is_jump(context: Context, round: int, arrays: Arrays, start: Arrays) -> bool
     spec, squares = context.plan.layout.spec, 0.0
     for tensor in filter(spec.is_trained, spec.tensors):
         pair = arrays[tensor.name], start[tensor.name]
-        with np.errstate(invalid="ignore"):
-            distance = squared_distance(tensor.dtype, *pair)
+        distance = squared_sum(tensor.dtype, *pair)
         if math.isnan(distance):  # a mask has infinities
-            distance = squared_distance(
+            distance = squared_sum(
                 tensor.dtype, *(replace_non_finite(tensor.dtype, each) for each in pair)
             )
         squares += distance

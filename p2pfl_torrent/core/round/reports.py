@@ -12,10 +12,9 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context
-from p2pfl_torrent.core.round.round_merger import MergedRound
+from p2pfl_torrent.core.round.round_merger import MergedRound, is_exact
 from p2pfl_torrent.core.round_report import TAKEN, OwnerReport, RoundReport, report_without_merging
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 
 
 class RoundReporter:
@@ -163,23 +162,6 @@ def owner_reports(
             OwnerReport(member, close.round, 0, 0.0, 0, 0, total, status, 0.0) for member in members
         ]
     return tuple(sorted(reports, key=lambda report: (report.owner, report.trained_round)))
-
-
-def is_exact(close: ev.CloseRound, layout: Layout, registry: UpdateRegistry) -> bool:
-    """Return ``RoundReport.is_exact``."""
-    if not layout.compression.can_be_exact:
-        return False
-    if close.averages is None:
-        return all(
-            files_of(layout, chunk).is_exact(each.manifest.entries[chunk].size)
-            for each in close.contributions
-            for chunk in each.chunks
-        )
-    return not any(each.depths for each in close.contributions) and not any(
-        registry[average].manifest.depths[chunk]
-        for chunk, (_, average, _) in close.averages.items()
-        if average is not None
-    )
 
 
 def _status(merged: ev.Contribution, refused: set[PeerId], baseless: Container[UpdateId]) -> str:

@@ -15,7 +15,9 @@ from p2pfl_torrent.core.exchange.chunk_sources import plan_merge
 from p2pfl_torrent.core.exchange.round_closing import common_start
 from p2pfl_torrent.core.lifecycle.model_check import CommonStart
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
+from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
+from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
@@ -30,6 +32,7 @@ from p2pfl_torrent.core.routes.reduce.masked_jobs import average_masked_chunks
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Sums
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.user_events import UpdateRefused
 
 _T = TypeVar("_T")
@@ -98,8 +101,13 @@ class RoundMerger:
             for update, base in bases.items()
             if self._registry[update].manifest.header.base_hash != start_hash
         }
+        # Exact values are merged as fast as memory delivers them, so threads would gain nothing.
+        has_layers = self._layout.compression.is_layered and not is_exact(
+            close, self._layout, self._registry
+        )
+        threads = self._storage.map_chunks if has_layers else None
         result, new_hash = await self._storage.write_checkpoint(
-            close.round, lambda write: merge(write, lambda update: bases.get(update, start))
+            close.round, lambda write: merge(write, lambda u: bases.get(u, start), threads)
         )
         self._report_refused(result.refused, close.round)
         return MergedRound(result, new_hash, start_hash, baseless, sources_hash)
@@ -254,6 +262,23 @@ class RoundMerger:
         """Call a function that reads these files once; in a thread if they are large."""
         is_small = sum(map(len, files)) <= SMALL_BYTES
         return function() if is_small else await self._storage.compute(function)
+
+
+def is_exact(close: ev.CloseRound, layout: Layout, registry: UpdateRegistry) -> bool:
+    """Return ``RoundReport.is_exact``."""
+    if not layout.compression.can_be_exact:
+        return False
+    if close.averages is None:
+        return all(
+            files_of(layout, chunk).is_exact(each.manifest.entries[chunk].size)
+            for each in close.contributions
+            for chunk in each.chunks
+        )
+    return not any(each.depths for each in close.contributions) and not any(
+        registry[average].manifest.depths[chunk]
+        for chunk, (_, average, _) in close.averages.items()
+        if average is not None
+    )
 
 
 def _refused_updates(refused: Iterable[RefusedChunk], round: int) -> list[UpdateRefused]:

@@ -99,7 +99,7 @@ class EverybodyRoute(Route):
 
     def choose_offer(self, now: float, is_jump: bool) -> Offer:
         assert self._deliveries is not None
-        return Offer.of_depth(self._deliveries.choose_depth(now, is_jump))
+        return Offer([self._deliveries.choose_depth(now, is_jump)])
 
     def advance(self, now: float) -> list[ev.ExchangeEffect]:
         if self._deliveries is not None:

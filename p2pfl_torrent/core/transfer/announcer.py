@@ -105,7 +105,7 @@ class Announcer:
         self._num_chunks = num_chunks
         self._view = view
         self._fetchers: dict[PeerId, _Fetcher] = {}
-        self._next_check = 0.0
+        self._announced_at = self._next_check = 0.0
         self._busy_since = 0.0
         self._round_started = 0.0
         self._timer_delay = 0.0  # smoothed seconds by which timers fire late
@@ -248,6 +248,10 @@ class Announcer:
                 audience = self.audience(known.manifest)
                 self.add_chunks_for(audience, known.manifest.update, *known.held)
 
+    def hurry(self) -> None:
+        """Let the next call of ``announce`` not wait for further chunks."""
+        self._next_check = min(self._next_check, self._announced_at)
+
     def announce(self, now: float) -> list[TransferEffect]:
         """Announce new chunks to the fetchers that can use them.
 
@@ -257,6 +261,7 @@ class Announcer:
             return []
         if now >= self._next_check + QUIET_SECONDS:
             self._busy_since = now
+        self._announced_at = now
         self._next_check = now + max(BY_FETCHERS.of(len(self._fetchers)), self.max_delay(now))
         effects: list[TransferEffect] = []
         for peer, fetcher in sorted(self._fetchers.items()):

@@ -110,6 +110,10 @@ class Bitfield:
             raise IndexError(index)
         return self._bits >> (self._first - index) & 1 == 1
 
+    def has_all(self, indices: Iterable[int]) -> bool:
+        """Whether the bits at all these indices are set."""
+        return all(map(self.__contains__, indices))
+
     def __iter__(self) -> Iterator[int]:
         if self._count == self._length or not self._count:
             return iter(range(self._count))

@@ -261,7 +261,8 @@ class Manifest:
         priorities: from 0 to 1 for each file, if the files must be fetched in a fixed order.
         num_layers: in an update whose layers are files of their own, ``Layout.num_layers``. Its
             entries are then the first layers of all chunks, the second ones, and so on, and at last
-            the exact files. Files that the owner does not offer have the size 0.
+            the exact files. An entry has the size 0 if its layer is in a later file, or is not
+            offered.
     """
 
     signed: SignedHeader
@@ -309,12 +310,26 @@ class Manifest:
     def _layer_length(self) -> int:
         return len(self.entries) // (self.num_layers + 1)
 
-    def files(self, chunk: int, depth: int = EXACT) -> range:
-        """The indices of the entries that hold a chunk to a depth."""
+    def files(self, chunk: int, depth: int = EXACT) -> Sequence[int]:
+        """The indices of the entries that hold a chunk to a depth.
+
+        If that depth is not offered, the last of them has the size 0.
+        """
         step, end = self._layer_length, len(self.entries)
         if depth == EXACT:
-            return range(end - step + chunk, end, step)
-        return range(chunk, min(depth * step, end), step)
+            return (end - step + chunk,)
+        if (chunk, depth) not in self._files:
+            *earlier, last = range(chunk, min(depth * step, end), step)
+            self._files[chunk, depth] = *[k for k in earlier if self.entries[k].size], last
+        return self._files[chunk, depth]
+
+    @cached_property
+    def _files(self) -> dict[tuple[int, int], Sequence[int]]:
+        return {}
+
+    def deepest_layer(self, chunk: int) -> int:
+        """The depth of a chunk's last layer; exact if it has no layers."""
+        return max([each for each in self.offered_depths(chunk) if each != EXACT], default=EXACT)
 
     def chunk_of(self, file: int) -> int:
         """The chunk to which an entry belongs."""
@@ -544,14 +559,14 @@ def _check_chunks(entries: tuple[ChunkEntry, ...], layout: Layout) -> None:
 
 
 def _check_layers(table: _LayerTable, layout: Layout) -> None:
-    """Check that each chunk has a file, no gap between layers, and a possible size."""
+    """Check that each chunk has a file, and a possible size."""
     count = len(layout.chunks)
     if len(table.ranks) != count or len(table.files) != layout.num_files:
         raise RemoteProtocolError("a table of layers with other chunks or layers than agreed")
     for chunk in range(count):
         *layers, exact = (size for size, _ in table.files[chunk::count])
-        if not (layers[0] or exact) or layers != sorted(layers, key=lambda size: size == 0):
-            raise RemoteProtocolError(f"chunk {chunk} lacks a layer")
+        if not (exact or any(layers)):
+            raise RemoteProtocolError(f"chunk {chunk} has no file")
         if min(*layers, exact) < 0 or max(sum(layers), exact) > layout.file_bounds(chunk)[1]:
             raise RemoteProtocolError(f"chunk {chunk} claims {sum(layers) + exact} bytes")
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -73,13 +73,19 @@ class PeerStorage:
     async def write(self, function: Callable[[], _T]) -> _T:
         return await self._disk_writer.run_in_thread(call_with_subnormals, function)
 
-    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> list[_T]:
+    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
         largest = max(chunk.payload_bytes for chunk in self._plan.layout.chunks)
         threads = min(usable_cores(), len(chunks), MAX_PARALLEL_BYTES // max(1, largest))
         if threads < 2 or largest < MIN_PARALLEL_BYTES:
-            return list(map(function, chunks))
+            yield from map(function, chunks)
+            return
         with ThreadPoolExecutor(threads, "p2pfl-torrent coding") as pool:
-            return list(pool.map(function, chunks))
+            begun = deque(pool.submit(function, chunk) for chunk in chunks[:threads])
+            for chunk in chunks[threads:]:
+                begun.append(pool.submit(function, chunk))
+                yield begun.popleft().result()
+            while begun:
+                yield begun.popleft().result()
 
     def random_bytes(self, count: int) -> bytes:
         return os.urandom(count)
@@ -182,7 +188,8 @@ class PeerStorage:
 
     async def _store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
         store, update, since_pause = self._store, manifest.update, 0
-        are_views = self._plan.layout.compression.is_plain  # for which a thread would cost more
+        compression = self._plan.layout.compression
+        are_views = compression.is_plain or compression.is_layered  # a thread would cost more
         store.put_manifest(manifest)
         try:
             encoded: dict[int, FileParts] = {}

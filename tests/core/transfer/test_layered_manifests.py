@@ -54,11 +54,29 @@ def test_an_update_says_which_files_hold_each_depth():
     assert [list(manifest.files(1, depth)) for depth in (3, EXACT)] == [[1, 3, 5], [15]]
 
 
+def test_a_file_can_have_several_layers():
+    manifest = received(update([0, 30, 0, 0, 50, 0, 0, 200_100]))
+
+    assert manifest.offered_depths(1) == (2, 5, EXACT)
+    assert [list(manifest.files(1, depth)) for depth in (2, 5)] == [[3], [3, 9]]
+    assert manifest.entries[manifest.files(1, 4)[-1]].size == 0
+
+
+def test_an_update_with_a_chunk_that_has_no_file_is_refused():
+    sizes = [0] * (LAYOUT.num_files - 1) + [200_100]
+    blocks = [block_hashes(bytes(size), LAYOUT.block_size) for size in sizes]
+    manifest = make_manifest(
+        **COMMON, owner=OWNER.peer_id, num_samples=1, sizes=sizes, ranks=(0, 1), blocks=blocks,
+        sign=OWNER.sign,
+    )  # fmt: skip
+
+    with pytest.raises(RemoteProtocolError, match="chunk 0 has no file"):
+        received(manifest)
+
+
 @pytest.mark.parametrize(
     ("sizes", "reason"),
     [
-        ([0, 10, 0, 0, 0, 0, 0, 200_100], "lacks a layer"),
-        ([10, 0, 30, 0, 0, 0, 0, 0], "lacks a layer"),
         ([100_000] * 7 + [0], "claims"),
         ([10, 0, 0, 0, 0, 0, 0, 300_000], "claims"),
         ([10, -5, 0, 0, 0, 0, 0, 0], "claims"),

@@ -53,11 +53,14 @@ class LayeredCodec(Codec):
     nominal_shares: ClassVar[Sequence[float]]
 
     @abstractmethod
-    def encode(self, changes: Sequence[Vector], depth: int) -> list[bytes]:
+    def encode(self, changes: Sequence[Vector], depth: int, least: int = 1) -> list[bytes]:
         """Return the first ``depth`` layers of an update.
 
         A value that has not changed must be decoded as 0, and no layer may increase the error of a
         value. The mean relies on the former, see ``layered_mean``.
+
+        Args:
+            least: nobody will decode fewer layers than this, so fewer need no factors.
         """
 
     @abstractmethod

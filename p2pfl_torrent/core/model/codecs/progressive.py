@@ -36,7 +36,7 @@ MAX_HEAD_START = 2.0  # of a small slice; with more, the layers would not reach 
 
 _PADDING = 2 << ROW_BITS[0]  # values by which the rows of a layer can exceed the vector
 _MOST_DENSE_ROWS = 7  # with more, changing only the named values is faster than changing all
-_TILE = 1 << 20  # values that are worked on at a time, so that they stay in the processor's cache
+_TILE = 1 << 18  # values that are worked on at a time, so that they stay in the processor's cache
 _BIN_SHIFT = 18  # a bin of the histogram has the exponent and five bits of the mantissa
 _SAMPLE = 8192  # columns from which the histogram of a larger layer is estimated
 _RARE = 64  # sampled columns; bins above so many are counted exactly
@@ -63,23 +63,29 @@ class _Layer(NamedTuple):
     def rows(self) -> int:
         return (1 << self.bits) - 1
 
-    def named(self) -> tuple[npt.NDArray[np.intp], Vector]:
-        """Return the places of the named values in the vector, and what the layer adds to them."""
-        columns = np.flatnonzero(self.codes != 0)
-        places = (self.codes.take(columns).astype(np.intp) - 1) * self.codes.size + columns
-        return places, (1 - 2 * self.signs.view(np.int8).take(columns)) * self.magnitude
-
-    def tiles(self, *vectors: Vector) -> Iterator[tuple[Vector, ...]]:
-        """Yield what the layer adds to some columns, followed by these columns of each vector."""
-        matrices = [_matrix(vector, self.rows, self.codes.size) for vector in vectors]
-        for tile in _tiles(self.rows, self.codes.size):
+    def add_to(self, vector: Vector, direction: int) -> None:
+        """Add the layer to a padded vector; subtract it if ``direction`` is -1."""
+        columns, magnitude = self.codes.size, np.float32(direction) * self.magnitude
+        signs = 1 - 2 * self.signs.view(np.int8)
+        if self.rows > _MOST_DENSE_ROWS:
+            is_named = (self.codes != 0).view(np.uint8)  # the others add 0 to their first value
+            places = (self.codes - is_named).astype(np.intp)
+            places *= columns
+            places += np.arange(columns)
+            values = vector.take(places)
+            values += signs * is_named.view(np.int8) * magnitude
+            vector[places] = values
+            return
+        matrix = _matrix(vector, self.rows, columns)
+        for tile in _tiles(self.rows, columns):
             directions = (self.codes[tile] == _ROW_CODES[: self.rows]).view(np.int8)
-            directions *= 1 - 2 * self.signs[tile].view(np.int8)
-            yield directions * self.magnitude, *(matrix[:, tile] for matrix in matrices)
+            directions *= signs[tile]
+            values = matrix[:, tile]
+            values += directions * magnitude
 
-    def encode(self, factors: npt.NDArray[np.float64]) -> bytes:
+    def encode(self, factors: Vector) -> bytes:
         planes = self.signs, *(self.codes & np.uint8(1 << bit) for bit in range(self.bits))
-        numbers = np.array(self.magnitude, "<f4"), factors.astype("<f4").astype("<f2")
+        numbers = np.array(self.magnitude, "<f4"), factors.astype("<f2")
         return b"".join(each.tobytes() for each in (*numbers, *map(np.packbits, planes)))
 
 
@@ -99,12 +105,14 @@ class Progressive(LayeredCodec):
         )
         return [len(VERSION_MARK) + 4 * num_slices + first, *others]
 
-    def encode(self, changes: Sequence[Vector], depth: int) -> list[bytes]:
+    def encode(self, changes: Sequence[Vector], depth: int, least: int = 1) -> list[bytes]:
         writer = _Writer(changes)
-        squares, overlaps, layers = writer.squares(), np.zeros(len(changes)), []
-        for bits in ROW_BITS[:depth]:
-            layer = writer.take_layer(bits, overlaps)
-            factors = np.divide(squares, overlaps, out=np.ones_like(squares), where=overlaps > 0)
+        squares, layers = writer.unsent(), []
+        for number, bits in enumerate(ROW_BITS[:depth], 1):
+            layer, factors = writer.take_layer(bits), np.ones_like(squares)
+            if number >= least:
+                overlaps = squares - writer.unsent()
+                np.divide(squares, overlaps, out=factors, where=overlaps > 0)
             layers.append(layer.encode(np.clip(factors, 1, MAX_FACTOR)))
         return _with_scales(writer.scales, layers)
 
@@ -114,7 +122,7 @@ class Progressive(LayeredCodec):
         The stretch is that of DRIVE (Vargaftik et al. 2021), but limited so that the result is
         closer to the change than 0 is.
         """
-        writer, ones = _Writer(changes), np.ones(len(changes))
+        writer, ones = _Writer(changes), np.ones(len(changes), np.float32)
         layers = [writer.take_layer(bits).encode(ones) for bits in ROW_BITS[:depth]]
         pairs = zip(writer.scales.tolist(), writer.stretches(), strict=True)
         scales = [min(_LARGEST, scale * stretch) for scale, stretch in pairs]
@@ -159,9 +167,10 @@ class _Writer:
     def _slices(self, vector: Vector) -> list[Vector]:
         return _split(vector, self._sizes)
 
-    def squares(self) -> npt.NDArray[np.float64]:
-        """Return x . x for each scaled slice x."""
-        return np.array([_dot(each, each, self._work) for each in self._slices(self._scaled)])
+    def unsent(self) -> Vector:
+        """Return x . r for each scaled slice x and its rest r, which is x at first."""
+        products = np.multiply(self._scaled, self._rest, out=self._work)
+        return np.add.reduceat(products, self._starts)
 
     def stretches(self) -> list[float]:
         """Return the number by which to stretch the layers of each slice. Call it last."""
@@ -169,42 +178,27 @@ class _Writer:
         pairs = zip(self._slices(self._scaled), self._slices(coded), strict=True)
         return [_stretch(change, layers, self._work) for change, layers in pairs]
 
-    def take_layer(self, bits: int, overlaps: npt.NDArray[np.float64] | None = None) -> _Layer:
-        """Return the next layer, and subtract it from the rest.
-
-        Args:
-            overlaps: gets x . y added for each scaled slice x and its part y of the layer.
-        """
+    def take_layer(self, bits: int) -> _Layer:
+        """Return the next layer, and subtract it from the rest."""
         rows, columns = (1 << bits) - 1, _count_columns(self._size, bits)
-        largest, picks = _pick_largest(_matrix(self._rest, rows, columns))
+        largest, picks = _pick_largest(_matrix(self._rest, rows, columns), self._work)
         magnitude = _best_magnitude(largest)
         picks *= (largest > magnitude / np.float32(2)).view(np.uint8)
         layer = _Layer(bits, magnitude, picks // np.uint8(2), picks & np.uint8(1))
-        if rows > _MOST_DENSE_ROWS:
-            places, steps = layer.named()
-            self._rest[places] -= steps
-            if overlaps is not None:
-                slices = np.searchsorted(self._starts, places, side="right") - 1
-                overlaps += np.bincount(slices, self._scaled.take(places) * steps, overlaps.size)
-            return layer
-        for steps, rest, scaled, products in layer.tiles(self._rest, self._scaled, self._work):
-            rest -= steps
-            if overlaps is not None:
-                np.multiply(steps, scaled, out=products)
-        if overlaps is not None and self._size:
-            overlaps += np.add.reduceat(self._work[: self._size], self._starts)
+        layer.add_to(self._rest, -1)
         return layer
 
 
-def _pick_largest(matrix: Vector) -> tuple[Vector, Bytes]:
+def _pick_largest(matrix: Vector, buffer: Vector) -> tuple[Vector, Bytes]:
     """Return each column's largest size, and twice its code, plus 1 if its value is negative."""
     rows, columns = matrix.shape
     largest, picks = np.empty(columns, np.float32), np.empty(columns, np.uint8)
     doubled = _ROW_CODES[:rows] + _ROW_CODES[:rows]
     for tile in _tiles(rows, columns):
-        sizes = np.abs(matrix[:, tile])
+        values = matrix[:, tile]
+        sizes = np.abs(values, out=_matrix(buffer, *values.shape))
         np.maximum.reduce(sizes, out=largest[tile])
-        candidates = (matrix[:, tile] < 0).view(np.uint8)  # argmax is many times slower than this
+        candidates = (values < 0).view(np.uint8)  # argmax is many times slower than this
         candidates += doubled
         candidates *= (sizes == largest[tile]).view(np.uint8)
         np.maximum.reduce(candidates, out=picks[tile])
@@ -298,7 +292,7 @@ def _decode(data: memoryview, sizes: Sequence[int], layer_sizes: Sequence[int]) 
     slices = _split(total, sizes)
     with np.errstate(over="ignore", invalid="ignore"):  # the caller refuses what is not finite
         for layer, bits in zip(layers, ROW_BITS, strict=False):
-            _add_layer(total, _read_layer(layer, bits, size, count))
+            _read_layer(layer, bits, size, count).add_to(total, 1)
         for values, scale in zip(slices, scales, strict=True):
             values *= scale
     return list(map(Prefix, slices, factors.tolist()))
@@ -314,15 +308,6 @@ def _read_layer(data: memoryview, bits: int, size: int, num_slices: int) -> _Lay
         codes += codes
         codes += plane
     return _Layer(bits, magnitude, codes, signs)
-
-
-def _add_layer(total: Vector, layer: _Layer) -> None:
-    if layer.rows > _MOST_DENSE_ROWS:
-        places, steps = layer.named()
-        total[places] += steps
-    else:
-        for steps, values in layer.tiles(total):
-            values += steps
 
 
 def _matrix(vector: Vector, rows: int, columns: int) -> Vector:

@@ -18,7 +18,6 @@ from collections.abc import Collection, Iterable
 
 from p2pfl_torrent.core.exchange.depths import (
     FAR_SLOWER,
-    exact_seconds,
     spare_seconds,
     usual_seconds,
 )
@@ -27,7 +26,7 @@ from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, shallowest
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 
-QUICK_SHARE = 0.2  # of the time for exact files, for an update's layers, which are a tenth of them
+QUICK_SLACK = 2.0  # exact files may arrive this many times as fast as the small files of layers
 EXACT_SHARE = 0.25  # of the time until the deadline; checking and spreading take as long again each
 SLOW_DOWNLOAD = (
     3.0  # times the seconds of collecting, in which every member should get the averages
@@ -88,7 +87,7 @@ class LayerCollector(Collector):
         self._began: dict[UpdateId, float] = {}
         self._first: dict[UpdateId, float] = {}  # when its first layer was here
         self._ended: dict[UpdateId, float] = {}  # when all its layers were here
-        self._spare = spare_seconds(0.0)
+        self._spare = self._exact_seconds = spare_seconds(0.0)
         self._exact: list[UpdateId] = []  # the updates whose exact files it fetches
         self._exact_until: float | None = None  # None until it has chosen those
         self._is_exact_needed = False
@@ -106,7 +105,9 @@ class LayerCollector(Collector):
                 self._ended[update] = now
         if not has_all or not updates:
             return layers, has_all
-        self._spare = spare_seconds(max(self._began[u] for u in updates) - state.opened_at)
+        published_at = max(self._began[update] for update in updates)
+        self._spare = spare_seconds(published_at - state.opened_at)
+        self._exact_seconds = state.exact_seconds(published_at)
         has_layers = self._has_enough_layers(updates, now)
         if self._exact_until is None:
             self._plan_exact(updates, now, has_layers=has_layers)
@@ -137,8 +138,7 @@ class LayerCollector(Collector):
 
     def _offered_layers(self, update: UpdateId) -> int:
         """Return the depth of an update's last layer; exact if it has no layers."""
-        offered = self._manifest(update).offered_depths(self._chunk)
-        return max(set(offered) - {EXACT}, default=EXACT)
+        return self._manifest(update).deepest_layer(self._chunk)
 
     def _has_all_layers(self, update: UpdateId) -> bool:
         return update in self._ended and self._offered_layers(update) >= self._layout.num_layers
@@ -191,13 +191,16 @@ class LayerCollector(Collector):
             )
             self._exact, self._exact_until = full if is_cheap else [], now + self._exact_seconds
 
-    @property
-    def _exact_seconds(self) -> float:
-        return exact_seconds(self._spare, self._layout.spec.nbytes)
-
     def _is_quick(self, update: UpdateId) -> bool:
+        """Whether the layers after an update's first file came fast enough for its exact file."""
+        offered, shares = (
+            self._manifest(update).offered_depths,
+            self._layout.compression.layers.shares,
+        )
+        layers = [depth for depth in offered(self._chunk) if depth != EXACT]
+        share = shares[layers[-1]] - shares[layers[0]] if layers else 0.0
         seconds = self._ended.get(update, math.inf) - self._first[update]
-        return seconds <= QUICK_SHARE * self._exact_seconds
+        return seconds <= QUICK_SLACK * share * self._exact_seconds
 
     def _would_layers_lose_work(self, updates: Collection[UpdateId]) -> bool:
         manifests = [self._manifest(update) for update in updates]

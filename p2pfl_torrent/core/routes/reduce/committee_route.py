@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.chunk_sources import importance_factor
-from p2pfl_torrent.core.exchange.depths import Offer, exact_seconds, layers_to_offer, spare_seconds
+from p2pfl_torrent.core.exchange.depths import Offer, depths_to_offer
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress, should_extend
@@ -58,7 +58,7 @@ MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it ch
 REQUEST_SECONDS = 4.0  # as in ``PickerPolicy``. Each holder is slow, since many share its uplink
 MAX_SPARE_SECONDS = 10.0  # for which only a lead is asked for a file that its owner has too
 NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
-PASS_ON_AFTER = 4.0  # seconds after the last update; on fast links, all have the averages by then
+PASS_ON_AFTER = 4.0  # seconds after the last update, and the last time; few rounds take longer
 
 
 def followers(local: PeerId, members: Iterable[PeerId], count: int) -> list[PeerId]:
@@ -104,9 +104,11 @@ class CommitteeRoute(Route):
         self._neighbours: Set[PeerId] = {self.local}
         self._followers: list[PeerId] = []
         self._to_pass_on: list[tuple[Iterable[PeerId], Manifest, tuple[int, ...]]] = []
-        self._pass_on_at, self._last_update_at = math.inf, -math.inf
+        self._pass_on_at, self._pass_on_since = math.inf, -math.inf
         self._restored_round = 0  # the latest of which manifests were stored before a restart
         self._quick_round = 0  # the last one whose averages were exact, and came quickly
+        self._coding_since: float | None = None  # while this peer makes an update with layers
+        self._coding_seconds = 0.0  # as in ``RoundState``
         self._downlink = 0  # as in ``OwnerNeeds``
         self._num_summed: Counter[PeerId] = Counter()
         self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
@@ -135,6 +137,7 @@ class CommitteeRoute(Route):
             grace_period=spread_seconds / self.grace_periods,
             is_robust=not is_mean(exchange.terms),
             is_last=exchange.round >= exchange.round_terms.total,
+            coding_seconds=self._coding_seconds,
         )
         duties = Duties(
             self.state,
@@ -240,10 +243,11 @@ class CommitteeRoute(Route):
     def _announce_if_due(self, now: float) -> None:
         """Make the planned announcements, except to members that have finished their round."""
         delay = min(PASS_ON_AFTER, self.state.grace_period / 4)
-        self._pass_on_at = min(self._pass_on_at, self._last_update_at + delay)
+        self._pass_on_at = min(self._pass_on_at, self._pass_on_since + delay)
         if now < self._pass_on_at:
             return
         planned, self._to_pass_on, self._pass_on_at = self._to_pass_on, [], math.inf
+        self._pass_on_since = now
         rounds = {manifest.round for _, manifest, _ in planned}
         finished = {round: self.registry.publishers(round + 1) for round in rounds}
         for peers, manifest, chunks in planned:
@@ -339,12 +343,21 @@ class CommitteeRoute(Route):
 
     def choose_offer(self, now: float, is_jump: bool) -> Offer:
         layout, last_round = self.exchange.layout, self.exchange.round - 1
-        last, layers = self.registry.find(self.local, last_round), layout.num_layers
-        if last is not None and not layout.compression.progressive_share:
+        last, counted = self.registry.find(self.local, last_round), {}
+        if last is not None:
             counted = counted_depths(self.registry, last_round).get(last.manifest.update, {})
-            is_quick = self._quick_round == last_round and len(counted) == len(layout.chunks)
-            layers = 0 if is_quick else layers_to_offer(layers, counted.values())
-        return Offer(layers, has_exact=True, needs=OwnerNeeds(is_jump, self._downlink))
+        depths = depths_to_offer(layout.num_layers, counted.values())
+        if layout.compression.progressive_share:
+            depths = sorted({*depths, layout.num_layers})
+        elif self._quick_round == last_round and len(counted) == len(layout.chunks):
+            depths = []
+        self._coding_since = now if depths else None
+        return Offer([*depths, EXACT], OwnerNeeds(is_jump, self._downlink))
+
+    def update_published(self, manifest: Manifest, now: float) -> None:
+        if self._coding_since is not None:
+            self.state.coding_seconds = self._coding_seconds = now - self._coding_since
+        self._coding_since = None
 
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
         """Of an update, the chunks that the member leads; of averages, those of their lead."""
@@ -353,9 +366,7 @@ class CommitteeRoute(Route):
         if manifest.has_averages:
             led = self._committees.led_by(manifest.owner)
             return [chunk for chunk in led if manifest.sources.get(chunk)]
-        depth = max(
-            set(manifest.offered_depths(0)) - {EXACT}, default=EXACT
-        )  # exact files can wait
+        depth = manifest.deepest_layer(0)  # exact files can wait
         chunks = self._committees.led_by(peer)
         return sorted([file for chunk in chunks for file in manifest.files(chunk, depth)])
 
@@ -384,7 +395,7 @@ class CommitteeRoute(Route):
             self.exchange.downloader.drop_manifest(manifest.update)
             return []
         if not manifest.has_averages:
-            self._last_update_at = now
+            self._pass_on_since = now
             if manifest.round == self.exchange.round:
                 self._published_at = now
             if self.registry.find(manifest.owner, manifest.round):  # so the owner equivocates
@@ -612,8 +623,7 @@ class CommitteeRoute(Route):
 
     def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
         result = self._result
-        spare = spare_seconds(self._published_at - self.state.opened_at)
-        one_way = exact_seconds(spare, self.exchange.layout.spec.nbytes)
+        one_way = self.state.exact_seconds(self._published_at)
         if result.was_exact_by(self._published_at + 2 * one_way):
             self._quick_round = close.round
         self._downlink = result.measure_downlink()

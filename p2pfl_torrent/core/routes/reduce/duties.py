@@ -181,7 +181,8 @@ class Duties:
         if duty is None or self.is_still_collecting(chunk):
             return False
         depth = duty.depths.get(manifest.update, EXACT)
-        is_middle = file != chunk and manifest.update in duty.depths
+        (first,) = manifest.files(chunk, manifest.offered_depths(chunk)[0])
+        is_middle = file != first and manifest.update in duty.depths
         return not is_middle or self._state.holds(manifest.update, chunk, depth)
 
     def awaiting_layers(self, lead: PeerId) -> Iterable[int]:

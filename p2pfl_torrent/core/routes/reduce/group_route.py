@@ -194,6 +194,7 @@ class GroupRoute(CommitteeRoute):
             delegates = self.totals.committees.delegates(chunk).values()
             recipients = *delegates, *self._next_recipients(manifest, chunk)
             self.exchange.announcer.add_chunks_for(recipients, manifest.update, chunk)
+        self.exchange.announcer.hurry()
         return self.exchange.announcer.send_to_all(manifest)
 
     def _count_signatures(self, manifest: Manifest, now: float) -> None:
@@ -209,6 +210,13 @@ class GroupRoute(CommitteeRoute):
 
     def _announce_average(self, averages: Manifest, chunk: int) -> None:
         self._pass_on(self._next_recipients(averages, chunk), averages, chunk)
+        is_on_way = self._is_delegate(chunk) or self.local in self._spreaders(chunk)
+        if averages.level is Level.TOTAL and is_on_way:
+            self.exchange.announcer.hurry()  # the whole group waits for it
+
+    def _spreaders(self, chunk: int) -> Sequence[PeerId]:
+        """The members that send a total to this group: unlike delegates, they have fast uplinks."""
+        return self.state.committees.of(chunk)[:SIGNATURES_NEEDED]
 
     def _next_recipients(self, averages: Manifest, chunk: int) -> Iterable[PeerId]:
         if averages.level is Level.COPY:
@@ -217,8 +225,7 @@ class GroupRoute(CommitteeRoute):
             return () if averages.owner in self.exchange.live else self._group
         if averages.owner not in self.exchange.live:
             return self._neighbours
-        # The group's committees were chosen by their uplinks, and the delegates were not.
-        spreaders = self.state.committees.of(chunk)[:SIGNATURES_NEEDED]
+        spreaders = self._spreaders(chunk)
         if self.local in spreaders:
             return *self._group, *self._followers_outside
         if self._is_delegate(chunk):

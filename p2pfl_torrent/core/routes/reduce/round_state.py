@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 
+from p2pfl_torrent.core.exchange.depths import spare_seconds
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
@@ -44,6 +45,7 @@ class RoundState:
     Attributes:
         opened_at: when the round began here.
         live: the live members, each with the round from which it takes part.
+        coding_seconds: how long this peer took to make its last update with layers; 0 if unknown.
         spread_seconds: the part of the exchange window after collecting.
         collect_end: when leads stop waiting for updates; infinite until the window has opened.
         grace_period: seconds for which a member that is alive but silent is waited for.
@@ -64,10 +66,12 @@ class RoundState:
         grace_period: float,
         is_robust: bool,
         is_last: bool = False,
+        coding_seconds: float = 0.0,
     ) -> None:
         self.local = local
         self.is_robust = is_robust
         self.is_last = is_last
+        self.coding_seconds = coding_seconds
         self.spread_seconds = spread_seconds
         self.round = round
         self.opened_at = opened_at
@@ -105,6 +109,14 @@ class RoundState:
         """
         return self.has_passed(max(since, self.collect_end) + periods * self.grace_period, now)
 
+    def exact_seconds(self, published_at: float) -> float:
+        """Return how long exact files may take one way, for layers not to be worth their coding.
+
+        Args:
+            published_at: when the round's last update arrived.
+        """
+        return spare_seconds(published_at - self.opened_at) + self.coding_seconds
+
     # --- updates -----------------------------------------------------------------------------
 
     def awaited(self) -> Sequence[Contributor]:
@@ -139,8 +151,8 @@ class RoundState:
         known = self.registry.get(update)
         if known is None:
             return False
-        files, entries = known.manifest.files(chunk, depth), known.manifest.entries
-        return all(file in known.held and entries[file].size for file in files)
+        files = known.manifest.files(chunk, depth)
+        return known.manifest.entries[files[-1]].size > 0 and known.held.has_all(files)
 
     def held_depths(self, update: UpdateId, chunk: int) -> list[int]:
         """The depths to which a chunk of a known update is here; the least first."""
