@@ -9,7 +9,9 @@ from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.round.reports import owner_reports
+from p2pfl_torrent.core.routes.reduce.collecting import LayerCollector
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
+from p2pfl_torrent.core.routes.reduce.offers import Offers
 from p2pfl_torrent.core.user_events import ChunkReceived
 from p2pfl_torrent.simulation import LearningRun, Link, SharedLinks, SimulatedNetwork
 from p2pfl_torrent.simulation.fault_injector import parse_fault
@@ -43,7 +45,7 @@ class Learner:
         return 1.0
 
 
-def unstarted(links, settings, rounds, learning_rounds=99, learner=Learner):
+def unstarted(links, settings, rounds, learning_rounds=99, learner=Learner, uplinks=None):
     usual = {
         "federate.client_num": len(links),
         "federate.total_round_num": rounds,
@@ -61,6 +63,7 @@ def unstarted(links, settings, rounds, learning_rounds=99, learner=Learner):
         ),
         {str(k): learner(k, learning_rounds) for k in range(len(links))},
         start,
+        uplinks=uplinks or {},
     )
 
 
@@ -140,6 +143,21 @@ def test_layers_are_left_out_where_coding_takes_longer_than_they_save(
     assert (offered(run, 2) != {(EXACT,)}) == has_layers
 
 
+def test_one_member_that_still_codes_layers_does_not_make_the_averages_lossy(monkeypatch):
+    def finish_round(offers, downlink, was_quick):
+        finish(offers, downlink, was_quick=was_quick and offers._exchange.local != "3")
+
+    finish = Offers.finish_round
+    monkeypatch.setattr(Offers, "finish_round", finish_round)
+    # As on busy processors, where its layers wait behind the exact files of the others.
+    monkeypatch.setattr(LayerCollector, "_is_quick", lambda lead, _: lead._state.round == 1)
+
+    run = federation([FAST] * 4, REDUCE | PROGRESSIVE)
+
+    assert offered(run, 2) == {(EXACT,), (5, USUAL_DEPTH, EXACT)}
+    assert depths(run, 2) == [EXACT] * 4
+
+
 def test_layers_return_when_a_link_becomes_slow():
     links = [Link(FAST, FAST)] * 4
     run = unstarted(links, REDUCE | PROGRESSIVE, rounds=4)
@@ -201,6 +219,21 @@ def test_the_last_round_is_exact(route, share):
     run = federation([SLOW] * 6, route | PROGRESSIVE | {"chunk.progressive_share": share}, rounds=1)
 
     assert error(run, 1) < 1e-6
+
+
+@pytest.mark.parametrize("share", [0.0, 0.1])
+def test_the_last_update_has_no_layers_if_its_uplink_is_sure_to_carry_the_exact_values(share):
+    uplinks = {"0": 4 * SLOW, "1": 4 * SLOW, "2": 4 * SLOW, "3": SLOW}
+    links = [Link(4 * SLOW, 16 * SLOW)] * 4
+    settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": share}
+    run = unstarted(links, settings, rounds=2, uplinks={k: int(up) for k, up in uplinks.items()})
+
+    run.run()
+
+    *fast, slow = run.world.nodes["0"].closed[2].contributions
+    assert {tuple(each.manifest.offered_depths(0)) for each in fast} == {(EXACT,)}
+    assert USUAL_DEPTH in slow.manifest.offered_depths(0)
+    assert depths(run, 2) == [EXACT] * 4
 
 
 def test_the_last_round_does_not_wait_for_the_exact_values_of_a_far_slower_member():

@@ -17,7 +17,6 @@ from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
 
 MIN_SPARE_SECONDS = 1.0
 SPARE_SHARE = 0.05  # of the training time; with the way back, an exchange gets a tenth
-DEPTH_MARGIN = 2  # layers more and fewer than counted last; each about doubles the bytes
 FAR_SLOWER = 1.5  # times the seconds that the median member needs
 
 
@@ -42,22 +41,6 @@ def spare_seconds(training_seconds: float) -> float:
 def usual_seconds(seconds: Collection[float]) -> float:
     """Return the time in which half of the members deliver; infinite if there are none."""
     return median_low(seconds) if seconds else math.inf
-
-
-def depths_to_offer(num_layers: int, counted: Collection[int]) -> Sequence[int]:
-    """Return the depths of the files of layers for leads, which take as many as arrive in time.
-
-    Each file costs messages, so layers share one where a lead is unlikely to stop between them.
-
-    Args:
-        counted: the depths with which the chunks of the last update have counted. On a slow link,
-            layers far beyond those would only be in the way of the averages.
-    """
-    if not counted:
-        return range(1, num_layers + 1)
-    usual = min(median_low(counted), num_layers)
-    least, most = max(1, usual - DEPTH_MARGIN), min(usual + DEPTH_MARGIN, num_layers)
-    return sorted({least, most}) if usual == num_layers else range(least, most + 1)
 
 
 class DeliverySeconds(NamedTuple):

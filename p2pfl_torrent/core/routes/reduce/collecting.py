@@ -4,7 +4,7 @@ If updates have layers, a lead first fetches the layers of all of them. It stops
 of a member that is far slower than the others, once it has the first. Then it goes on with the
 exact files in two cases:
 
-- All layers came quickly. It fetches exact files for as long as the round can spare. If all
+- The links are fast. It fetches exact files for as long as layers would take to code. If all
   arrive, the owners leave out the layers from the next round on.
 - Layers would lose what no later round brings back: in the last round, after a jump, and if members
   have trained from different weights. It fetches the exact files of the members that offer all
@@ -186,10 +186,16 @@ class LayerCollector(Collector):
         elif is_possible and self._would_layers_lose_work(updates):
             self._exact, self._exact_until, self._is_exact_needed = full, now + seconds, True
         elif has_layers:
-            is_cheap = (
-                self._asked_depth is None and full == others and all(map(self._is_quick, full))
-            )
+            is_cheap = self._asked_depth is None and full == others and self._are_links_fast(full)
             self._exact, self._exact_until = full if is_cheap else [], now + self._exact_seconds
+
+    def _are_links_fast(self, updates: Collection[UpdateId]) -> bool:
+        """Whether most owners have left out their layers, or all layers came quickly.
+
+        The time that layers take says little if they share the links with exact files.
+        """
+        without_layers = sum(self._offered_layers(update) == EXACT for update in updates)
+        return 2 * without_layers > len(updates) or all(map(self._is_quick, updates))
 
     def _is_quick(self, update: UpdateId) -> bool:
         """Whether the layers after an update's first file came fast enough for its exact file."""

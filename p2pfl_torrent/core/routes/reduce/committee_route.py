@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.chunk_sources import importance_factor
-from p2pfl_torrent.core.exchange.depths import Offer, depths_to_offer
+from p2pfl_torrent.core.exchange.depths import Offer
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress, should_extend
@@ -27,6 +27,7 @@ from p2pfl_torrent.core.routes.reduce.committees import (
     rate_candidates,
 )
 from p2pfl_torrent.core.routes.reduce.duties import Duties, is_linear, is_mean
+from p2pfl_torrent.core.routes.reduce.offers import Offers
 from p2pfl_torrent.core.routes.reduce.receipts import (
     chunks_in_totals,
     confirmed_chunks,
@@ -38,7 +39,7 @@ from p2pfl_torrent.core.routes.reduce.round_state import GRACE_PERIODS_AFTER_COL
 from p2pfl_torrent.core.routes.reduce.uplinks import Uplinks
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Level, Manifest, OwnerNeeds, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import (
     MAX_HAVE,
     Availability,
@@ -106,10 +107,7 @@ class CommitteeRoute(Route):
         self._to_pass_on: list[tuple[Iterable[PeerId], Manifest, tuple[int, ...]]] = []
         self._pass_on_at, self._pass_on_since = math.inf, -math.inf
         self._restored_round = 0  # the latest of which manifests were stored before a restart
-        self._quick_round = 0  # the last one whose averages were exact, and came quickly
-        self._coding_since: float | None = None  # while this peer makes an update with layers
-        self._coding_seconds = 0.0  # as in ``RoundState``
-        self._downlink = 0  # as in ``OwnerNeeds``
+        self._offers = Offers(exchange)
         self._num_summed: Counter[PeerId] = Counter()
         self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
         self._begin_round()
@@ -137,7 +135,7 @@ class CommitteeRoute(Route):
             grace_period=spread_seconds / self.grace_periods,
             is_robust=not is_mean(exchange.terms),
             is_last=exchange.round >= exchange.round_terms.total,
-            coding_seconds=self._coding_seconds,
+            coding_seconds=self._offers.coding_seconds,
         )
         duties = Duties(
             self.state,
@@ -342,22 +340,13 @@ class CommitteeRoute(Route):
         return Bitfield(self.exchange.num_files)  # ``_review`` decides that
 
     def choose_offer(self, now: float, is_jump: bool) -> Offer:
-        layout, last_round = self.exchange.layout, self.exchange.round - 1
-        last, counted = self.registry.find(self.local, last_round), {}
-        if last is not None:
-            counted = counted_depths(self.registry, last_round).get(last.manifest.update, {})
-        depths = depths_to_offer(layout.num_layers, counted.values())
-        if layout.compression.progressive_share:
-            depths = sorted({*depths, layout.num_layers})
-        elif self._quick_round == last_round and len(counted) == len(layout.chunks):
-            depths = []
-        self._coding_since = now if depths else None
-        return Offer([*depths, EXACT], OwnerNeeds(is_jump, self._downlink))
+        round = self.exchange.round
+        uplink = self._uplinks.rates(self.group, round).get(self.local, 0)
+        return self._offers.choose(now, is_jump, uplink)
 
     def update_published(self, manifest: Manifest, now: float) -> None:
-        if self._coding_since is not None:
-            self.state.coding_seconds = self._coding_seconds = now - self._coding_since
-        self._coding_since = None
+        self._offers.finish_coding(now)
+        self.state.coding_seconds = self._offers.coding_seconds
 
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
         """Of an update, the chunks that the member leads; of averages, those of their lead."""
@@ -624,9 +613,8 @@ class CommitteeRoute(Route):
     def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
         result = self._result
         one_way = self.state.exact_seconds(self._published_at)
-        if result.was_exact_by(self._published_at + 2 * one_way):
-            self._quick_round = close.round
-        self._downlink = result.measure_downlink()
+        was_quick = result.was_exact_by(self._published_at + 2 * one_way)
+        self._offers.finish_round(result.measure_downlink(), was_quick=was_quick)
         close = replace(
             close,
             averages=result.sources(),
