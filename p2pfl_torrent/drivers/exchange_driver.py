@@ -344,7 +344,7 @@ class ExchangeDriver:
         number = begun = 0
         while True:
             interval = ping_interval(len(self.neighbours))
-            await trio.sleep(interval)
+            await trio.sleep(interval - trio.current_time() % interval)  # all edges wake together
             now = trio.current_time()
             if stream.channel.partial_bytes != begun:  # part of a large message arrived
                 begun = stream.channel.partial_bytes

@@ -30,6 +30,7 @@ from p2pfl_torrent.core.model.chunk_values import (
     ChunkValues,
     RefusedChunk,
     SourceReader,
+    all_finite,
 )
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, MapChunks
 from p2pfl_torrent.core.model.clipping import clip_changes
@@ -231,7 +232,20 @@ class Combiner:
     def merge(self, index: int) -> list[Array] | None:
         """Return a chunk's values, until the next call; None if too few owners delivered it."""
         chunk = self._layout.chunks[index]
-        return self._merge_into(chunk, self._averager.slices(chunk))
+        return self._only_average(chunk) or self._merge_into(chunk, self._averager.slices(chunk))
+
+    def _only_average(self, chunk: ChunkLayout) -> list[Array] | None:
+        """Return the values in a chunk's file of averages, uncopied, if they need no change."""
+        sources, layout = self._selected.get(chunk.index, ()), self._layout
+        is_only = self._plan.has_averages and self._is_mean and len(sources) == 1
+        if not is_only or layout.compression.rounds_unchanged:
+            return None
+        for version in self._reader.values(chunk, sources):
+            tensors = (layout.spec.tensors[part.tensor] for part in chunk.slices)
+            pairs = zip(tensors, version.arrays, strict=True)
+            if all(all_finite(each.dtype, values) for each, values in pairs if each.is_float):
+                return version.arrays
+        return None
 
     def merge_apart(self, index: int) -> list[Array] | None:
         """As ``merge``, but in new buffers, so that other threads can merge other chunks."""
