@@ -61,7 +61,9 @@ def measure_costs() -> CpuCosts:
         sources = tuple((PeerId(str(k)), UpdateId(bytes([k])), 1.0) for k in range(count))
         depths = {source[1]: USUAL_DEPTH for source in sources}
         job = ev.AverageChunks(1, (ev.ChunkTask(0, sources, None, depths, USUAL_DEPTH),))
-        result = average_chunks(job, layout, terms, lambda *_: layers, start, map)
+        result = average_chunks(
+            job, layout, terms, lambda *_: layers, start, lambda f, items: map(f, items)
+        )
         return bytes(result.averages[0].file)
 
     averaged = average(SOURCES)

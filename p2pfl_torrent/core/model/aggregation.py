@@ -250,7 +250,7 @@ class Combiner:
     def merge_apart(self, index: int) -> list[Array] | None:
         """As ``merge``, but in new buffers, so that other threads can merge other chunks."""
         apart = copy.copy(self)
-        apart._averager = Averager(self._layout)
+        apart._averager, apart._reader = Averager(self._layout), self._reader.for_thread()
         return apart.merge(index)
 
     def _merge_into(self, chunk: ChunkLayout, merged: list[Array]) -> list[Array] | None:

@@ -84,6 +84,12 @@ class SourceReader:
         self._recycled = recycled
         self._non_finite: dict[tuple[int, int], Array] = {}  # by chunk and position of the slice
 
+    def for_thread(self) -> SourceReader:
+        """Return a reader for another thread, which shares ``refused`` with this one."""
+        other = SourceReader(self._layout, self._read, self.start, self._bases, self._recycled)
+        other.refused = self.refused
+        return other
+
     @property
     def is_mapped(self) -> bool:
         """Whether values are views of mapped files, so that those of all updates use no memory."""

@@ -97,7 +97,7 @@ def is_mean_of(values: Array, mean: Array) -> bool:
     """Whether ``mean`` is what averaging copies of ``values`` gives, perhaps in a wider dtype."""
     tolerance = 2.0**-45 if values.dtype == np.float64 else 0.0  # only float64 sums are rounded
     flat, means = values.reshape(-1), mean.reshape(-1)
-    if values.dtype == mean.dtype == np.float32 and (flat[:64] < means[:64]).any():
+    if values.dtype == mean.dtype == np.float32 and np.less(flat[:64], means[:64]).any():
         return False  # as for nearly all trained values, and much faster than the rest
     return all(
         np.allclose(widened(means[tile]), widened(flat[tile]), tolerance, 0.0, equal_nan=True)

@@ -77,15 +77,8 @@ class PeerStorage:
         largest = max(chunk.payload_bytes for chunk in self._plan.layout.chunks)
         threads = min(usable_cores(), len(chunks), MAX_PARALLEL_BYTES // max(1, largest))
         if threads < 2 or largest < MIN_PARALLEL_BYTES:
-            yield from map(function, chunks)
-            return
-        with ThreadPoolExecutor(threads, "p2pfl-torrent coding") as pool:
-            begun = deque(pool.submit(function, chunk) for chunk in chunks[:threads])
-            for chunk in chunks[threads:]:
-                begun.append(pool.submit(function, chunk))
-                yield begun.popleft().result()
-            while begun:
-                yield begun.popleft().result()
+            return map(function, chunks)
+        return map_in_threads(function, chunks, threads)
 
     def random_bytes(self, count: int) -> bytes:
         return os.urandom(count)
@@ -225,6 +218,19 @@ class PeerStorage:
             self._store.flush()
 
         await self._disk_writer.retry(save)
+
+
+def map_in_threads(
+    function: Callable[[_Item], _T], items: Sequence[_Item], threads: int
+) -> Iterator[_T]:
+    """Yield a function's results in order. At most ``threads`` further ones are begun meanwhile."""
+    with ThreadPoolExecutor(threads, "p2pfl-torrent coding") as pool:
+        begun = deque(pool.submit(function, item) for item in items[:threads])
+        for item in items[threads:]:
+            begun.append(pool.submit(function, item))
+            yield begun.popleft().result()
+        while begun:
+            yield begun.popleft().result()
 
 
 def _encode_some(
