@@ -56,9 +56,9 @@ it has begun, so if the link drops to a hundredth of its rate, control frames wa
 as long."""
 
 UNSENT_DIVISOR = 4
-"""The kernel may hold 1/UNSENT_DIVISOR of a long frame that was not sent yet, and all of a frame up
-to MEDIUM_FRAME. Less would take many small system calls (trio's default of 16 KiB takes a tenth
-more CPU time). More would delay control frames."""
+"""The kernel may hold 1/UNSENT_DIVISOR of a frame that was not sent yet. Less would take many small
+system calls (trio's default of 16 KiB takes a tenth more CPU time). More would delay control
+frames."""
 
 
 TIME_SLICE = 0.002
@@ -351,8 +351,7 @@ class SendQueue:
         elif size >= limit and fitting >= longer:
             self.frame_limit = longer
         if self.frame_limit != limit:
-            whole = min(MEDIUM_FRAME, self.frame_limit)
-            self._session.limit_unsent(max(whole, self.frame_limit // UNSENT_DIVISOR))
+            self._session.limit_unsent(max(MIN_FRAME, self.frame_limit // UNSENT_DIVISOR))
 
     def close(self) -> None:
         """Close the queue, and wake all waiting tasks."""
