@@ -18,7 +18,7 @@ from tests.simulation.test_reduce_rounds import WINDOW, ended_at, reducing, reje
 
 NAMES = "abcdefghijklmn"  # each peer adds its number, from 0
 GROUPS = Groups(NAMES, TopologyTerms("groups", 3, 2, (), (), groups=3, sections=2), 0)
-SECTIONS = SectionCommittees(0, 1, 6, GROUPS, dict.fromkeys(NAMES, 1), None)
+SECTIONS = SectionCommittees(0, 1, 6, GROUPS, dict.fromkeys(NAMES, 1), None, {})
 LEAD = SECTIONS.of(0)[0]  # of the total of chunk 0, and so a delegate
 GROUP = GROUPS.members[GROUPS.group_of(LEAD)]
 
@@ -149,3 +149,24 @@ def test_a_delegate_that_changes_the_average_of_its_group_is_named_by_that_group
 def test_only_delegates_can_sign_a_total():
     delegates = set(SECTIONS.delegates(0).values())
     assert {peer for peer in NAMES if SECTIONS.may_sign(peer, 0)} == delegates
+
+
+def test_a_delegate_with_a_far_slower_uplink_does_not_sign_totals():
+    run = grouped(uplinks=dict.fromkeys(NAMES, 1_000_000) | {LEAD: 100_000})
+
+    run.run()
+
+    known = run.world.nodes[LEAD].manifests.values()
+    assert LEAD not in {each.owner for each in known if each.level is Level.TOTAL}
+    assert rounded_values(run) == means(())
+    assert all(node.closed[1].closed_by == "complete" for node in run.world.nodes.values())
+
+
+def test_uplinks_change_the_order_of_a_committee_only_if_all_are_known():
+    live, (lead, second, third) = dict.fromkeys(NAMES, 1), SECTIONS.of(0)
+
+    def order(uplinks):
+        return SectionCommittees(0, 1, 6, GROUPS, live, None, uplinks).of(0)
+
+    assert order({lead: 10, second: 60, third: 100}) == (second, third, lead)
+    assert order({lead: 10, third: 100}) == (lead, second, third)

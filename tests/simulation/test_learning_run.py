@@ -74,6 +74,7 @@ def federation(
     fill: str = "last",
     on_outcome: Callable[[Outcome, Arrays], object] = lambda outcome, arrays: None,
     make_learner: Callable[[float, float], Learner] = Adder,
+    uplinks: dict[str, int] | None = None,
 ) -> LearningRun:
     exchanged = make_aggregator(aggregator).update_spec(MODEL)
     layout = replace(cut_model(exchanged, num_chunks=6, block_size=1024), compression=compression)
@@ -124,7 +125,7 @@ def federation(
         )
 
     learners = {PeerId(name): make_learner(float(k), seconds) for k, name in enumerate(names)}
-    return LearningRun(make_network, learners, start, told=on_outcome)
+    return LearningRun(make_network, learners, start, told=on_outcome, uplinks=uplinks)
 
 
 def hashes(run: LearningRun) -> dict[int, set[bytes]]:

@@ -527,7 +527,7 @@ class CommitteeRoute(Route):
     def take_answer(self, holder: PeerId, message: Message) -> bool:
         if isinstance(message, Uplink | UplinkReport):
             self._are_committees_stale |= (
-                self._uplinks.add(holder, message) and holder in self.group
+                self._uplinks.add(holder, message) and holder in self._neighbours
             )
         elif isinstance(message, Sums):
             for duties in self._duties.values():

@@ -109,8 +109,9 @@ class GroupRoute(CommitteeRoute):
     def _choose_sections(self) -> SectionCommittees:
         exchange = self.exchange
         seed, num_chunks = exchange.terms.seed, exchange.num_chunks
+        uplinks = self._uplinks.reported(exchange.round)
         self._sections = SectionCommittees(
-            seed, exchange.round, num_chunks, self._groups, exchange.live, self._sections
+            seed, exchange.round, num_chunks, self._groups, exchange.live, self._sections, uplinks
         )
         return self._sections
 

@@ -12,7 +12,11 @@ from typing import Any
 
 from p2pfl_torrent.core.membership.groups import Groups
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.committees import choose_committees, rate_candidates
+from p2pfl_torrent.core.routes.reduce.committees import (
+    SLOW_UPLINK_RATIO,
+    choose_committees,
+    rate_candidates,
+)
 from p2pfl_torrent.core.routes.reduce.round_state import Contributor, RoundState
 from p2pfl_torrent.core.routes.reduce.tally import Average
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -24,6 +28,7 @@ class SectionCommittees:
     Args:
         live: the live members, each with the round from which it takes part.
         earlier: the committees before the members changed.
+        uplinks: the known rates. A peer knows those of the delegates that it works with.
     """
 
     def __init__(
@@ -34,10 +39,12 @@ class SectionCommittees:
         groups: Groups,
         live: Mapping[PeerId, int],
         earlier: SectionCommittees | None,
+        uplinks: Mapping[PeerId, int],
     ) -> None:
         self.groups = groups
         self._round: int = round
         self._live = live
+        self._uplinks = uplinks
         self._num_chunks = num_chunks
         self._sections = []
         for section, delegates in enumerate(groups.delegates):
@@ -69,12 +76,19 @@ class SectionCommittees:
         return (self.section_of(chunk), peer) in self._delegate_until or peer not in self._live
 
     def of(self, chunk: int) -> tuple[PeerId, ...]:
-        """As ``Committees.of``."""
+        """As ``Committees.of``, but members with far slower uplinks come last.
+
+        Uplinks decide only the order, since other peers must know who may sign without them.
+        """
         section = self.section_of(chunk)
-        return self._sections[section].of(chunk - self._first_chunk(section))
+        members = self._sections[section].of(chunk - self._first_chunk(section))
+        if not all(peer in self._uplinks and self._live[peer] <= self._round for peer in members):
+            return members
+        enough = SLOW_UPLINK_RATIO * max((self._uplinks[peer] for peer in members), default=0)
+        return tuple(sorted(members, key=lambda peer: -min(enough, self._uplinks[peer])))
 
     def has_fast_lead(self, chunk: int) -> bool:
-        """As ``Committees.has_fast_lead``; delegates are not chosen by their uplinks."""
+        """As ``Committees.has_fast_lead``; only updates are collected layer by layer."""
         return False
 
     def may_sign(self, peer: PeerId, chunk: int) -> bool:

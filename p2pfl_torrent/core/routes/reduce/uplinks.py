@@ -39,8 +39,12 @@ class Uplinks:
     def rates(self, members: Mapping[PeerId, int], round: int) -> Mapping[PeerId, int]:
         """Return the known rates in a round, given the round from which each member takes part."""
         if all(peer in self._reports for peer, first in members.items() if first <= round):
-            return {peer: report.rate_in(round) for peer, report in self._reports.items()}
+            return self.reported(round)
         return self._configured
+
+    def reported(self, round: int) -> Mapping[PeerId, int]:
+        """Return the rates in a round of the peers that have sent a report."""
+        return {peer: report.rate_in(round) for peer, report in self._reports.items()}
 
     def greet(self, fetcher: FetcherOpened) -> list[TransferEffect]:
         """Return the messages with this peer's uplink for a fetcher that has connected."""
