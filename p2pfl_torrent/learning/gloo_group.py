@@ -35,15 +35,20 @@ def connect_ranks() -> Any:
     gloo: Any = dist.ProcessGroupGloo
     try:
         if (address := _reachable_address(hosts)) is None:
-            return gloo(store, rank, size, timeout)
-        options = gloo._Options()
-        options._timeout, options._devices = timeout, [gloo.create_device(hostname=address)]
-        return gloo(store, rank, size, options)
+            group = gloo(store, rank, size, timeout)
+        else:
+            options = gloo._Options()
+            options._timeout, options._devices = timeout, [gloo.create_device(hostname=address)]
+            group = gloo(store, rank, size, options)
     except RuntimeError as error:
         raise ConfigError(
             f"The ranks of this site cannot connect to each other ({shorten(str(error))}): set "
             f"{INTERFACE_VARIABLE} on each machine to the interface that reaches the others."
         ) from error
+    # A rank that closed the group at once, as after a refusal, would break another's connecting.
+    with suppress(RuntimeError):  # the next collective reports a failed rank
+        group.barrier().wait()
+    return group
 
 
 # The store outlives a restart by torchrun, with the addresses of dead processes in it. So each
