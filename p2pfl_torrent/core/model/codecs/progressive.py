@@ -107,11 +107,11 @@ class Progressive(LayeredCodec):
 
     def encode(self, changes: Sequence[Vector], depth: int, least: int = 1) -> list[bytes]:
         writer = _Writer(changes)
-        squares, layers = writer.unsent(), []
+        squares, layers = writer.overlaps_with_rest(), []
         for number, bits in enumerate(ROW_BITS[:depth], 1):
             layer, factors = writer.take_layer(bits), np.ones_like(squares)
             if number >= least:
-                overlaps = squares - writer.unsent()
+                overlaps = squares - writer.overlaps_with_rest()
                 np.divide(squares, overlaps, out=factors, where=overlaps > 0)
             layers.append(layer.encode(np.clip(factors, 1, MAX_FACTOR)))
         return _with_scales(writer.scales, layers)
@@ -167,7 +167,7 @@ class _Writer:
     def _slices(self, vector: Vector) -> list[Vector]:
         return _split(vector, self._sizes)
 
-    def unsent(self) -> Vector:
+    def overlaps_with_rest(self) -> Vector:
         """Return x . r for each scaled slice x and its rest r, which is x at first."""
         products = np.multiply(self._scaled, self._rest, out=self._work)
         return np.add.reduceat(products, self._starts)

@@ -199,11 +199,9 @@ class LayerCollector(Collector):
 
     def _is_quick(self, update: UpdateId) -> bool:
         """Whether the layers after an update's first file came fast enough for its exact file."""
-        offered, shares = (
-            self._manifest(update).offered_depths,
-            self._layout.compression.layers.shares,
-        )
-        layers = [depth for depth in offered(self._chunk) if depth != EXACT]
+        offered = self._manifest(update).offered_depths(self._chunk)
+        layers = [depth for depth in offered if depth != EXACT]
+        shares = self._layout.compression.layers.shares
         share = shares[layers[-1]] - shares[layers[0]] if layers else 0.0
         seconds = self._ended.get(update, math.inf) - self._first[update]
         return seconds <= QUICK_SLACK * share * self._exact_seconds

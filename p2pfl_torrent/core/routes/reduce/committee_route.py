@@ -59,7 +59,7 @@ MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it ch
 REQUEST_SECONDS = 4.0  # as in ``PickerPolicy``. Each holder is slow, since many share its uplink
 MAX_SPARE_SECONDS = 10.0  # for which only a lead is asked for a file that its owner has too
 NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
-PASS_ON_AFTER = 4.0  # seconds after the last update, and the last time; few rounds take longer
+PASS_ON_AFTER = 4.0  # seconds after the latest update, and between two announcements
 
 
 def followers(local: PeerId, members: Iterable[PeerId], count: int) -> list[PeerId]:
