@@ -215,9 +215,14 @@ def record(name: str, archive: Path) -> None:
             run_fleet(folder)
         else:
             run_and_stop(name, folder)
-        with tarfile.open(archive, "w:xz") as packed:
-            for path in sorted(folder.iterdir()):
-                packed.add(path, path.name, filter=_without_owner)
+        pack(folder, archive)
+
+
+def pack(folder: Path, archive: Path) -> None:
+    """Write the contents of a folder into an archive."""
+    with tarfile.open(archive, "w:xz") as packed:
+        for path in sorted(folder.iterdir()):
+            packed.add(path, path.name, filter=_without_owner)
 
 
 def run_fleet(folder: Path) -> None:

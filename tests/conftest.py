@@ -1,4 +1,4 @@
-"""Settings for all tests: hypothesis, threads, bytecode, garbage collection, Ctrl-C, Windows."""
+"""Settings for all tests: hypothesis, keys, threads, bytecode, garbage, Ctrl-C, Windows."""
 
 from __future__ import annotations
 
@@ -49,3 +49,11 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Derive the keys of a test's peers from its name, and from ``TEST_KEYS`` if that is set."""
+    from tests.seeded_keys import seed_keys  # after the variables above, which numpy reads once
+
+    seed_keys(os.environ.get("TEST_KEYS", "") + item.nodeid)

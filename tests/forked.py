@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Any
 
 from testnet.processes.forkserver import PRELOADED, ForkExit
+from tests.seeded_keys import seed_for_program, seed_keys
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -53,6 +54,7 @@ class Program:
         request = {
             "arguments": [module, *map(str, arguments)],
             "cwd": str(cwd),
+            "keys": seed_for_program(),
             "environment": {**os.environ, **(environment or {})},
         }
         descriptors = [given, taken, self._errors.fileno(), status_end]
@@ -179,6 +181,7 @@ def _become(request: dict[str, Any], streams: list[int]) -> list[str]:
     os.environ.update(request["environment"])
     tempfile.tempdir = None  # TMPDIR may differ
     sys.modules["numpy"].random.seed()  # else all forks would get the same random numbers
+    seed_keys(request["keys"])
     return list(request["arguments"])
 
 

@@ -1,0 +1,30 @@
+"""Gives the peers of a test the same keys in every run.
+
+PeerIds decide who leads a chunk, who dials and who is drawn, so a failure may need certain keys.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import secrets
+from types import SimpleNamespace
+
+from p2pfl_torrent.overlay import identity
+
+_generator = random.Random()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_generator.seed)  # or it would repeat its parent's keys
+
+
+def seed_keys(seed: str) -> None:
+    """Derive all new identities of this process from a seed."""
+    _generator.seed(seed)
+    identity.secrets = SimpleNamespace(
+        token_bytes=_generator.randbytes, token_hex=secrets.token_hex
+    )
+
+
+def seed_for_program() -> str:
+    """Return the seed for a program that the current test starts."""
+    return _generator.randbytes(16).hex()
