@@ -12,6 +12,7 @@ from typing import Any
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, quoted
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.rank_group import count_ranks
@@ -120,6 +121,7 @@ class ExchangeSchedule:
         if self._joins:
             self._check_steps_left(1, training.total)
             self._join()
+        self.peer._origins.trainer = TrainerPhase.RUNNING
         try:
             self._rounds = self.peer.rounds()
             self._begin_round(is_first=True)
@@ -317,6 +319,8 @@ class ExchangeSchedule:
     def close(self) -> None:
         """Leave the swarm at once, if this schedule has joined it and not left."""
         atexit.unregister(self.close)
+        if self._peer is not None:
+            self._peer._origins.trainer = TrainerPhase.ENDED
         if self._joins and self._peer is not None:
             peer, self._peer = self._peer, None
             peer.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)

@@ -19,6 +19,7 @@ from p2pfl_torrent.core.shared_metrics import with_metrics
 from p2pfl_torrent.core.user_events import Left, TrainingProgress, WaitingForMembers, WarningIssued
 from p2pfl_torrent.core.value_sums.exact import NamedArrays
 from p2pfl_torrent.core.value_sums.messages import Result
+from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.core.value_sums.places import Stage
 from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.peer.event_feed import EventFeed
@@ -217,9 +218,15 @@ class ArrayPeer:
         places.enter(self.round, Stage.EXCHANGED)
         return result
 
-    async def sum(self, arrays: NamedArrays, shown: Mapping[str, float]) -> Result:
+    async def sum(
+        self,
+        arrays: NamedArrays,
+        shown: Mapping[str, float],
+        origin: Origin,
+        labels: Mapping[str, bytes],
+    ) -> Result:
         """Sum named arrays over all members; see ``ValueSums.sum``."""
-        return await self.member.value_sums.sum(arrays, shown)
+        return await self.member.value_sums.sum(arrays, shown, origin, labels)
 
     def finished(self, report: RoundReport) -> None:
         """Report a finished round. Call this when the model has its result."""

@@ -19,6 +19,7 @@ from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
 from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
@@ -66,6 +67,7 @@ class AsyncPeer:
         show_progress: bool = False,
     ) -> None:
         config = read_config(config, show_progress=show_progress)
+        self._origins = CallOrigins()
         feed = EventFeed(SiteNames(config))
         self._model = LocalModel(
             config,
@@ -90,6 +92,7 @@ class AsyncPeer:
         self._output = ProgressOutput(self._inner, lambda: self._token, is_on=show_progress)
 
     async def __aenter__(self) -> AsyncPeer:
+        self._origins.enter_block()
         self._token = trio.lowlevel.current_trio_token()
         await self._stack.__aenter__()
         try:
@@ -168,12 +171,14 @@ class AsyncPeer:
         return report
 
     async def sum(
-        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None
+        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None, name: str = ""
     ) -> SumResult:
         """As ``Peer.sum``. A cancelled call may be repeated."""
-        arguments = SumArguments(values, show)
+        arguments = SumArguments(values, show, self._origins.current(name))
         with self._output.shown(SUMMING):
-            result = await self._inner.sum(arguments.arrays, arguments.shown)
+            result = await self._inner.sum(
+                arguments.arrays, arguments.shown, arguments.origin, arguments.labels
+            )
         self._inner.feed.warnings.issue()
         return arguments.convert(result, self._inner.config)
 

@@ -22,6 +22,7 @@ from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
@@ -84,6 +85,7 @@ class Peer:
         show_progress: bool = False,
     ) -> None:
         config = read_config(config, show_progress=show_progress)
+        self._origins = CallOrigins()
         feed = EventFeed(SiteNames(config))
         self._model = self._make_local_model(
             config,
@@ -193,6 +195,7 @@ class Peer:
         return PeerStoppedError(f"This peer has stopped: {str(self._error).rstrip('.')}.")
 
     def __enter__(self) -> Peer:
+        self._origins.enter_block()
         if self._thread.ident is not None:
             raise PeerStoppedError("This peer has been started before: make a new one.")
         try:
@@ -327,34 +330,43 @@ class Peer:
         return report
 
     def sum(
-        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None
+        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None, name: str = ""
     ) -> SumResult:
         """Return the exact sum of each named value over all members, such as counts or scores.
 
         Every member calls this at the same place of its program: before, inside or after the loop
         over ``rounds``. It blocks until all have called, or for ``bittorrent.timeout`` after half
         of them have. A member that restarts or joins later gets the same result from the same
-        call. With ``federate.secure_sums``, the values are masked.
+        call, and a warning if its values have changed. ``federate.secure_sums`` masks the values.
 
         Args:
-            values: numbers, numpy arrays and tensors: 300,000 values at most, with the same names
-                and shapes at every member. With ``{}``, this member only gets the others' sum.
+            values: numbers, numpy arrays, tensors and pandas objects: 300,000 values at most, with
+                the same names, shapes and labels at every member. With ``{}``, this member only
+                gets the others' sum.
             show: up to 32 numbers that are neither summed nor masked. All members get them under
                 this site's name.
+            name: tells this sum from others. Calls with different names are never added up, and
+                never get each other's stored results. Name the sums that a site may leave out.
 
         Raises:
-            SumError: a value is not finite or too large, and nothing was shared; the names or
-                shapes differ from those of most members; the swarm adds noise; or too few members
-                took part. Inside the loop, too few members give a warning and this site's values.
+            SumError: a value is not finite or too large, and nothing was shared; the names, shapes
+                or labels differ from most members'; the swarm adds noise; or too few members took
+                part. Inside the loop, too few members give a warning and this site's values.
             PeerStoppedError: the network has failed.
         """
-        arguments = SumArguments(values, show)
+        arguments = SumArguments(values, show, self._origins.current(name))
         return arguments.convert(self._sum(arguments), self.config)
 
     def _sum(self, arguments: SumArguments) -> Result:
         self._running_token()
         with self._output.shown(SUMMING):
-            result = self._call(self._inner.sum, arguments.arrays, arguments.shown)
+            result = self._call(
+                self._inner.sum,
+                arguments.arrays,
+                arguments.shown,
+                arguments.origin,
+                arguments.labels,
+            )
         self._issue_warnings()
         return result
 

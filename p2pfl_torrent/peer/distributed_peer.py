@@ -18,6 +18,7 @@ from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
+from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.first_rank import FirstRankPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.local.local_model import Evaluate
@@ -58,6 +59,7 @@ class DistributedPeer:
         show_progress: bool = False,
     ) -> None:
         config = read_config(config, show_progress=show_progress)
+        self._origins = CallOrigins()
         self._config, self._model = config, model
         self._peer: Peer  # at rank 0 only
         self._is_running = False  # whether this is rank 0, and its peer is in the swarm
@@ -96,6 +98,8 @@ class DistributedPeer:
             self._call("DistributedPeer", create, None)
 
     def __enter__(self) -> DistributedPeer:
+        self._origins.enter_block()
+
         def join() -> None:
             self._peer.__enter__()
             self._is_running = True
@@ -183,10 +187,10 @@ class DistributedPeer:
         )
 
     def sum(
-        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None
+        self, values: Mapping[str, Any], *, show: Mapping[str, float] | None = None, name: str = ""
     ) -> SumResult:
         """As ``Peer.sum``. Every rank passes the values of the whole site, which count once."""
-        arguments = SumArguments(values, show)
+        arguments = SumArguments(values, show, self._origins.current(name))
 
         def run() -> Result:
             if self._ranks is not None and not self._ranks.run("same sum"):

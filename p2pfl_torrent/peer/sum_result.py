@@ -6,15 +6,16 @@ import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import SumError, quoted
 from p2pfl_torrent.core.number_conversion import as_float
-from p2pfl_torrent.core.value_sums.exact import unpack
+from p2pfl_torrent.core.value_sums.exact import check_size, unpack
 from p2pfl_torrent.core.value_sums.messages import MAX_NAME, MAX_SHOWN, Result
-from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor, tensor_to_array
+from p2pfl_torrent.core.value_sums.origins import Origin
+from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor
+from p2pfl_torrent.peer.summed_values import count_numbers, hash_labels, to_array
 
 
 class SumResult(Mapping[str, Any]):
@@ -58,15 +59,18 @@ class SumArguments:
         SumError: they are not names with numbers.
     """
 
-    def __init__(self, values: object, show: object) -> None:
+    def __init__(self, values: object, show: object, origin: Origin) -> None:
         given = _named(values, "values")
-        self.arrays = {name: _to_array(name, value) for name, value in given.items()}
+        check_size([count_numbers(value) for value in given.values()])
+        self.origin = origin
+        self.arrays = {name: to_array(name, value) for name, value in given.items()}
+        self.labels = {name: hash_labels(value) for name, value in given.items()}
         self.shown = _shown({} if show is None else _named(show, "show"))
         self._tensors = {name for name, value in given.items() if is_tensor(value)}
 
     def digest(self) -> str:
         """Return a hash of the values to sum."""
-        hasher = hashlib.sha256()
+        hasher = hashlib.sha256(repr((self.origin.name, sorted(self.labels.items()))).encode())
         for name, array in sorted(self.arrays.items()):
             hasher.update(repr((name, array.shape, array.dtype.str)).encode() + array.tobytes())
         return hasher.hexdigest()
@@ -93,20 +97,8 @@ def _named(given: object, argument: str) -> Mapping[str, Any]:
             f"The argument {argument} of sum is {quoted(given)}: it must be names with numbers, "
             "such as {'n': 120}."
         )
-    return given
-
-
-def _to_array(name: str, value: Any) -> npt.NDArray[Any]:
-    try:
-        array = np.array(tensor_to_array(value) if is_tensor(value) else value)
-        if array.dtype.kind in "biuf":
-            return array
-    except (RuntimeError, TypeError, ValueError):
-        pass  # such as a ragged list, or a tensor without data
-    raise SumError(
-        f"{quoted(name)} is {quoted(value)}, which cannot be summed: pass a real number, a numpy "
-        "array or a tensor."
-    )
+    # Subclasses, such as numpy's strings and enums, cannot be encoded.
+    return {str.__str__(name): value for name, value in given.items()}
 
 
 def _shown(given: Mapping[str, Any]) -> dict[str, float]:

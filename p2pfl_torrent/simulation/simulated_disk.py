@@ -19,6 +19,9 @@ class StoredSums:
         self._results: dict[Place, bytes] = {}
         self._owners: dict[Place, tuple[PeerId, ...]] = {}
 
+    def places(self, start: Place) -> list[Place]:
+        return sorted(place for place in self._results if place.stage_start == start)
+
     def result(self, place: Place) -> bytes | None:
         return self._results.get(place)
 

@@ -16,6 +16,7 @@ from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.value_sums.exact import NamedArrays, unpack
 from p2pfl_torrent.core.value_sums.masking import Masking
 from p2pfl_torrent.core.value_sums.messages import Result
+from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.core.value_sums.value_sums import ValueSums
 from p2pfl_torrent.simulation.coroutines import run_task
@@ -69,7 +70,9 @@ class SimulatedStudy:
             sign, draw = sign_as(process.name), process.rng.randrange
             masking = Masking(genesis.swarm_id, study.allowlist, terms.needed, sign, verify, draw)
         requests = SimulatedRequests(process, network, study.sum_requests)
-        self._sums = ValueSums(process.life, requests, process.disk.sums, masking)
+        self._sums = ValueSums(
+            process.life, requests, process.disk.sums, masking, process.name.encode()
+        )
         requests.answer = self._sums.answer
         requests, log = (
             SimulatedRequests(process, network, study.record_requests),
@@ -97,7 +100,9 @@ class SimulatedStudy:
         if not study.makes_sums:
             return
         try:
-            result = await self._sums.sum(_values(name, place), {"round": place.round})
+            result = await self._sums.sum(
+                _values(name, place), {"round": place.round}, Origin(), {}
+            )
         except SumError:
             result = None  # too few members; the program goes on without the sum
         study.results[place][name] = result

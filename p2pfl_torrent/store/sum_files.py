@@ -26,6 +26,12 @@ class SumFiles:
     def __init__(self, state_dir: Path, swarm: bytes) -> None:
         self._directory, self._swarm = state_dir / "sums", swarm
 
+    def places(self, start: Place) -> list[Place]:
+        """Return the places with a result in the stage that begins at ``start``, sorted."""
+        paths = self._directory.glob(f"{start.round}-{start.stage.value}-*-result")
+        indexes = filter(str.isdecimal, (path.name.split("-")[2] for path in paths))
+        return sorted(Place(start.round, start.stage, int(index)) for index in indexes)
+
     def result(self, place: Place) -> bytes | None:
         """Return an encoded result; None if there is none, or it is damaged."""
         try:

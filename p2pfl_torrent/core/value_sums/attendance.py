@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Mapping
 
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.value_sums.messages import Offer, shapes_of
+from p2pfl_torrent.core.value_sums.messages import Offer
 
 FIRST_PAUSE, MAX_PAUSE = 0.05, 2.0  # seconds before a member is asked again; the pause doubles
 LEAD_TIMEOUTS = 3  # exchange time-outs that a lead may take: to wait, to collect, and to retry
@@ -107,11 +106,3 @@ class Attendance:
         round = self._place.round if self._place.is_in_loop else math.inf
         awaited = {member for member, since in self.live().items() if since <= round} - self.passed
         return max(len(awaited - self.offers.keys()), self._expected - len(self.offers))
-
-    def split(self) -> tuple[list[PeerId], list[PeerId]]:
-        """Return the members that have the most common names and shapes, and those with others."""
-        shapes = {m: shapes_of(offer.fields) for m, offer in self.offers.items() if offer.fields}
-        counts = Counter(shapes.values())
-        common = max(sorted(counts), key=counts.__getitem__, default=())
-        usual = sorted(member for member in shapes if shapes[member] == common)
-        return usual, sorted(shapes.keys() - usual)

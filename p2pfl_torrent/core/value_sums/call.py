@@ -15,6 +15,7 @@ from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.attendance import MAX_PAUSE, Attendance
 from p2pfl_torrent.core.value_sums.masking import MaskedSum, Masker, Masking
+from p2pfl_torrent.core.value_sums.matching import earliest_call, split_by_fields
 from p2pfl_torrent.core.value_sums.places import Stage
 
 MAX_UNDERWAY = 16  # requests at a time, so that a lead holds the values of only so many owners
@@ -168,7 +169,8 @@ class SumCall:
     async def _lead(self) -> None:
         """Make one attempt to sum the values of the members that wait."""
         attendance, requests = self._attendance, self._requests
-        offers, (owners, odd) = dict(attendance.offers), attendance.split()
+        waiting, offers = set(attendance.offers), earliest_call(attendance.offers)
+        owners, odd = split_by_fields(offers)
         for bound_to in sorted({offers[owner].bound_to for owner in owners} - {()}):
             is_possible = set(bound_to) <= set(owners) and len(bound_to) >= self._least
             owners = list(bound_to) if is_possible else owners  # an earlier lead began to unmask it
@@ -179,9 +181,10 @@ class SumCall:
             data=b"",
             owners=tuple(owners),
             shown={peer: offers[peer].shown for peer in sorted(offers) if offers[peer].shown},
-            absent=attendance.absent(),
+            absent=attendance.absent() + len(waiting) - len(offers),
             odd=tuple(odd),
             odd_fields=offers[odd[0]].fields if odd else (),
+            calls={peer: offers[peer].fingerprint for peer in sorted(offers)},
         )
         counted = owners if owners and self._masking is not None else offers.keys() - odd
         has_majority = not odd or len(owners) > len(odd)
@@ -197,7 +200,7 @@ class SumCall:
                 return
         if self.result is None:
             self.result = result
-            self._lacking = {*offers, *attendance.offers} - {self._local}
+            self._lacking = {*waiting, *attendance.offers} - {self._local}
 
     async def _pause(self) -> None:
         until = self._requests.now() + RETRY_PAUSE
@@ -299,7 +302,11 @@ class SumCall:
 def _common_fields(owned: Sequence[Sequence[m.Field]]) -> tuple[m.Field, ...]:
     """Return the fields of a sum. One is whole only if it is whole at every owner."""
     return tuple(
-        replace(same[0], is_whole=all(field.is_whole for field in same))
+        replace(
+            same[0],
+            is_whole=all(field.is_whole for field in same),
+            labels=max(field.labels for field in same),
+        )
         for same in zip(*owned, strict=True)
     )
 

@@ -6,6 +6,7 @@ Digits are held in int64, so that many integers can be added before the carries 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -33,18 +34,22 @@ NamedArrays = Mapping[str, npt.NDArray[Any]]
 _UNITS = [2.0 ** (DIGIT_BITS * (digit - FRACTION_DIGITS)) for digit in range(DIGITS)]
 
 
+def check_size(sizes: Sequence[int]) -> None:
+    """Raise SumError if one sum cannot have arrays with these numbers of values."""
+    if len(sizes) > MAX_NAMES or sum(sizes) > MAX_VALUES:
+        raise SumError(
+            f"This sum has {sum(sizes):,} values under {len(sizes)} names, but can have "
+            f"{MAX_VALUES:,} under {MAX_NAMES}: divide it into several calls."
+        )
+
+
 def flatten(arrays: NamedArrays) -> tuple[tuple[Field, ...], Floats]:
     """Return the fields of a member's arrays, sorted by name, and all their values in a row.
 
     Raises:
         SumError: there are too many, or a value cannot be summed exactly.
     """
-    size = sum(array.size for array in arrays.values())
-    if len(arrays) > MAX_NAMES or size > MAX_VALUES:
-        raise SumError(
-            f"This sum has {size:,} values under {len(arrays)} names, but can have {MAX_VALUES:,} "
-            f"under {MAX_NAMES}: divide it into several calls."
-        )
+    check_size([array.size for array in arrays.values()])
     fields = tuple(_field(name, arrays[name]) for name in sorted(arrays))
     rows = [arrays[field.name].astype(FLOAT).reshape(-1) for field in fields]
     for field, row in zip(fields, rows, strict=True):
@@ -95,9 +100,8 @@ def pack(fields: Sequence[Field], total: Digits) -> bytes:
     digits = carried(total)
     is_negative = digits[-1] >> (DIGIT_BITS - 1) == 1
     magnitude = np.where(is_negative, carried(-digits), digits)
-    floats = np.zeros(total.shape[1])
-    for digit in range(DIGITS):
-        floats += magnitude[digit] * _UNITS[digit]
+    # Each digit is exact as a float, and fsum rounds only their total.
+    floats = np.fromiter(map(math.fsum, magnitude.T * _UNITS), FLOAT, total.shape[1])
     floats = np.where(is_negative, -floats, floats).astype(FLOAT)
     wholes = (digits[FRACTION_DIGITS + 1] << DIGIT_BITS | digits[FRACTION_DIGITS]).astype(WHOLE)
     is_whole = np.repeat([each.is_whole for each in fields], [each.size for each in fields] or 0)

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS
 from p2pfl_torrent.core.secure_sums.sum_messages import Signature, Value
+from p2pfl_torrent.core.value_sums.origins import Fingerprint, Hash
 from p2pfl_torrent.core.value_sums.places import Place
 
 PROTOCOL_ID = "/p2pfl-torrent/sums/1.0.0"
@@ -42,11 +43,13 @@ class Field(_Record, frozen=True):
 
     Attributes:
         is_whole: whether its values are integers.
+        labels: a hash of the labels of its rows and columns; empty if it has none.
     """
 
     name: _Name
     shape: Annotated[tuple[_Size, ...], msgspec.Meta(max_length=MAX_DIMENSIONS)]
     is_whole: bool
+    labels: Hash = b""
 
     def __post_init__(self) -> None:
         if math.prod(filter(None, self.shape)) > MAX_VALUES:
@@ -101,6 +104,7 @@ class Offer(_Record, frozen=True, tag=1):
     shown: _Shown
     key: Key | None = None
     bound_to: Annotated[tuple[_Peer, ...], _PER_MASKED_OWNER] = ()
+    fingerprint: Fingerprint = Fingerprint()
 
     def __post_init__(self) -> None:
         _check_fields(self.fields)
@@ -148,8 +152,9 @@ class Result(_Record, frozen=True, tag=6):
         data: each field's values, as int64 or float64.
         owners: whose values it contains, sorted.
         absent: the number of expected members that did not take part.
-        odd: the members that had other names or shapes.
+        odd: the members that had other names, shapes or labels.
         odd_fields: those of the first of them.
+        calls: the fingerprint of each member that has made this call, with or without values.
     """
 
     place: Place
@@ -161,6 +166,7 @@ class Result(_Record, frozen=True, tag=6):
     absent: Annotated[int, msgspec.Meta(ge=0, le=MAX_OWNERS)] = 0
     odd: Annotated[tuple[_Peer, ...], _PER_OWNER] = ()
     odd_fields: Fields = ()
+    calls: Annotated[dict[_Peer, Fingerprint], _PER_OWNER] = msgspec.field(default_factory=dict)
 
     def __post_init__(self) -> None:
         _check_fields(self.fields)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
 from typing import Annotated
@@ -26,12 +26,17 @@ class Place(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     Attributes:
         round: the next round to exchange; 0 before the loop, also at a peer that joins late.
-        index: how many sums the program has made at this stage of this round.
+        index: how many sums the swarm has made at this stage of this round.
     """
 
     round: _Count
     stage: Stage
     index: _Count = 0
+
+    @property
+    def stage_start(self) -> Place:
+        """The first place of the same stage."""
+        return Place(self.round, self.stage)
 
     @property
     def is_in_loop(self) -> bool:
@@ -42,12 +47,16 @@ class Place(msgspec.Struct, frozen=True, array_like=True, order=True):
 class Places:
     """Follows the user's program.
 
+    Args:
+        on_stage_end: called when the program leaves a stage, before ``next`` changes.
+
     Attributes:
         next: the place of the sum that is under way, or else of the next one.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_stage_end: Callable[[], None]) -> None:
         self.next = Place(0, Stage.BEFORE)
+        self._on_stage_end = on_stage_end
         self._first_round = 0
         self._is_exchanging = False
 
@@ -56,8 +65,10 @@ class Places:
         self._first_round = round
 
     def enter(self, round: int, stage: Stage) -> None:
-        """Record that the program has come to another stage."""
-        self.next = Place(round, stage)
+        """Record that the program has come to a stage. If it is there already, it counts on."""
+        if Place(round, stage) != self.next.stage_start:
+            self._on_stage_end()
+            self.next = Place(round, stage)
 
     @contextmanager
     def exchanging(self) -> Iterator[None]:
@@ -70,14 +81,14 @@ class Places:
 
     def leave(self) -> None:
         """Record that the program makes no more sums."""
-        self.next = Place(1 << 32, Stage.AFTER)
+        self.enter(1 << 32, Stage.AFTER)
 
-    def count_sum(self) -> None:
-        """Record that a sum has ended."""
-        self.next = msgspec.structs.replace(self.next, index=self.next.index + 1)
+    def count_sum(self, place: Place) -> None:
+        """Record that the sum at a place has ended."""
+        self.next = max(self.next, Place(place.round, place.stage, place.index + 1))
 
     def has_passed(self, place: Place) -> bool:
         """Whether the program will not make a sum at this place any more."""
         is_skipped = place.is_in_loop and place < Place(self._first_round, Stage.TRAINING)
-        is_this_stage = (place.round, place.stage) == (self.next.round, self.next.stage)
+        is_this_stage = place.stage_start == self.next.stage_start
         return place < self.next or is_skipped or (is_this_stage and self._is_exchanging)

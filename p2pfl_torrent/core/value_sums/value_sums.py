@@ -10,24 +10,31 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from p2pfl_torrent.core.errors import RemoteProtocolError, SumError, shorten
+from p2pfl_torrent.core.errors import RemoteProtocolError, SumError
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.user_events import ScoresShown, WarningIssued
-from p2pfl_torrent.core.value_sums import exact
+from p2pfl_torrent.core.value_sums import exact, problems
 from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.attendance import Attendance
 from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.masking import Masker, Masking
+from p2pfl_torrent.core.value_sums.matching import OwnCall
+from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.core.value_sums.places import Place, Places
+from p2pfl_torrent.core.value_sums.stage_sums import StageSums
 
 KEPT_ROUNDS = 16  # for which the results of sums inside the loop are kept, for slow members
-SHOWN_FIELDS = 4  # of those that differ, in a message
+MAX_SKIPPED = 64  # results of other calls that one call accepts from other members
 
 
 class SumStorage(Protocol):
     """What a peer keeps of its sums, also across a restart."""
+
+    def places(self, start: Place) -> list[Place]:
+        """Return the places with a result in the stage that begins at ``start``, sorted."""
+        ...
 
     def result(self, place: Place) -> bytes | None:
         """Return an encoded result; None if there is none, or it is damaged."""
@@ -51,15 +58,24 @@ class ValueSums:
 
     Args:
         masking: None without secure sums.
+        secret: the key of this peer's fingerprints; the same after a restart.
 
     Attributes:
         places: must be told where the user's program is.
     """
 
     def __init__(
-        self, life: Lifecycle, requests: Requests, storage: SumStorage, masking: Masking | None
+        self,
+        life: Lifecycle,
+        requests: Requests,
+        storage: SumStorage,
+        masking: Masking | None,
+        secret: bytes,
     ) -> None:
-        self.places = Places()
+        self.places = Places(self._end_stage)
+        self._secret = secret
+        self._stage: StageSums | None = None  # of the current stage, from its first sum on
+        self._recent: dict[Place, StageSums] = {}  # by the first place of each stage
         self._life, self._requests, self._storage, self._masking = life, requests, storage, masking
         self._local = life.machine.local
         terms = life.round_terms
@@ -73,27 +89,40 @@ class ValueSums:
         self.places.joined(self._life.round)
         self._has_trained = self._life.round <= self._life.total
 
-    async def sum(self, arrays: exact.NamedArrays, shown: Mapping[str, float]) -> m.Result:
+    async def sum(
+        self,
+        arrays: exact.NamedArrays,
+        shown: Mapping[str, float],
+        origin: Origin,
+        labels: Mapping[str, bytes],
+    ) -> m.Result:
         """Return the sum of all members' arrays. A cancelled call may be repeated.
 
         Inside the loop, a sum with too few members has only this peer's values, and warns.
+
+        Args:
+            labels: a hash of the labels of each array that has any.
 
         Raises:
             SumError: the arrays cannot be summed, which does not count as a call. Or they differ
                 from those of most members, or too few members took part.
         """
         self._check_settings()
-        (fields, values), place = exact.flatten(arrays), self.places.next
-        offer = m.Offer(place, fields, dict(shown))
-        result = self._stored(place) or await self._run(offer, values)
-        self.places.count_sum()
+        call = OwnCall(self._local, self._secret, origin, arrays, labels, shown)
+        stage = self._stage or self._begin_stage()
+        found = stage.find(call, self.places.next)
+        result = (found and self._stored(found)) or await self._next_result(call, stage)
+        place = result.place
+        stage.claim(call, result)
+        self.places.count_sum(place)
         if not place.is_in_loop:
             self._last_seen = place.round, len(self._life.machine.live)
-        self._check_shapes(fields, result)
+        problems.check_fields(call.fields, result)
         if result.is_failed:
-            result = self._fail(offer, values, result)
+            result = self._fail(call, result)
         else:
-            self._warn_of_missing(fields, result)
+            for warning in problems.result_warnings(self._local, call, result):
+                self._life.runtime.emit(warning)
         for member, scores in result.shown.items():
             if finite := {name: value for name, value in scores.items() if math.isfinite(value)}:
                 self._life.runtime.emit(ScoresShown(member, max(0, place.round - 1), finite))
@@ -110,6 +139,36 @@ class ValueSums:
         if self._call is not None:
             raise SumError("sum was called while another sum is under way: await that call first.")
 
+    def _begin_stage(self) -> StageSums:
+        start = self.places.next.stage_start
+        self._stage = StageSums(filter(None, map(self._stored, self._storage.places(start))))
+        oldest = start.round - KEPT_ROUNDS
+        self._recent = {at: sums for at, sums in self._recent.items() if at.round >= oldest}
+        self._recent[start] = self._stage
+        return self._stage
+
+    def _end_stage(self) -> None:
+        stage, self._stage = self._stage, None
+        if stage is not None and (shapes := stage.confusable_leftover()) is not None:
+            self._life.runtime.emit(problems.left_out_warning(self.places.next, shapes))
+
+    async def _next_result(self, call: OwnCall, stage: StageSums) -> m.Result:
+        """Return the result of the first place from here on that no other call has taken."""
+        received = 0
+        while received <= MAX_SKIPPED:
+            place = self.places.next
+            if (result := self._stored(place)) is None:
+                result, received = await self._run(call, place), received + 1
+            if not call.must_skip(place, result.calls):
+                return result
+            if not result.is_failed:
+                stage.add(result)
+            self.places.count_sum(place)
+        raise SumError(
+            f"The other sites have made more than {MAX_SKIPPED} sums that this site has left out: "
+            "make the same calls at every site."
+        )
+
     def _stored(self, place: Place) -> m.Result | None:
         with suppress(RemoteProtocolError):
             data = self._storage.result(place)
@@ -117,8 +176,9 @@ class ValueSums:
                 return result
         return None
 
-    async def _run(self, offer: m.Offer, values: exact.Floats) -> m.Result:
-        life, place, masking, masker = self._life, offer.place, self._masking, None
+    async def _run(self, own: OwnCall, place: Place) -> m.Result:
+        life, masking, masker = self._life, self._masking, None
+        offer, values = own.offer(place), own.values
         if masking is not None and offer.fields:
             subject = masking.subject(place, m.shapes_of(offer.fields))
             masker = Masker(masking, self._local, subject, values)
@@ -139,12 +199,23 @@ class ValueSums:
         )
         try:
             result = await call.find_result()
+            self._check_not_unmasked(own, result)
             if not result.is_failed:
                 await self._storage.keep(place, m.encode(result), life.round - KEPT_ROUNDS)
             await call.deliver()
         finally:
             self._call = None
         return result
+
+    def _check_not_unmasked(self, call: OwnCall, result: m.Result) -> None:
+        """Refuse to repeat a call that may be unmasked already: a lead could compare two sums."""
+        place, calls = result.place, result.calls
+        is_left_out = call.must_skip(place, calls) and not call.own_fingerprint(place, calls)
+        if is_left_out and self._storage.bound_to(place):
+            raise SumError(
+                "This site has helped to unmask a secure sum, but received the result of another "
+                "call. A second attempt could reveal a site's values: make this sum in a new run."
+            )
 
     def _live(self) -> Mapping[PeerId, int]:
         live, masking = self._life.machine.state.joined, self._masking
@@ -171,6 +242,8 @@ class ValueSums:
             return m.encode(m.Declined(is_final=False))
         if call is not None and call.place == request.place:
             return m.encode(await call.answer(member, request))
+        if isinstance(request, m.Offer):
+            self._warn_if_left_out(request)
         stored = self._storage.result(request.place)
         if stored is not None and not isinstance(request, m.Result):
             return stored
@@ -178,69 +251,25 @@ class ValueSums:
 
     # --- what the user is told ---------------------------------------------------------------
 
-    def _check_shapes(self, own: m.Fields, result: m.Result) -> None:
-        is_odd = bool(own) and m.shapes_of(own) != m.shapes_of(result.fields)
-        if is_odd and (result.owners or not result.is_failed):
-            peer, theirs = (*result.owners, "another site")[0], result.fields
-        elif result.is_failed and result.odd:
-            peer, theirs, own = result.odd[0], result.odd_fields, own or result.fields
-        else:
-            return
-        raise SumError(
-            f"This site passed {_differing(own, theirs)} to sum, but {shorten(peer)} passed "
-            f"{_differing(theirs, own)}: pass the same names and shapes at every site, in calls at "
-            "the same places of the program."
-        )
+    def _warn_if_left_out(self, offer: m.Offer) -> None:
+        place, stage = offer.place, self._recent.get(offer.place.stage_start)
+        if stage is not None and self.places.has_passed(place) and stage.may_have_confused(offer):
+            self._life.runtime.emit(problems.left_out_warning(place, m.shapes_of(offer.fields)))
 
-    def _fail(self, offer: m.Offer, values: exact.Floats, result: m.Result) -> m.Result:
+    def _fail(self, call: OwnCall, result: m.Result) -> m.Result:
         """Raise SumError or, inside the loop, warn and return this peer's own values."""
-        problem = (
-            f"only {len(result.owners)} of the {self._least} members that it needs passed values "
-            "in time"
-            if len(result.owners) < self._least
-            else "members have failed while their values were collected"
-        )
-        if not offer.place.is_in_loop:
+        place, problem = result.place, problems.describe_failure(call, result, self._least)
+        if not place.is_in_loop:
             raise SumError(
                 f"This sum has no result: {problem}. See that all sites run and make the same "
                 "calls, and start this peer again."
             )
         message = (
-            f"A sum before round {offer.place.round} has only this site's values: {problem}. "
+            f"A sum before round {place.round} has only this site's values: {problem}. "
             "The result's members show which sums are affected."
         )
-        self._warn("sum alone", message)
-        data = exact.pack(offer.fields, exact.to_digits(values))
-        owners = (self._local,) if offer.fields else ()
-        shown = {self._local: offer.shown} if offer.shown else {}
-        return m.Result(offer.place, False, offer.fields, data, owners, shown)
-
-    def _warn_of_missing(self, own: m.Fields, result: m.Result) -> None:
-        place = result.place
-        topic = "sum in the loop" if place.is_in_loop else f"sum {place.round} {place.index}"
-        if result.odd:
-            odd, usual = result.odd_fields, result.fields
-            cause = (
-                f"{shorten(result.odd[0])}, which passed {_differing(odd, usual)} in place of "
-                f"{_differing(usual, odd)}"
-            )
-        elif own and self._local not in result.owners:
-            cause = "this site, which came after the others had made it"
-        elif result.absent:
-            cause = f"{result.absent} of the members, which did not make the call in time"
-        else:
-            return
-        message = f"A sum lacks the values of {cause}. The result's members show whose it has."
-        self._warn(topic, message)
-
-    def _warn(self, topic: str, message: str) -> None:
-        self._life.runtime.emit(WarningIssued(topic, message))
-
-
-def _differing(fields: m.Fields, others: m.Fields) -> str:
-    """Describe the fields that the others lack, or all if there are none."""
-    shapes, known = m.shapes_of(fields), set(m.shapes_of(others))
-    shapes = tuple(each for each in shapes if each not in known) or shapes
-    texts = [f"{name!r} of shape {shape}" if shape else repr(name) for name, shape in shapes]
-    more = f" and {len(texts) - SHOWN_FIELDS} more" if len(texts) > SHOWN_FIELDS else ""
-    return ", ".join(texts[:SHOWN_FIELDS]) + more or "nothing"
+        self._life.runtime.emit(WarningIssued("sum alone", message))
+        data = exact.pack(call.fields, exact.to_digits(call.values))
+        owners = (self._local,) if call.fields else ()
+        shown = {self._local: call.shown} if call.shown else {}
+        return m.Result(place, False, call.fields, data, owners, shown)

@@ -20,6 +20,8 @@ from p2pfl_torrent.peer.network.member_requests import MemberRequests
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.store.sum_files import SumFiles
 
+FINGERPRINT_DOMAIN = b"p2pfl-torrent sum fingerprints v1\x00"
+
 
 def start_value_sums(
     local: LocalPeer,
@@ -36,7 +38,9 @@ def start_value_sums(
         masking = Masking(swarm, members, terms.needed, sign, verify, secrets.randbelow)
     requests = MemberRequests(local.host, connection, PROTOCOL_ID, MAX_MESSAGE, nursery)
     storage = _StoredSums(SumFiles(local.state_dir, swarm), connection.exchange.disk_writer)
-    sums = ValueSums(life, requests, storage, masking)
+    # Ed25519 gives the same signature after a restart, and this one is never sent.
+    secret = local.identity.sign(FINGERPRINT_DOMAIN + swarm)
+    sums = ValueSums(life, requests, storage, masking, secret)
     nursery.start_soon(requests.serve, sums.answer)
     return sums
 
@@ -45,7 +49,7 @@ class _StoredSums:
     """Implements ``SumStorage``. It writes in a thread, and waits while the disk is full."""
 
     def __init__(self, files: SumFiles, writer: DiskWriter) -> None:
-        self.result, self.bound_to = files.result, files.bound_to
+        self.places, self.result, self.bound_to = files.places, files.result, files.bound_to
         self._files, self._writer = files, writer
         self._binding = trio.Lock()  # two leads may ask at once
 

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.attendance import Attendance
 from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.masking import MaskedSum, Masker, Masking
+from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
 from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.simulation.coroutines import run_now
@@ -19,6 +20,7 @@ from p2pfl_torrent.simulation.coroutines import run_now
 PLACE, NEEDED = Place(0, Stage.BEFORE), 3
 IDENTITIES = sorted((Identity(bytes([k]) * 32) for k in range(4)), key=lambda each: each.peer_id)
 PEERS = [each.peer_id for each in IDENTITIES]
+FINGERPRINT = Fingerprint(Origin(lines=((bytes(16), 7),), name="test"), b"a" * 16, b"s" * 16)
 TERMS = RoundTerms(1, 4, NEEDED, 10.0, 10.0, 10.0, 0.5, 0.5, 0, 0, 100)
 
 
@@ -32,7 +34,7 @@ class Owner:
         fields, values = exact.flatten({"n": np.array(number), "x": np.array([0.5, -number / 4])})
         masker = Masker(masking, PEERS[number], masking.subject(PLACE, m.shapes_of(fields)), values)
         self.key, self.bound = masker.key, []
-        self.offer = m.Offer(PLACE, fields, {"score": 0.75}, self.key, bound_to)
+        self.offer = m.Offer(PLACE, fields, {"score": 0.75}, self.key, bound_to, FINGERPRINT)
         live = dict.fromkeys(PEERS, 1)
         self.call = SumCall(
             local=PEERS[number],
@@ -71,6 +73,7 @@ def all_messages():
         total.add_pads(position, owner.answer(unmask))
     fields, shown = first.offer.fields, {PEERS[0]: first.offer.shown}
     data = exact.pack(fields, total.unmasked())
-    result = m.Result(PLACE, False, fields, data, tuple(PEERS[:3]), shown, absent=1)
+    calls = {PEERS[0]: FINGERPRINT}
+    result = m.Result(PLACE, False, fields, data, tuple(PEERS[:3]), shown, absent=1, calls=calls)
     responses = first.answer(collect), first.answer(unmask), m.Declined(is_final=True)
     return first.offer, collect, unmask, result, *responses

@@ -27,3 +27,7 @@ def test_floats_are_rounded_only_at_the_end(values):
 def test_the_largest_values_of_the_most_owners_do_not_wrap():
     for value in (2**53 - 1, 1 - 2**53, np.nextafter(2.0**84, 0), -np.nextafter(2.0**84, 0)):
         assert summed([value] * 1024) == value * 1024
+
+
+def test_a_sum_just_above_a_tie_is_rounded_up():
+    assert summed([2.0**53, 1.0, 2.0**-90]) == 2.0**53 + 2
