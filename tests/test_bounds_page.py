@@ -32,7 +32,7 @@ WIRE = (
     "overlay.connection.http_proxy", "overlay.reach.lan_discovery", "overlay.connection.websocket",
     "peer.joining.lan_search", "peer.joining.refusals",
     "core.value_sums.messages", "protocols.request_protocol", "core.record.entries",
-    "core.record.record", "core.record.sync",
+    "core.record.record", "core.record.sync", "core.record.earlier_runs",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
 

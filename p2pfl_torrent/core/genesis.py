@@ -25,6 +25,7 @@ from p2pfl_torrent.core.shared_metrics import MetricTerms
 
 MAX_GENESIS_BYTES = 32768
 _FOUNDING_BYTES = 256  # of a genesis without its terms: run id, creator and hash
+MAX_RUNS = 100_000  # in a chain; each earlier run is a file in the state directory
 CRITICAL_SHARE = 0.3  # config.schema explains this default
 
 _T = TypeVar("_T")
@@ -197,6 +198,22 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         return msgspec.structs.replace(self, topology=self.topology.hashed())
 
 
+class PreviousRun(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The run with whose model a swarm begins.
+
+    Attributes:
+        number: its place in the chain of runs, from 1.
+        round: that ended with the model.
+        model_hash: hex hash of that round's state; empty if the creator has not stored it.
+        record: hex SHA-256 of the run's record; see ``record.earlier_runs``.
+    """
+
+    number: Annotated[int, msgspec.Meta(ge=1, le=MAX_RUNS)]
+    round: Count
+    model_hash: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")]
+    record: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+
+
 class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The definition of a swarm.
 
@@ -206,6 +223,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         initial_hash: hex model_hash of the initial weights.
         frozen: a hex number whose bit i is set if tensor i was frozen at the creator. Empty, and
             not encoded, if none was, or if no stage of the round would change it.
+        previous: None, and not encoded, unless the initial weights are the model of another run.
     """
 
     terms: Terms
@@ -213,6 +231,17 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     creator: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
     initial_hash: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
     frozen: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$", max_length=1 << 14)] = ""
+    previous: PreviousRun | None = None
+
+    @property
+    def run_number(self) -> int:
+        """This run's place in its chain of runs, from 1."""
+        return 1 if self.previous is None else self.previous.number + 1
+
+    @property
+    def start_rank(self) -> tuple[int, int]:
+        """Sorts swarms so that the one that begins with the latest model comes first."""
+        return (0, 0) if self.previous is None else (-self.previous.number, -self.previous.round)
 
     def encode(self) -> bytes:
         """Canonical encoding, as for ``encode_terms``."""

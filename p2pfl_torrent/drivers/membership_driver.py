@@ -13,7 +13,7 @@ from typing import Protocol
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, Terms, decode_terms, encode_terms
+from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.member_messages import (
     Alive,
     Join,
@@ -101,6 +101,8 @@ class MembershipDriver:
     Attributes:
         machine: the membership machine. Read it freely, but change it only through this driver.
         on_join: called with each request to join, and its sender. Must return quickly.
+        on_proposal: called with the genesis that a newcomer proposes, and the newcomer. Returns
+            whether this peer moves to that swarm.
     """
 
     def __init__(
@@ -119,6 +121,7 @@ class MembershipDriver:
     ) -> None:
         self.machine = machine
         self.on_join: Callable[[Join, PeerId], None] = lambda join, sender: None
+        self.on_proposal: Callable[[Genesis, PeerId], bool] = lambda genesis, sender: False
         self._genesis = genesis
         self._terms = terms or genesis.terms
         self._network = network
@@ -236,6 +239,8 @@ class MembershipDriver:
             self._apply(self.machine.receive_statements(join.record, sender, self._clock()))
         elif join.record:  # a member of the other swarm, not a newcomer that proposes one
             self._on_other_swarm(Welcome(join.genesis, join.record), sender)
+        elif join.genesis and self.on_proposal(decode_genesis(join.genesis), sender):
+            return Welcome(join.genesis, b"")
         return refusal or Welcome(self._genesis.encode(), self.machine.statements())
 
     # --- applying effects ----------------------------------------------------------------------

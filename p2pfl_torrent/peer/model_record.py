@@ -13,8 +13,8 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.record.earlier_runs import follow_chain
 from p2pfl_torrent.core.record.entries import weights_spec
-from p2pfl_torrent.core.record.record import Record
 from p2pfl_torrent.core.record.record_file import (
     Contents,
     VerificationError,
@@ -25,6 +25,7 @@ from p2pfl_torrent.core.record.record_file import (
 )
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.peer.site_key import KEY_FILE
+from p2pfl_torrent.store.earlier_records import EarlierRecords
 from p2pfl_torrent.store.record_log import RecordLog
 
 SUFFIX = ".record"
@@ -56,7 +57,7 @@ def sealed_record(
     Raises:
         NoRecordError: the file has a part of the model, or the state directory has no record.
     """
-    weights, record = weights_spec(spec), Record(genesis.swarm_id)
+    weights, record = weights_spec(spec), RecordLog(state_dir, genesis.swarm_id).load()
     exported = {dict(weights.aliases).get(name, name) for name in names.values()}
     if not exported.issuperset(tensor.name for tensor in weights.tensors):
         raise NoRecordError("the members have signed the whole model, and this is a part of it.")
@@ -66,8 +67,6 @@ def sealed_record(
         identity = Identity.load_or_create(state_dir / KEY_FILE)
     except P2PFLError as error:
         raise NoRecordError(str(error)) from error
-    for signed in RecordLog(state_dir, genesis.swarm_id).read():
-        record.add(signed)
     local, weights_hash = PeerId(identity.peer_id), model_hash(weights, arrays)
     same = (each for each in record.entries(round) if each.entry.weights_hash == weights_hash)
     if not any(signature.signer == local for each in same for signature in each.signatures):
@@ -75,6 +74,7 @@ def sealed_record(
             f"this site has not signed round {round}. If an earlier version has run it, start all "
             "sites once, and export the last round."
         )
+    chain = follow_chain(genesis.previous, EarlierRecords(state_dir).read)
     contents = Contents(
         genesis.encode(),
         tuple(record),
@@ -83,6 +83,7 @@ def sealed_record(
         weights.aliases,
         dict(names),
         file_hash,
+        None if genesis.previous is None else tuple(each.data for each in chain),
     )
     return seal(contents, local, identity.sign)
 

@@ -14,6 +14,7 @@ from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.state_votes import Derivation
+from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.membership.member_messages import Welcome
@@ -53,7 +54,7 @@ from p2pfl_torrent.peer.local.joint_decisions import JointDecisions
 from p2pfl_torrent.peer.local.peer_storage import PeerStorage
 from p2pfl_torrent.peer.local.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.local.secure_sums import SecureSums
-from p2pfl_torrent.peer.local.stored_record import start_record
+from p2pfl_torrent.peer.local.stored_record import start_record, start_record_download
 from p2pfl_torrent.peer.local.stored_sums import start_value_sums
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
@@ -133,6 +134,7 @@ class SwarmMember:
         exchange = self.connection.exchange
         self.refusals = Refusals(config, genesis, setup.terms, self._present, local.feed.emit)
         self.connection.membership.on_join = self.refusals.join_received
+        self.connection.membership.on_proposal = self._accept_later_model
         local.admission.on_refusal = self.refusals.not_admitted
         nursery.start_soon(self.refusals.run)
         state_fetcher = StateFetcher(
@@ -188,6 +190,7 @@ class SwarmMember:
             count_update=self._accountant.count_update,
         )
         self.keeper = start_record(local, context, self.life, self.connection, nursery)
+        self._earlier = start_record_download(local, genesis, self.life, self.connection, nursery)
 
         async def record_round(
             report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
@@ -278,6 +281,8 @@ class SwarmMember:
             await connection.uplink_meter.measure()
         self._resumed = self._with_old_remainder(await self.rounds.resume())
         await self.keeper.confirm()
+        if self._earlier is not None:
+            await self._earlier.begin()
         self._has_joined = True
         self.value_sums.joined()
         return None
@@ -326,6 +331,12 @@ class SwarmMember:
         ours = SwarmInfo.create(self.genesis, self.connection.membership.machine.member_table)
         if other.replaces(ours):
             self._interrupt_joining(other)
+
+    def _accept_later_model(self, proposed: Genesis, via: PeerId) -> bool:
+        """Move to a newcomer's swarm if it begins with a later model; return whether it does so."""
+        if proposed.start_rank < self.genesis.start_rank:
+            self._compare_swarms(Welcome(proposed.encode(), b""), via)
+        return isinstance(self._join_result, SwarmInfo) and self._join_result.genesis == proposed
 
     def _report_shared_identity(self, addrs: Sequence[str]) -> None:
         """Refuse to join if another process has this peer's key. In a later round, only warn."""

@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from p2pfl_torrent.core.genesis import PreviousRun
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec
+from p2pfl_torrent.core.record.earlier_runs import close_record, follow_chain
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import check_format, recorded_hash
+from p2pfl_torrent.store.earlier_records import EarlierRecords
 from p2pfl_torrent.store.lock import locked
 from p2pfl_torrent.store.privacy_account import load_account, save_account
+from p2pfl_torrent.store.record_log import RecordLog
 from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.store.stored_genesis import load_genesis
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
 
 
@@ -45,3 +50,29 @@ def inherit_account(previous: Path, state_dir: Path) -> None:
     with locked(previous):  # a running peer could still add to the account
         if (account := load_account(previous)).cost > load_account(state_dir).cost:
             save_account(state_dir, account)
+
+
+def inherit_records(previous: Path, state_dir: Path) -> PreviousRun | None:
+    """Copy the records that led to the previous run's last model, and return the link to them.
+
+    Returns None if no round has led to that model, or if the run's genesis is lost.
+
+    Raises:
+        StoreError: the records cannot be stored.
+    """
+    try:
+        genesis = load_genesis(previous)
+    except StoreError:
+        return None
+    if genesis is None:
+        return None
+    records = EarlierRecords(state_dir)
+    for record in follow_chain(genesis.previous, EarlierRecords(previous).read):
+        records.save(record.data)
+    round = max(checkpoint_files(previous), default=0)
+    if not round:
+        return genesis.previous
+    entries = RecordLog(previous, genesis.swarm_id).load()
+    link, data = close_record(genesis, entries, round, recorded_hash(previous, round) or b"")
+    records.save(data)
+    return link

@@ -16,6 +16,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.record.entries import SignedEntry
+from p2pfl_torrent.core.record.record import Record
 from p2pfl_torrent.system.files import open_file
 
 CHECKSUM_BYTES = 8
@@ -40,6 +41,13 @@ class RecordLog:
                 data = base64.b64decode(line)
                 if data[:CHECKSUM_BYTES] == self._checksum(data[CHECKSUM_BYTES:]):
                     yield _decoder.decode(data[CHECKSUM_BYTES:])
+
+    def load(self) -> Record:
+        """Return the record of all entries that can be read."""
+        record = Record(self._swarm)
+        for signed in self.read():
+            record.add(signed)
+        return record
 
     def append(self, signed: SignedEntry) -> None:
         """Add an entry. If the disk is full, it is written with a later one."""

@@ -13,7 +13,9 @@ from safetensors.numpy import save
 
 from p2pfl_torrent.cli.command_line import main
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
+from p2pfl_torrent.core.record.earlier_runs import close_record
 from p2pfl_torrent.core.record.record_file import VerificationError, seal
+from p2pfl_torrent.core.shared_metrics import MetricTerms
 from p2pfl_torrent.peer.model_record import verify_files
 from tests.core.record import signed_runs as run
 from tests.core.record.signed_runs import IDENTITIES, MODEL, PEERS, RECORD, RUN
@@ -124,6 +126,77 @@ def test_the_exporter_cannot_put_other_values_under_a_name(tmp_path, prefix, val
         verify(values, names)
 
 
+@pytest.mark.parametrize(
+    ("names", "is_honest"),
+    [
+        ({"fc.w": "fc.w", "block.fc.w": "block.fc.w"}, True),
+        ({"fc.w": "net.fc.w", "net.fc.w": "net.net.fc.w"}, True),
+        ({"fc.w": "fc.default.w", "block.fc.w": "block.fc.default.w"}, True),
+        ({"fc.w": "block.fc.w", "block.fc.w": "fc.w"}, False),
+        ({"fc.w": "net.block.fc.w", "block.fc.w": "net.fc.w"}, False),
+        ({"fc.w": "block.fc.default.w", "block.fc.w": "fc.default.w"}, False),
+        ({"fc.w": "block.fc.w", "w": "fc.w"}, False),
+    ],
+)
+def test_a_name_that_is_part_of_another_cannot_take_its_values(tmp_path, names, is_honest):
+    spec = ModelSpec(tuple(TensorSpec(name, "F32", (1,)) for name in names.values()))
+    arrays = {name: np.float32([k]) for k, name in enumerate(names.values())}
+    entry = replace(run.entry(3), weights_hash=model_hash(spec, arrays))
+    model = save({name: arrays[source] for name, source in names.items()})
+    contents = run.contents(model, [run.signed(entry, 0, 1)])
+    contents = replace(contents, tensors=spec.tensors, aliases=(), names=names)
+    files = write(tmp_path, model, seal(contents, PEERS[0], IDENTITIES[0].sign))
+    if is_honest:
+        assert verify_files(*files).renamed == {a: b for a, b in names.items() if a != b}
+    else:
+        with pytest.raises(VerificationError, match="is not the swarm's tensor"):
+            verify_files(*files)
+
+
+@pytest.fixture
+def describe(tmp_path, monkeypatch, capsys):
+    """Return a function that signs entries with another genesis, and returns what verify prints."""
+
+    def describe(entries, previous=None, earlier=None, **terms):
+        genesis = replace(run.GENESIS, terms=replace(run.GENESIS.terms, **terms), previous=previous)
+        monkeypatch.setattr(run, "GENESIS", genesis)
+        contents = run.contents(MODEL, [run.signed(*each) for each in entries])
+        record = seal(replace(contents, earlier=earlier), PEERS[0], IDENTITIES[0].sign)
+        assert main(["verify", str(write(tmp_path, record=record)[0])]) == 0
+        return capsys.readouterr().out
+
+    return describe
+
+
+def test_an_update_in_a_neighbours_model_is_listed(describe):
+    neighbours = replace(run.entry(2, (1, 2)), model_hash=bytes(32))
+    out = describe([(run.entry(2, (0, 1)), 0), (neighbours, 1), (run.entry(3, (0, 1)), 0)])
+    assert f"{PEERS[2]}  has not signed it; counted at other sites in round 2" in out
+
+
+@pytest.mark.parametrize("rule", ["krum", "fedmedian", "registered"])
+def test_no_update_is_said_to_count_if_the_rule_may_leave_it_out(describe, rule):
+    out = describe([(run.entry(3), 0)], aggregator=rule)
+    assert "confirms it; was considered in round 3" in out
+
+
+def test_a_model_has_the_score_of_the_round_after_it(describe):
+    metrics, entries = MetricTerms(("loss",), "loss", False, 0), [(run.entry(k), 0) for k in (3, 4)]
+    assert "Score of this model: loss 0.25." in describe(entries, metrics=metrics)
+    assert "before this model was averaged: loss 0.3333." in describe(entries[:1], metrics=metrics)
+
+
+@pytest.mark.parametrize("fault", ["none", "left out", "shortened", "false signature"])
+def test_an_earlier_run_is_shown_only_from_its_valid_record(describe, fault):
+    entries = [replace(RUN[0], entry=run.entry(3))] if fault == "false signature" else RUN
+    link, data = close_record(run.GENESIS, entries, 3, run.hash_of(3))
+    if fault == "shortened":
+        _, data = close_record(run.GENESIS, RUN[1:], 3, run.hash_of(3))
+    out = describe([(run.entry(3, (0,)), 0)], link, () if fault == "left out" else (data,))
+    assert (PEERS[2] in out) == (fault == "none")
+    assert ("according to the site" if fault == "none" else "continues 1 earlier run") in out
+
+
 def test_it_says_who_confirms_the_model_and_who_has_another(tmp_path, capsys):
     other = replace(run.entry(3), model_hash=bytes(32), weights_hash=bytes(32))
     contents = run.contents(MODEL, [*RUN[:2], run.signed(run.entry(3), 0, 1), run.signed(other, 2)])
@@ -209,7 +282,9 @@ async def test_a_run_without_a_record_gets_one_from_the_next_start_on(tmp_path, 
         (sites.state_dir(number) / "record.log").unlink()
     assert "has not signed round 2" in exported(sites, 0, capsys)
     await sites.run(Tied(), changes=lambda k: {"federate": {"total_round_num": 3}, **no_linger(k)})
-    rounds = exported(sites, 0, capsys)["rounds"]
+    found = exported(sites, 0, capsys)
+    assert found["total_rounds"] == 3
+    rounds = found["rounds"]
     assert [(r["round"], len(r["counted"]), len(r["signers"])) for r in rounds] == [
         (2, 0, 2),
         (3, 2, 2),

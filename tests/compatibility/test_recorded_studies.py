@@ -13,7 +13,7 @@ from p2pfl_torrent.peer.model_export import export_model
 from p2pfl_torrent.peer.model_record import verify_files
 from scripts.record_studies import SITES, STUDIES, run_study, site_settings
 from scripts.record_swarms import PATIENCE, RECORDED_ROUNDS, TOTAL_ROUNDS
-from tests.compatibility.archives import FORMATS, unpack
+from tests.compatibility.archives import FORMATS, each_recorded, unpack
 
 ARCHIVES = [path for each in FORMATS for name in STUDIES for path in each.glob(f"{name}.tar.xz")]
 
@@ -59,3 +59,16 @@ def test_an_exported_record_proves_what_it_did(study: str, capsys) -> None:
     assert main(["verify", "model.safetensors", "--json"]) == 0
     released = json.loads(Path("verified.json").read_text(encoding="utf-8"))
     assert contains(json.loads(capsys.readouterr().out), released)
+
+
+@each_recorded("study-secure.tar.xz")
+@pytest.mark.filterwarnings("ignore:federate.secure_sums hides an update from any single member")
+async def test_the_next_run_includes_a_recorded_run(path: Path, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(unpack(path, tmp_path))
+    assert main(["next", "swarm.yaml"]) == 0
+    with trio.fail_after(PATIENCE):
+        await run_study(1)
+    model = Path("final.safetensors")
+    exported = export_model(Path(site_settings()[1]["storage"]["state_dir"]), model)
+    [earlier] = verify_files(model, exported.record).earlier_runs
+    assert [len(each.counted) for each in earlier.rounds] == [len(SITES)] * RECORDED_ROUNDS

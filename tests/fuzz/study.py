@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
+from p2pfl_torrent.core.record import earlier_runs
+from p2pfl_torrent.core.record.history import read_history
 from p2pfl_torrent.core.value_sums import messages as m
+from p2pfl_torrent.overlay.identity import verify
 from tests.core.record import signed_runs
 from tests.core.value_sums.sum_owners import Owner, all_messages, collected
 
@@ -27,7 +32,21 @@ def record_message(data: bytes) -> None:
     signed_runs.receive(signed_runs.record_of(signed_runs.RUN[0]), data)
 
 
+LINK, EARLIER = earlier_runs.close_record(signed_runs.GENESIS, signed_runs.RUN, 3, bytes(32))
+
+
+def earlier_record(data: bytes) -> None:
+    link = replace(LINK, record=earlier_runs.digest_of(data))
+    for record in earlier_runs.follow_chain(link, {link.record: data}.get):
+        read_history(record.genesis, record.entries, link.round, b"", verify)
+
+
 DECODERS = {
+    "earlier_request": (
+        earlier_runs.decode_request,
+        (earlier_runs.encode_request(LINK.record, 0),),
+    ),
+    "earlier_record": (earlier_record, (EARLIER,)),
     "values_request": (sum_request, SUM_MESSAGES[:4]),
     "values_response": (sum_response, SUM_MESSAGES[3:]),
     "record_message": (record_message, tuple(signed_runs.MESSAGES)),

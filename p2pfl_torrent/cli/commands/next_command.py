@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -45,18 +46,11 @@ def run(arguments: Namespace) -> int:
     before = {site.peer: keys for site, keys in old.items()}
     if not any(site.peer in before for site in sites):
         raise ConfigError("No site of this run would be left to bring its model: keep one.")
-    parts = {before[site.peer].get("task.part") for site in sites if site.peer in before}
-    free_parts = (part for part in count(1) if part not in parts)
-    own = {
-        site: _continued(site, before[site.peer], number, has_moved=site not in old)
-        if site.peer in before
-        else _added(site, next(free_parts), number)
-        for site in sites
-    }
+    own = _own_keys(sites, old, path, number)
     nodes = [each for each in config.network.bootstrap if each.rpartition("/")[2] not in before]
     common |= _changed_keys(arguments, config, number, len(old), len(sites))
     common |= member_keys(sites, common, [*nodes, *(arguments.bootstrap or ())])
-    target = path.with_stem(_with_number(path.stem, number))
+    target = path.with_stem(_renumbered(path.stem, number, number + 1))
     if target.exists():
         raise ConfigError(
             f"{target} already exists, so nothing was written. For the run after that one, give "
@@ -71,6 +65,14 @@ def run(arguments: Namespace) -> int:
         print(f"The others send that model to {joined(added)}.")
     if arguments.drop and common.get("security.admission", "open") == "open":
         print("Note: the swarm is open, so a dropped site can still join.")
+    changed = {site.peer for site in sites} ^ before.keys()
+    if changed and common.get("federate.secure_sums"):
+        names = joined([site.name for site in (*old, *sites) if site.peer in changed])
+        print(
+            f"Note: the sums of the two runs differ by the values of {names}. If both runs pass "
+            "the same statistics to peer.sum, comparing them reveals those values, despite secure "
+            "sums. To avoid that, reuse the earlier results."
+        )
     return 0
 
 
@@ -105,9 +107,9 @@ def _number_of_run(path: Path, config: PeerConfig) -> int:
     )
 
 
-def _with_number(name: str, number: int) -> str:
-    """Return the name that a file or directory of this run has in the next one."""
-    return name.rstrip("/\\").removesuffix(run_suffix(number)) + run_suffix(number + 1)
+def _renumbered(name: str, run: int, other_run: int) -> str:
+    """Return the name that a file or directory of one run has in another."""
+    return name.rstrip("/\\").removesuffix(run_suffix(run)) + run_suffix(other_run)
 
 
 def _read_sites(path: Path, config: PeerConfig, number: int) -> dict[Site, Keys]:
@@ -121,15 +123,20 @@ def _read_sites(path: Path, config: PeerConfig, number: int) -> dict[Site, Keys]
     found = {}
     for name, peer in (config.swarm.sites or _numbered_sites(path)).items():
         site = Site(name, peer, addresses.get(peer, ""))
-        file = path.with_name(f"site-{site.stem}{run_suffix(number)}.yaml")
-        keys = _read_keys(file) if file.exists() else {}
-        if not keys.get("storage.state_dir"):
-            raise ConfigError(
-                f"{file} must name the storage.state_dir of {name}, which has its model: put that "
-                f"site's own file beside {path.name}."
-            )
-        found[site] = keys
+        found[site] = _read_site(path, site, number)
     return found
+
+
+def _read_site(path: Path, site: Site, number: int) -> Keys:
+    """Return the keys in a site's own file for a run."""
+    file = path.with_name(f"site-{site.stem}{run_suffix(number)}.yaml")
+    keys = _read_keys(file) if file.exists() else {}
+    if not keys.get("storage.state_dir"):
+        raise ConfigError(
+            f"{file} must name the storage.state_dir of {site.name}, which has its model: put that "
+            f"site's own file beside {path.name}."
+        )
+    return keys
 
 
 def _numbered_sites(path: Path) -> dict[str, str]:
@@ -193,7 +200,7 @@ def _changed_keys(
     is_majority = federate.min_members == max(2, federate.client_num // 2 + 1)
     keys: Keys = {
         # Another name voids the invitations of dropped sites, and exposes a site's outdated file.
-        "swarm.name": _with_number(config.swarm.name, number),
+        "swarm.name": _renumbered(config.swarm.name, number, number + 1),
         "federate.client_num": wanted,
         "federate.min_members": max(
             2, wanted // 2 + 1 if is_majority else min(federate.min_members, wanted)
@@ -208,15 +215,50 @@ def _changed_keys(
     return keys
 
 
-def _continued(site: Site, before: Keys, number: int, *, has_moved: bool) -> Keys:
-    """Return the own keys of a site that has taken part in this run."""
+def _own_keys(
+    sites: Sequence[Site], old: dict[Site, Keys], path: Path, number: int
+) -> dict[Site, Keys]:
+    """Return the keys of each site's own file for the run after this one."""
+    before = {site.peer: keys for site, keys in old.items()}
+    known = {
+        site: _continued(site, before[site.peer], number, number + 1, has_moved=site not in old)
+        if site.peer in before
+        else _returning(site, path, number)
+        for site in sites
+    }
+    parts = {keys.get("task.part") for keys in known.values()}
+    free_parts = (part for part in count(1) if part not in parts)
+    staying = {before[site.peer].get("task.part") for site in sites if site.peer in before} - {None}
+    for site, keys in known.items():
+        if site.peer not in before and keys.get("task.part") in staying:
+            keys["task.part"] = next(free_parts)  # its successor has got its part
+    return {site: keys or _added(site, next(free_parts), number) for site, keys in known.items()}
+
+
+def _returning(site: Site, path: Path, number: int) -> Keys:
+    """Return the own keys of a site that was dropped before this run; none for a new site."""
+    for earlier in range(number - 1, 0, -1):
+        file = path.with_stem(_renumbered(path.stem, number, earlier))
+        members: Mapping[str, str] = {}
+        with suppress(ConfigError):  # the files of old runs need not be kept
+            members = PeerConfig.load(file).swarm.sites or _numbered_sites(file)
+        for name, peer in members.items():
+            if peer == site.peer:
+                before = _read_site(path, Site(name), earlier)
+                keys = _continued(site, before, earlier, number + 1, has_moved=True)
+                return keys | {"swarm.newcomer": True}
+    return {}
+
+
+def _continued(site: Site, before: Keys, last_run: int, next_run: int, *, has_moved: bool) -> Keys:
+    """Return the own keys of a site for the next run, from those of its last run."""
     keys = {key: value for key, value in before.items() if key != "swarm.newcomer"}
     if has_moved:
         keys.pop("network.announce", None)
         keys |= site.network_keys()
     for key in ("storage.state_dir", "storage.run_dir", "metrics.tensorboard_dir"):
         if keys.get(key):
-            keys[key] = _with_number(keys[key], number)
+            keys[key] = _renumbered(keys[key], last_run, next_run)
     return keys | {"swarm.site": site.name, "storage.previous_dir": before["storage.state_dir"]}
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.record.history import RunHistory
 from p2pfl_torrent.core.record.record_file import VerificationError, Verified
 from p2pfl_torrent.peer.model_record import SUFFIX, record_path, verify_files
 from p2pfl_torrent.peer.peer_identity import is_peer_id
@@ -31,12 +32,18 @@ def run(arguments: Namespace) -> int:
     verified = verify_files(model, record)
     _check_sites(verified, arguments.site or ())
     if arguments.json:
-        fields = {**asdict(verified), "genesis": json.loads(verified.genesis.encode())}
-        print(json.dumps({"swarm_id": verified.genesis.swarm_id.hex(), **fields}))
+        earlier = [_as_json(each) for each in verified.earlier_runs]
+        print(json.dumps({**_as_json(verified), "earlier_runs": earlier}))
         return 0
     lines = [*_describe(model, verified), *([] if arguments.site else [COMPARE_KEYS]), LIMITS]
     print("\n".join(map(printable, lines)))
     return 0
+
+
+def _as_json(history: RunHistory) -> dict[str, object]:
+    genesis = history.genesis
+    fields = {**asdict(history), "genesis": json.loads(genesis.encode())}
+    return {"swarm_id": genesis.swarm_id.hex(), **fields}
 
 
 def _check_model(model: Path) -> None:
@@ -84,35 +91,79 @@ def _check_sites(verified: Verified, sites: Sequence[str]) -> None:
 
 
 def _describe(model: Path, verified: Verified) -> Iterator[str]:
-    terms, last = verified.genesis.terms, verified.rounds[-1]
-    sites = counted(len(verified.sites), "site")
+    name, sites = verified.genesis.terms.name, counted(len(verified.sites), "site")
     yield (
-        f"{model} is the model of the swarm {terms.name!r} after {counted(last.round, 'round')}. "
+        f"{model} is the model of the swarm {name!r} after {counted(verified.round, 'round')}. "
         f"It is confirmed by {len(verified.confirmed_by)} of {sites}."
     )
-    width = max(map(len, verified.sites.values()))
-    for peer, name in verified.sites.items():
-        yield f"  {name:{width}}{'  ' if width else ''}{peer}  {_describe_site(peer, verified)}"
-    yield f"Averaged by {terms.aggregator}, in the mode {terms.mode}."
-    yield f"Protections: {joined(list(_protections(terms)) or ['none'])}."
-    if last.shared_metrics:
-        means = [f"{name} {value:.4g}" for name, value in last.shared_metrics.items()]
-        yield f"Shared metrics of the last round: {joined(means)}."
-    if (unknown := last.round - sum(bool(each.start_hash) for each in verified.rounds)) > 0:
-        yield f"The record does not show whose updates counted in {counted(unknown, 'round')}."
+    stances = dict.fromkeys(verified.sites, "has not signed it; ")
+    stances |= dict.fromkeys(verified.other_model, "has signed another model; ")
+    stances |= dict.fromkeys(verified.confirmed_by, "confirms it; ")
+    yield from _describe_run(verified, stances)
+    if verified.score:
+        yield f"Score of this model: {_numbers(verified.score)}."
+    elif (last := verified.rounds[-1]).shared_metrics and last.counted:
+        means = _numbers(last.shared_metrics)
+        yield f"Shared in round {last.round}, before this model was averaged: {means}."
+    yield from _describe_origin(verified)
     if verified.unconfirmed:
         names = some_of(verified.unconfirmed)
         yield f"The swarm has not exchanged {names}, so only the exporting site vouches for these."
+    if verified.renamed:
+        in_file, signed = min(verified.renamed.items())
+        tensors = counted(len(verified.renamed), "tensor")
+        yield f"The exporting site has renamed {tensors}, such as {signed} to {in_file}."
     exporter = verified.sites[verified.exporter] or verified.exporter
     yield f"Record {verified.record_id[:16]}, exported by {exporter}."
 
 
-def _describe_site(peer: PeerId, verified: Verified) -> str:
-    stance = "has not signed it"
-    if peer in verified.confirmed_by or peer in verified.other_model:
-        stance = "confirms it" if peer in verified.confirmed_by else "has signed another model"
-    rounds = [each.round for each in verified.rounds if peer in each.counted]
-    return f"{stance}; {f'counted {in_rounds(rounds)}' if rounds else 'no update has counted'}"
+def _numbers(means: Mapping[str, float]) -> str:
+    return joined([f"{name} {value:.4g}" for name, value in means.items()])
+
+
+def _describe_origin(verified: Verified) -> Iterator[str]:
+    later = verified.genesis
+    for earlier in verified.earlier_runs:
+        source = "" if earlier.is_link_checked else ", according to the site that started it"
+        yield (
+            f"{later.terms.name!r} began with the model of the earlier run "
+            f"{earlier.genesis.terms.name!r} after {counted(earlier.round, 'round')}{source}."
+        )
+        yield from _describe_run(earlier, {})
+        later = earlier.genesis
+    if verified.missing_runs:
+        yield (
+            f"{later.terms.name!r} continues {counted(verified.missing_runs, 'earlier run')}, "
+            "whose sites and protections this record lacks: ask another site for an export."
+        )
+    else:
+        yield f"The record does not show where the start weights of {later.terms.name!r} come from."
+
+
+def _describe_run(history: RunHistory, stances: Mapping[PeerId, str]) -> Iterator[str]:
+    terms, width = history.genesis.terms, max(map(len, history.sites.values()), default=0)
+    for peer, name in history.sites.items():
+        part = stances.get(peer, "") + _describe_updates(peer, history)
+        yield f"  {name:{width}}{'  ' if width else ''}{peer}  {part}"
+    yield f"Averaged by {terms.aggregator}, in the mode {terms.mode}."
+    if not history.uses_all_updates:
+        yield "This rule may leave out updates or parts of them. The record does not show which."
+    if history.counted_elsewhere:
+        yield "An update in another site's model can have reached this model in a later round."
+    yield f"Protections in {terms.name!r}: {joined(list(_protections(terms)) or ['none'])}."
+    if history.total_rounds > terms.rounds.total:
+        yield f"The run was extended beyond its first {counted(terms.rounds.total, 'round')}."
+    if (unknown := history.round - sum(bool(each.start_hash) for each in history.rounds)) > 0:
+        yield f"The record does not show whose updates counted in {counted(unknown, 'round')}."
+
+
+def _describe_updates(peer: PeerId, history: RunHistory) -> str:
+    verb, parts = "counted" if history.uses_all_updates else "was considered", []
+    if rounds := [each.round for each in history.rounds if peer in each.counted]:
+        parts.append(f"{verb} {in_rounds(rounds)}")
+    if elsewhere := history.counted_elsewhere.get(peer):
+        parts.append(f"{verb} at other sites {in_rounds(elsewhere)}")
+    return "; ".join(parts) or "the record lists no update from it"
 
 
 def _protections(terms: Terms) -> Iterator[str]:

@@ -171,12 +171,12 @@ def has_other_schedule(mismatch: Mismatch, ours: Terms) -> bool:
         return False
 
 
-SwarmRank = tuple[bool, bool, bytes]
+SwarmRank = tuple[bool, tuple[int, int], bool, bytes]
 """Sort key of swarms with the same terms: the one with the lowest rank continues."""
 
 
 def swarm_rank(genesis: Genesis, member_table: MemberTable) -> SwarmRank:
-    """Rank swarms that have begun first, then those that have members.
+    """Rank swarms that have begun first, then by their initial model, then those with members.
 
     A swarm has begun if as many members are ready as round 1 waits for, or if a member has finished
     a round. Two swarms with the same terms can arise when peers reach different bootstrap nodes.
@@ -186,7 +186,7 @@ def swarm_rank(genesis: Genesis, member_table: MemberTable) -> SwarmRank:
     has_finished_rounds = any(record.joined_round > 1 for record in member_table)
     has_begun = ready >= genesis.terms.rounds.client_num or has_finished_rounds
     is_empty = all(record.status == LEFT for record in member_table)
-    return not has_begun, is_empty, genesis.swarm_id
+    return not has_begun, genesis.start_rank, is_empty, genesis.swarm_id
 
 
 def replaces(new: Genesis, new_rank: SwarmRank, old: Genesis, old_rank: SwarmRank) -> bool:

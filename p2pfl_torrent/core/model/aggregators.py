@@ -207,6 +207,8 @@ _factories: dict[str, Factory] = {
     "nesterov": _stepping("nesterov"),
 }
 
+AVERAGING = frozenset(name for name, make in _factories.items() if make(DEFAULT_TERMS).is_weighted)
+"""The built-in aggregators that use every update."""
 
 _SERVER_TERMS = ("server_lr", "server_beta1", "server_beta2", "server_tau")
 _terms_read: dict[str, tuple[str, ...]] = {

@@ -75,7 +75,8 @@ class RecordKeeper:
     ) -> None:
         """Sign a round that this peer has finished; the arguments are those of ``RecordRound``."""
         start = self._life.base_hash if merged is None else merged.start_hash
-        counted = sorted({owner.owner for owner in report.owners if owner.merged})
+        has_average = report.untouched < len(self._context.plan.layout.chunks)
+        counted = sorted({owner.owner for owner in report.owners if owner.merged and has_average})
         await self._sign(report.round, start, bytes.fromhex(report.model_hash), counted)
 
     async def confirm(self) -> None:

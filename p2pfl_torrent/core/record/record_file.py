@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Set
+from dataclasses import dataclass, fields
+from typing import Any
 
 import msgspec
 
@@ -21,18 +21,18 @@ from p2pfl_torrent.core.model.tensors import (
     model_hash,
 )
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
+from p2pfl_torrent.core.record.earlier_runs import digest_of, follow_chain
 from p2pfl_torrent.core.record.entries import (
     DOMAIN,
-    Entry,
     Peer,
     SignatureBytes,
     SignedEntry,
-    signed_bytes,
 )
-from p2pfl_torrent.core.record.record import check_entry
+from p2pfl_torrent.core.record.history import RunHistory, read_history, signers_of
 from p2pfl_torrent.core.transfer.manifest import Hash
 
 MAGIC = b"p2pfl-torrent record 1\n"
+CHAIN_MAGIC = b"p2pfl-torrent record 2\n"  # of a run that continues another
 
 
 class VerificationError(P2PFLError):
@@ -49,6 +49,7 @@ class Contents(msgspec.Struct, frozen=True, array_like=True):
         tensors, aliases: those of ``weights_spec``.
         names: for each tensor of the model's file that the swarm has made, its name in the swarm.
         file_hash: the BLAKE3 hash of the model's file.
+        earlier: the encoded records of earlier runs; None, and not encoded, for a first run.
     """
 
     genesis: bytes
@@ -58,6 +59,7 @@ class Contents(msgspec.Struct, frozen=True, array_like=True):
     aliases: tuple[tuple[str, str], ...]
     names: dict[str, str]
     file_hash: Hash
+    earlier: tuple[bytes, ...] | None = None
 
 
 class _Sealed(msgspec.Struct, frozen=True, array_like=True):
@@ -68,8 +70,10 @@ class _Sealed(msgspec.Struct, frozen=True, array_like=True):
 
 def seal(contents: Contents, exporter: PeerId, sign: Sign) -> bytes:
     """Return the file. The seal keeps anybody from removing entries or signatures unnoticed."""
-    data = msgspec.msgpack.encode(contents)
-    return MAGIC + msgspec.msgpack.encode(_Sealed(data, exporter, sign(_sealed_bytes(data))))
+    values = msgspec.structs.astuple(contents)
+    magic, values = (MAGIC, values[:-1]) if contents.earlier is None else (CHAIN_MAGIC, values)
+    data = msgspec.msgpack.encode(values)
+    return magic + msgspec.msgpack.encode(_Sealed(data, exporter, sign(_sealed_bytes(data))))
 
 
 def _sealed_bytes(contents: bytes) -> bytes:
@@ -77,49 +81,44 @@ def _sealed_bytes(contents: bytes) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class RecordedRound:
-    """A round that led to the model. Hashes are hexadecimal.
+class EarlierRun(RunHistory):
+    """A run whose model the following run has begun with.
 
     Attributes:
-        start_hash: empty if none of its signers has computed the round.
-        counted: whose updates it contains.
-        signers: the members that confirm its model.
+        is_link_checked: whether the signed hashes show that. If the following run's state has
+            other tensors, such as shared metrics, only its creator vouches for it.
     """
 
-    round: int
-    start_hash: str
-    model_hash: str
-    counted: tuple[PeerId, ...]
-    signers: tuple[PeerId, ...]
-    shared_metrics: Mapping[str, float]
+    is_link_checked: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Verified:
-    """What a record proves of a model.
+class Verified(RunHistory):
+    """What a record proves of a model. The inherited attributes are about the last run.
 
     Attributes:
         record_id: a hexadecimal hash of the entries, equal at members that have the same.
-        sites: every signer and owner, with the name that it gives itself; empty for none.
         confirmed_by: the members that have signed the model's weights.
         other_model: the members that have signed only other weights for that round.
-        rounds: those in the record that led to the model; the last one ended with it.
         unconfirmed: tensors of the file that only the exporting site vouches for.
+        renamed: for each tensor that has another name in the file, the name that was signed.
+        earlier_runs: the runs that led to this one, the latest first.
+        missing_runs: how many runs before those the file has no valid record of.
     """
 
-    genesis: Genesis
     record_id: str
     exporter: PeerId
-    sites: Mapping[PeerId, str]
     confirmed_by: tuple[PeerId, ...]
     other_model: tuple[PeerId, ...]
-    rounds: tuple[RecordedRound, ...]
     unconfirmed: tuple[str, ...]
+    renamed: Mapping[str, str]
+    earlier_runs: tuple[EarlierRun, ...]
+    missing_runs: int
 
 
 def open_sealed(data: bytes, verify: Verify) -> tuple[Contents, PeerId]:
     """Return the contents of a file, and who has sealed them; VerificationError if that fails."""
-    if not data.startswith(MAGIC):
+    if not data.startswith((MAGIC, CHAIN_MAGIC)):
         is_newer = data.startswith(MAGIC[:-2])
         raise VerificationError(
             "A later version has written this record: upgrade p2pfl-torrent."
@@ -144,56 +143,61 @@ def verify_model(contents: Contents, exporter: PeerId, arrays: Arrays, verify: V
     Raises:
         VerificationError: any of that fails.
     """
-    try:
-        genesis = decode_genesis(contents.genesis)
-        sites = _check_signatures(contents.entries, genesis.swarm_id, verify)
-    except RemoteProtocolError as error:
-        raise _changed(f"it has {error.reason}") from error
-    by_round: defaultdict[int, list[SignedEntry]] = defaultdict(list)
-    for signed in contents.entries:
-        by_round[signed.entry.round].append(signed)
-    weights_hash, last = _weights_hash(contents, arrays), by_round[contents.round]
+    weights_hash = _weights_hash(contents, arrays)
+    last = [signed for signed in contents.entries if signed.entry.round == contents.round]
     same = [signed for signed in last if signed.entry.weights_hash == weights_hash]
-    own = [signed.entry for signed in same if exporter in _signers([signed])]
+    own = [signed.entry for signed in same if exporter in signers_of([signed])]
     if not own:
         raise VerificationError(
             f"The model is not the one that the record's site has signed for round {contents.round}"
             ": ask a site to export both again."
         )
+    try:
+        genesis = decode_genesis(contents.genesis)
+        history = read_history(genesis, contents.entries, contents.round, own[0].model_hash, verify)
+    except RemoteProtocolError as error:
+        raise _changed(f"it has {error.reason}") from error
+    earlier = tuple(_earlier_runs(genesis, contents.earlier or (), verify))
     return Verified(
-        genesis=genesis,
+        **_attributes(history),
         record_id=hashlib.sha256(msgspec.msgpack.encode(contents.entries)).hexdigest(),
         exporter=exporter,
-        sites=dict(sorted(sites.items())),
-        confirmed_by=_signers(same),
-        other_model=tuple(sorted(set(_signers(last)) - set(_signers(same)))),
-        rounds=_history(by_round, own[0]),
+        confirmed_by=signers_of(same),
+        other_model=tuple(sorted(set(signers_of(last)) - set(signers_of(same)))),
         unconfirmed=tuple(sorted(arrays.keys() - contents.names.keys())),
+        renamed={name: source for name, source in contents.names.items() if name != source},
+        earlier_runs=earlier,
+        missing_runs=genesis.run_number - 1 - len(earlier),
     )
+
+
+def _earlier_runs(
+    genesis: Genesis, records: Iterable[bytes], verify: Verify
+) -> Iterator[EarlierRun]:
+    """Yield the runs before a run, the latest first, as long as their records are valid.
+
+    A run's creator chooses that record, and must not be able to void the others' signatures by it.
+    """
+    for record in follow_chain(genesis.previous, {digest_of(each): each for each in records}.get):
+        round, state_hash = record.link.round, bytes.fromhex(record.link.model_hash)
+        try:
+            history = read_history(record.genesis, record.entries, round, state_hash, verify)
+        except RemoteProtocolError:
+            return
+        signed = {(s.entry.round, s.entry.model_hash, s.entry.weights_hash) for s in record.entries}
+        is_checked = (round, state_hash, bytes.fromhex(genesis.initial_hash)) in signed
+        yield EarlierRun(**_attributes(history), is_link_checked=is_checked)
+        genesis = record.genesis
+
+
+def _attributes(history: RunHistory) -> dict[str, Any]:
+    return {field.name: getattr(history, field.name) for field in fields(history)}
 
 
 def _changed(how: str) -> VerificationError:
     return VerificationError(
         f"The record was changed or damaged ({how}): ask a site to export it again."
     )
-
-
-def _check_signatures(
-    entries: Iterable[SignedEntry], swarm: bytes, verify: Verify
-) -> dict[PeerId, str]:
-    """Return all peers in the entries, with the last name that each has signed."""
-    sites: dict[PeerId, str] = {}
-    for signed in entries:
-        check_entry(signed.entry)
-        if not signed.signatures:
-            raise RemoteProtocolError("an entry without a signature")
-        digest = signed.entry.digest()
-        for each in signed.signatures:
-            if not verify(each.signer, signed_bytes(swarm, digest, each.name), each.signature):
-                raise RemoteProtocolError(f"a false signature in round {signed.entry.round}")
-            sites[each.signer] = each.name
-        sites.update((owner, "") for owner in signed.entry.counted if owner not in sites)
-    return sites
 
 
 def _weights_hash(contents: Contents, arrays: Arrays) -> bytes:
@@ -210,57 +214,43 @@ def _weights_hash(contents: Contents, arrays: Arrays) -> bytes:
             raise _changed(f"{quoted(name)} is not the swarm's tensor")
     if len(found) < len(contents.tensors):
         raise _changed("the model lacks some of the swarm's tensors")
-    _check_names(contents.names, arrays.keys(), specs.keys() | first_names.keys())
+    first_names = {name: name for name in specs} | first_names
+    if misused := sorted(_misused_names(contents.names, arrays.keys(), first_names)):
+        raise _changed(f"{quoted(misused[0])} is not the swarm's tensor")
     spec_of_all = ModelSpec(contents.tensors, contents.aliases)
     return model_hash(spec_of_all, {in_swarm: arrays[name] for in_swarm, name in found.items()})
 
 
-def _check_names(names: Mapping[str, str], in_file: Set[str], in_swarm: Set[str]) -> None:
-    """Refuse a file that has other values under the name of one of the swarm's tensors.
+def _misused_names(
+    names: Mapping[str, str], in_file: Set[str], first_names: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield the names in a file that stand for one of the swarm's tensors, but have other values.
 
     Only the exporting site signs ``names``, and could swap two tensors of the same shape with it.
+
+    Args:
+        first_names: for each name in the swarm, the first name of that tensor.
     """
+    prefix = next((source.removesuffix(name) for name, source in names.items()), "")
+    if all(source == prefix + name for name, source in names.items()):
+        yield from (name for name in in_file - names.keys() if prefix + name in first_names)
+        return
+    # An adapter's file leaves out inner parts of the names.
     fitting = {name: source for name, source in names.items() if _is_short_for(name, source)}
-    for source in sorted(in_swarm - set(fitting.values())):
-        for name in sorted(in_file - fitting.keys()):
-            if _is_short_for(name, source):
-                raise _changed(f"{quoted(name)} is not the swarm's tensor")
+    unclaimed = first_names.keys() - fitting.values()
+    for name in in_file:
+        if name in first_names:
+            meant = {first_names[name]}
+        elif name in fitting:
+            continue
+        else:
+            candidates = first_names.keys() if name in names else unclaimed
+            meant = {first_names[each] for each in candidates if _is_short_for(name, each)}
+        if meant and (name not in names or first_names[names[name]] not in meant):
+            yield name
 
 
 def _is_short_for(name: str, full_name: str) -> bool:
     """Whether a name is another without some parts, such as a prefix or an adapter's name."""
     parts = iter(full_name.split("."))
     return all(part in parts for part in name.split("."))
-
-
-def _signers(entries: Iterable[SignedEntry]) -> tuple[PeerId, ...]:
-    return tuple(sorted({each.signer for signed in entries for each in signed.signatures}))
-
-
-def _history(
-    by_round: Mapping[int, Sequence[SignedEntry]], last: Entry
-) -> tuple[RecordedRound, ...]:
-    """Follow the start hashes back from the last entry, and so leave out the other side of a split.
-
-    Where no signer has computed a round, the most common model of the one before is taken.
-    """
-    rounds: list[RecordedRound] = []
-    wanted = {last.round: last.model_hash}
-    for round in sorted((each for each in by_round if each <= last.round), reverse=True):
-        model = wanted.get(round) or _most_signed(by_round[round], "model_hash")
-        same = [signed for signed in by_round[round] if signed.entry.model_hash == model]
-        start = wanted[round - 1] = _most_signed(same, "start_hash")
-        if same:
-            counted = tuple(sorted({owner for signed in same for owner in signed.entry.counted}))
-            metrics = dict(max(same, key=lambda signed: len(signed.signatures)).entry.metrics)
-            rounds.append(
-                RecordedRound(round, start.hex(), model.hex(), counted, _signers(same), metrics)
-            )
-    return tuple(reversed(rounds))
-
-
-def _most_signed(entries: Iterable[SignedEntry], field: str) -> bytes:
-    counts: Counter[bytes] = Counter()
-    for signed in entries:
-        counts[getattr(signed.entry, field)] += len(signed.signatures)
-    return min(filter(None, counts), key=lambda value: (-counts[value], value), default=b"")

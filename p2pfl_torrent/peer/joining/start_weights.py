@@ -7,7 +7,7 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError, JoinError
-from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.genesis import Genesis, PreviousRun
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
 from p2pfl_torrent.core.shared_metrics import BEST_ROUND, BEST_VALUE, MEANS
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -17,7 +17,7 @@ from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.site_key import existing_key
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.checkpoints import checkpoint_files
-from p2pfl_torrent.store.previous_run import previous_models
+from p2pfl_torrent.store.previous_run import inherit_records, previous_models
 from p2pfl_torrent.wording import some_of
 
 SENT_IN_CLEAR = (
@@ -36,7 +36,7 @@ def continue_previous_run(
         P2PFLError: there is no such model, or it is not this program's.
     """
     previous = config.storage.previous_dir
-    if not previous or config.swarm.newcomer or _has_start_weights(Path(config.storage.state_dir)):
+    if not _brings_previous_model(config):
         return weights
     existing_key(config)  # its error explains a wrong working directory
     _, stored, arrays = next(previous_models(Path(previous)))
@@ -54,6 +54,19 @@ def continue_previous_run(
             f"The previous run has not exchanged {some_of(new)}, so the program's values are used."
         )
     return {name: arrays.get(name, array) for name, array in weights.items()}
+
+
+def link_previous_run(config: PeerConfig) -> PreviousRun | None:
+    """Take over the records behind ``continue_previous_run``, and return ``Genesis.previous``."""
+    if not _brings_previous_model(config):
+        return None
+    return inherit_records(Path(config.storage.previous_dir), Path(config.storage.state_dir))
+
+
+def _brings_previous_model(config: PeerConfig) -> bool:
+    if not config.storage.previous_dir or config.swarm.newcomer:
+        return False
+    return not _has_start_weights(Path(config.storage.state_dir))
 
 
 def _has_start_weights(state_dir: Path) -> bool:
@@ -108,3 +121,20 @@ def warn_of_start_weights(local: LocalPeer, genesis: Genesis) -> None:
     is_own = terms.start_weights == "first" and not config.storage.previous_dir
     if is_protected and is_sender and is_own and not _is_stored(local, genesis):
         local.feed.emit(WarningIssued("start weights", SENT_IN_CLEAR))
+
+
+def warn_of_other_start(local: LocalPeer, genesis: Genesis, own: Genesis) -> None:
+    """Warn if a swarm begins with an older model than the one that this peer has brought."""
+    if own.previous is None or genesis.start_rank <= own.start_rank:
+        return
+    if genesis.initial_hash == own.initial_hash:  # earlier versions do not name the previous run
+        return
+    start = "other weights"
+    if genesis.previous is not None and genesis.run_number == own.run_number:
+        start = f"the model of round {genesis.previous.round}"
+    message = (
+        f"This site has round {own.previous.round} of the previous run, but this run has already "
+        f"begun with {start}, from {SiteNames(local.config).of(genesis.creator)}. To use the later "
+        "model, stop all sites, give each a new storage.state_dir, and start this site first."
+    )
+    local.feed.emit(WarningIssued("older start", message))

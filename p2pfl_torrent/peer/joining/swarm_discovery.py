@@ -350,6 +350,30 @@ async def find_other_schedule(
     """
     if is_newcomer:
         swarm = await _wait_for_members(host, swarm, terms)
+    answers = await ask_all(
+        host, _some_members(host, swarm), Join(encode_terms(terms), b"", b""), {}
+    )
+    if any(isinstance(answer, Welcome) for answer in answers.values()):
+        return None
+    mismatches = (answer for answer in answers.values() if isinstance(answer, Mismatch))
+    return next((decode_terms(m.terms) for m in mismatches if has_other_schedule(m, terms)), None)
+
+
+async def offer_later_model(host: Host, found: SwarmInfo, proposed: Genesis) -> SwarmInfo:
+    """Ask the members of a swarm to move to one that begins with a later model of the previous run.
+
+    Returns the swarm to join: ``found`` if its model is as late, or if its members already train.
+    """
+    own = new_swarm(proposed)
+    if found.genesis.start_rank <= proposed.start_rank or not own.replaces(found):
+        return found
+    request = Join(encode_terms(proposed.terms), proposed.encode(), b"")
+    answers = await ask_all(host, _some_members(host, found), request, {})
+    return _lowest_ranked(_swarms_in(answers, proposed.terms, {}) or [own])
+
+
+def _some_members(host: Host, swarm: SwarmInfo) -> list[_BootstrapNode]:
+    """Return members to ask, beginning with the one that has described the swarm."""
     table = MemberTable(swarm.genesis.swarm_id, verify)
     table.merge(swarm.statements)
     nodes = [
@@ -357,12 +381,7 @@ async def find_other_schedule(
         for record in table
         if record.status != LEFT and record.addrs and record.peer != host.peer_id
     ]
-    nodes.sort(key=lambda node: node[0] != swarm.via)
-    answers = await ask_all(host, nodes[:MAX_ASKED], Join(encode_terms(terms), b"", b""), {})
-    if any(isinstance(answer, Welcome) for answer in answers.values()):
-        return None
-    mismatches = (answer for answer in answers.values() if isinstance(answer, Mismatch))
-    return next((decode_terms(m.terms) for m in mismatches if has_other_schedule(m, terms)), None)
+    return sorted(nodes, key=lambda node: node[0] != swarm.via)[:MAX_ASKED]
 
 
 async def _wait_for_members(host: Host, swarm: SwarmInfo, terms: Terms) -> SwarmInfo:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, encode_terms
+from p2pfl_torrent.core.genesis import Genesis, PreviousRun, Terms, decode_genesis, encode_terms
 from p2pfl_torrent.core.membership.member_messages import (
     Join,
     MemberRequest,
@@ -30,7 +30,11 @@ from p2pfl_torrent.core.user_events import StorageChanged, WaitingForMembers, Wa
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
-from p2pfl_torrent.peer.joining.start_weights import start_weights_error
+from p2pfl_torrent.peer.joining.start_weights import (
+    link_previous_run,
+    start_weights_error,
+    warn_of_other_start,
+)
 from p2pfl_torrent.peer.joining.swarm_discovery import (
     JOIN_TIMEOUT,
     LONGEST_PAUSE,
@@ -45,6 +49,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
     members_handler,
     mismatch_error,
     new_swarm,
+    offer_later_model,
     sample_addresses,
 )
 from p2pfl_torrent.peer.joining.swarm_setup import (
@@ -82,6 +87,7 @@ class SwarmSearch:
         self._config = config
         self._stored: Genesis | None = None  # in the state directory
         self._has_rounds = False  # whether this peer has finished a round of that swarm
+        self._previous_run: PreviousRun | None = None
 
     async def run(self, local: LocalPeer) -> SwarmInfo:
         """Return the swarm to join.
@@ -98,6 +104,7 @@ class SwarmSearch:
         except StoreError as error:
             damage = error
         previous = self._resume(local)
+        self._previous_run = link_previous_run(self._config)
         if previous is not None:
             self.known_members = load_known_members(local.state_dir)
         proposed = previous or self._propose(local)
@@ -122,6 +129,8 @@ class SwarmSearch:
                     raise self._mismatch(theirs, error.where) from None
                 proposed = self._propose(local)
                 found = await find(self.setup.terms, proposed, is_restart=False)
+            if previous is None:
+                found = await offer_later_model(local.host, found, proposed)
         if damage is not None:
             if found.genesis == proposed:  # no other peer knows which swarm it was
                 raise damage
@@ -182,6 +191,8 @@ class SwarmSearch:
                 with suppress(EdgeClosedError, RemoteProtocolError):
                     await ask_peer(local.host, swarm.via, (), own, JOIN_TIMEOUT)
             raise error
+        if self._previous_run is not None:
+            warn_of_other_start(local, swarm.genesis, self._propose(local))
         if is_newcomer and self._stored is not None:
             delete_swarm(local.state_dir)
             self._stored = None
@@ -234,7 +245,8 @@ class SwarmSearch:
         """Return the genesis of a new swarm."""
         initial_hash = self.setup.start.hash.hex()
         frozen = frozen_bits(self.setup.terms, self.setup.layout, self.setup.model.frozen)
-        return Genesis(self.setup.terms, self._config.new_run_id(), local.id, initial_hash, frozen)
+        run_id = self._config.new_run_id()
+        return Genesis(self.setup.terms, run_id, local.id, initial_hash, frozen, self._previous_run)
 
     def _adapt_to(self, theirs: Terms) -> bool:
         """Adopt the terms of an existing swarm; return False if they are incompatible."""
@@ -267,8 +279,8 @@ class JoinResponder:
     def answer(self, request: MemberRequest, sender: PeerId) -> MemberResponse:
         """Answer a request.
 
-        Of several proposed swarms, the one with the lowest id is kept. So two peers that propose a
-        swarm to each other choose the same one.
+        Of several proposed swarms, the one with the lowest rank is kept. So two peers that propose
+        a swarm to each other choose the same one.
 
         Raises:
             RemoteProtocolError: the request violates the protocol.
@@ -284,7 +296,7 @@ class JoinResponder:
                 reason = "proposed a genesis whose terms are not those of its request"
                 raise RemoteProtocolError(reason, sender)
             ours = self.announced or self._proposed
-            self.announced = min(ours, theirs, key=lambda genesis: genesis.swarm_id)
+            self.announced = min(ours, theirs, key=lambda genesis: new_swarm(genesis).rank)
         if self.announced is None:
             return Refused(f"{NOT_STARTED} that swarm yet")
         return Welcome(self.announced.encode(), b"")
@@ -316,4 +328,6 @@ async def find_swarm_and_respond(
         return new_swarm(responder.announced or proposed)
     if responder.announced is None or is_restart:
         return found
+    if responder.announced.start_rank < found.genesis.start_rank:
+        return await offer_later_model(host, found, responder.announced)
     return min(found, new_swarm(responder.announced), key=lambda swarm: swarm.rank)

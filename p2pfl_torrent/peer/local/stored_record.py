@@ -5,14 +5,18 @@ from __future__ import annotations
 import trio
 
 from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.record import earlier_runs
 from p2pfl_torrent.core.record.keeper import RecordKeeper
 from p2pfl_torrent.core.record.sync import MAX_MESSAGE, PROTOCOL_ID
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.overlay.identity import verify
+from p2pfl_torrent.peer.joining.record_download import RecordDownload
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.member_requests import MemberRequests
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.store.earlier_records import EarlierRecords
 from p2pfl_torrent.store.record_log import RecordLog
 
 
@@ -36,3 +40,22 @@ def start_record(
         nursery.start_soon(requests.serve, keeper.answer)
         nursery.start_soon(keeper.run)
     return keeper
+
+
+def start_record_download(
+    local: LocalPeer,
+    genesis: Genesis,
+    life: Lifecycle,
+    connection: SwarmConnection,
+    nursery: trio.Nursery,
+) -> RecordDownload | None:
+    """Serve the records of earlier runs, and return their download; None if none is needed."""
+    if genesis.previous is None or not life.is_networked:
+        return None
+    protocol, limit = earlier_runs.PROTOCOL_ID, earlier_runs.MAX_MESSAGE
+    requests = MemberRequests(local.host, connection, protocol, limit, nursery, keeps_streams=False)
+    records = EarlierRecords(local.state_dir)
+    download = RecordDownload(genesis, records, requests, life.runtime.others)
+    nursery.start_soon(requests.serve, download.answer)
+    nursery.start_soon(download.run)
+    return download

@@ -109,15 +109,12 @@ def test_an_open_swarm_warns_of_a_second_state_directory(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_behind", [False, True])
-async def test_a_new_site_replaces_one_and_all_go_on_from_the_last_model(is_behind):
+async def test_a_new_site_replaces_one_and_all_go_on_from_the_last_model():
     noise = {"privacy.clip_norm": 1, "privacy.noise_multiplier": 1, "federate.total_round_num": 2}
     init(*NAMES, options="--secure-sums --authority keys")
     first = [site(name, noise) for name in NAMES]
     async with running(*first):
         await all_done(first)
-    if is_behind:  # north, which begins the next run, has missed the last round
-        await trio.Path("state-north/checkpoints/round-2.safetensors").unlink()
     [west] = on_free_ports("west")
     assert main(["next", "swarm.yaml", "--drop=east", f"--add={west}", "--authority=keys"]) == 0
     newcomer, north, *others = second = [
@@ -137,7 +134,7 @@ async def test_a_new_site_replaces_one_and_all_go_on_from_the_last_model(is_behi
         for member in others:
             nursery.start_soon(member.take_part, keep_start)
         await all_done(second)
-    last = load_file(f"state-south/checkpoints/round-{2 - is_behind}.safetensors")["0.weight"]
+    last = load_file("state-south/checkpoints/round-2.safetensors")["0.weight"]
     assert [last.equal(torch.tensor(each)) for each in started] == [True] * 4
     assert north.id == first[0].id
     assert [member.reports[-1].privacy.updates for member in second] == [2, 4, 4, 4]

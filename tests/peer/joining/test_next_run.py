@@ -1,0 +1,117 @@
+"""The next run begins with the latest model, and its record includes the runs before it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from p2pfl_torrent import JoinError, P2PFLWarning, WaitingForMembers
+from p2pfl_torrent.cli import main
+from p2pfl_torrent.peer.joining import record_download
+from p2pfl_torrent.peer.model_export import export_model
+from p2pfl_torrent.peer.model_record import verify_files
+from tests.peer.consortium import init, on_free_ports, running, site
+from tests.peer.swarms import all_done, at_once, until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+async def finished(names, keys=None, run=""):
+    members = [site(name, keys, run) for name in names]
+    async with running(*members):
+        await all_done(members)
+    return members
+
+
+async def first_run(names, *, behind):
+    """Run two rounds, of which some sites lack the last; return the hash of each round's model."""
+    init(*names, options="--rounds 2")
+    members = await finished(names)
+    for name in behind:
+        await trio.Path(f"state-{name}/checkpoints/round-2.safetensors").unlink()
+    assert main(["next", "swarm.yaml", "--rounds", "1"]) == 0
+    return [report.model_hash for report in members[0].reports]
+
+
+def verified_at(state_dir):
+    model = Path(f"{state_dir}.safetensors")
+    return verify_files(model, export_model(Path(state_dir), model).record)
+
+
+async def test_sites_with_an_older_model_move_to_the_latest():
+    hashes = await first_run("abc", behind="ab")
+    early = [site(name, run="-2") for name in "ab"]
+    async with running(*early):
+        await until(lambda: all(each.events_of(WaitingForMembers) for each in early))
+        await finished("c", run="-2")
+        await all_done(early)
+    for name in "abc":
+        verified = verified_at(f"state-{name}-2")
+        assert (verified.genesis.initial_hash, verified.earlier_runs[0].round) == (hashes[1], 2)
+
+
+async def test_a_site_that_must_check_the_start_weights_is_stopped_if_it_lacks_the_latest():
+    hashes, same = await first_run("ab", behind="a"), {"federate.start_weights": "same"}
+    early = site("a", same, "-2")
+
+    async def follow_the_advice():
+        with pytest.raises(JoinError, match=r"set swarm\.newcomer: true"):
+            await early.take_part(at_once)
+        await finished("a", {**same, "swarm.newcomer": True}, "-2")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(follow_the_advice)
+        await until(lambda: bool(early.events_of(WaitingForMembers)))
+        await finished("b", same, "-2")
+    assert verified_at("state-a-2").genesis.initial_hash == hashes[1]
+
+
+async def test_a_site_whose_later_model_comes_too_late_joins_with_a_warning():
+    await first_run("abc", behind="ab")
+    keys = {"federate.client_num": 2}
+    training = []
+
+    async def train_for_ever(member, round):
+        training.append(member)
+        await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        for name in "ab":
+            nursery.start_soon(site(name, keys, "-2").take_part, train_for_ever)
+        await until(lambda: len(training) == 2)
+        nursery.start_soon(site("c", keys, "-2").take_part, train_for_ever)
+        with pytest.warns(P2PFLWarning, match="has round 2 of the previous run, .* of round 1"):
+            await until(lambda: len(training) == 3)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_dropped_site_returns_and_every_record_has_all_runs(monkeypatch):
+    monkeypatch.setattr(record_download, "PART_BYTES", 300)
+    noise = {"privacy.clip_norm": 1, "privacy.noise_multiplier": 1}
+    init(*"abc")
+    await finished("abc", noise)
+    assert main(["next", "swarm.yaml", "--drop=c"]) == 0
+    await finished("ab", noise, "-2")
+    added = [f"--add={each}" for each in on_free_ports("c", "d")]
+    assert main(["next", "swarm-2.yaml", "--drop=b", *added]) == 0
+    third = await finished("acd", noise, "-3")
+    assert [member.reports[-1].privacy.updates for member in third] == [3, 2, 1]
+    for state_dir in ("state-a-3", "state-c-3", "state-d"):
+        earlier = verified_at(state_dir).earlier_runs
+        assert ["".join(sorted(run.sites.values())) for run in earlier] == ["ab", "abc"]
+        assert [run.is_link_checked for run in earlier] == [True, True]
+
+
+@pytest.mark.parametrize(("option", "name"), [("--drop=d", "d"), ("--add=e", "e"), ("", None)])
+def test_next_says_whose_values_two_runs_reveal(capsys, option, name):
+    init(*"abcd", options="--secure-sums")
+    assert main(["next", "swarm.yaml", *option.split()]) == 0
+    out = capsys.readouterr().out
+    assert f"differ by the values of {name}." in out if name else "differ" not in out
