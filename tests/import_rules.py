@@ -82,7 +82,7 @@ RULES = {
     "learning": may_import("core system", "torch torchvision numpy safetensors msgspec sklearn"),
     "config": may_import("core system", "yaml msgspec"),
     "statistics": may_import("core", "msgspec"),
-    "runlog": may_import("core statistics system", "msgspec"),
+    "runlog": may_import("core statistics system wording", "msgspec"),
     "metrics": may_import("core", "prometheus_client"),
     "peer": may_import(
         f"{BELOW_PEER} progress system wording",

@@ -25,7 +25,8 @@ MARK_SCALE = 16  # lifts them above the steps of a secure sum
 SAME_MARKS = 2e-3  # distance of fingerprints that rounding explains; one site in 100 makes 7e-3
 GRACE = 2  # rounds in a row in which other sites may score before that counts as lasting
 COUNT_UNIT = 8  # divides the count of such rounds, so that it fits a secure sum like the marks
-MIN_SHARE = 1e-3  # of the weight, from which a metric counts as shared; secure sums round
+MIN_SHARE = 1e-12  # of the weight, from which a metric counts as shared
+MIN_MASKED_SHARE = 1e-3  # the same with secure sums, whose rounding leaves a trace of old values
 MIN_GAIN = 1e-6  # relative improvement that counts; the mean of equal values is rounded, too
 
 _Name = Annotated[str, msgspec.Meta(max_length=MAX_METRIC_NAME)]
@@ -139,10 +140,10 @@ class _Scores:
         changed_for, best_scorers: as in the standing at the start of the round.
     """
 
-    def __init__(self, state: Arrays) -> None:
+    def __init__(self, state: Arrays, least: float) -> None:
         entries = np.nan_to_num(state[SCORERS]).tolist() if SCORERS in state else []
         self.change, self.paired, failed, count, *rest = entries or [0.0] * (5 + 2 * MARKS)
-        self.has_failed = failed >= MIN_SHARE
+        self.has_failed = failed >= least
         self.scorers = tuple(_unit(each / count) if count > 0 else 0.0 for each in rest[:MARKS])
         self.changed_for = min(GRACE + 1, round(_unit(rest[MARKS]) * COUNT_UNIT))
         self.best_scorers = tuple(map(_unit, rest[MARKS + 1 :]))
@@ -157,18 +158,22 @@ def _unit(value: float) -> float:
     return min(1.0, max(0.0, value))
 
 
-def read_standing(terms: MetricTerms, round: int, state: Arrays) -> Standing:
+def read_standing(terms: MetricTerms, round: int, state: Arrays, *, is_masked: bool) -> Standing:
     """Return the standing from the tensors that a round ended with.
 
     The round's ``best_metric`` scores the model that it started from, that of the round before.
     If other sites have scored it than the best round, it is not compared. After ``GRACE`` such
     rounds, the change of sites counts as lasting, and the sites that have scored both decide.
+
+    Args:
+        is_masked: whether the swarm has secure sums.
     """
+    least = MIN_MASKED_SHARE if is_masked else MIN_SHARE
     rows = dict(zip(terms.shared_metrics, state[MEANS].tolist(), strict=True))
-    means = {name: total / share for name, (total, share) in rows.items() if share >= MIN_SHARE}
+    means = {name: total / share for name, (total, share) in rows.items() if share >= least}
     means = {name: mean for name, mean in means.items() if math.isfinite(mean)}
     stored, best = int(state[BEST_ROUND][0]) - 1, float(state[BEST_VALUE][0])
-    value, scores = means.get(terms.best_metric), _Scores(state)
+    value, scores = means.get(terms.best_metric), _Scores(state, least)
     if not (0 <= stored < round and math.isfinite(best)):
         if value is None:
             return Standing(means)
@@ -184,7 +189,7 @@ def read_standing(terms: MetricTerms, round: int, state: Arrays) -> Standing:
     if 0 < changed_for <= GRACE:
         return kept
     better = replace(kept, best_round=round - 1, best_value=value, best_scorers=scores.scorers)
-    needed = MIN_SHARE if changed_for else max(MIN_SHARE, rows[terms.best_metric][1] - MIN_SHARE)
+    needed = least if changed_for else max(least, rows[terms.best_metric][1] - least)
     if scores.paired < needed and changed_for:
         return replace(better, is_restarted=True)
     # The sites' own changes do not depend on how their weights have changed since the best round.

@@ -180,7 +180,7 @@ class MembershipDriver:
         self._apply(self.machine.moved(addrs))
 
     async def introduce(self, node: PeerId, addrs: Sequence[str]) -> None:
-        """Send a bootstrap node the records that it lacks, and return when that is done."""
+        """Exchange statements with a bootstrap node or a member, and return when that is done."""
         effect = SyncWith(node, tuple(addrs), self.machine.policy.sync_timeout)
         for _ in range(2):  # the first time, it may only learn of the swarm
             await self._synchronise_with(effect)

@@ -11,9 +11,10 @@ from pathlib import Path
 from blake3 import blake3
 
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
+from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.chunking import safetensors_header
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, NUMPY_DTYPES, Arrays, array_bytes
-from p2pfl_torrent.core.shared_metrics import MetricTerms, read_standing
+from p2pfl_torrent.core.shared_metrics import read_standing
 from p2pfl_torrent.learning.base_files import WHOLE_FILE, BaseFiles
 from p2pfl_torrent.peer.exported_tensors import (
     ExportError,
@@ -90,7 +91,7 @@ def export_model(
 
     arrays = read(round)
     if best:
-        round = _best_round(genesis.terms.metrics, round, arrays, files)
+        round = _best_round(genesis.terms, round, arrays, files)
         arrays = read(round)
     tensors = exchanged_tensors(spec, arrays)
     prefix = f"{prefix.removesuffix('.')}." if prefix else ""
@@ -159,8 +160,10 @@ def _earlier_version(*, has_tied_names: bool) -> str:
     )
 
 
-def _best_round(terms: MetricTerms | None, last: int, state: Arrays, kept: Collection[int]) -> int:
-    best = None if terms is None else read_standing(terms, last, state).best_round
+def _best_round(terms: Terms, last: int, state: Arrays, kept: Collection[int]) -> int:
+    best, is_masked = None, terms.secure_sums is not None
+    if terms.metrics is not None:
+        best = read_standing(terms.metrics, last, state, is_masked=is_masked).best_round
     if best is None:
         raise ExportError("This run has scored no round by a federate.best_metric: omit --best.")
     if best not in kept:

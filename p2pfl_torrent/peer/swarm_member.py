@@ -213,6 +213,7 @@ class SwarmMember:
                 self.life,
                 local.feed.emit,
                 is_weighted=plan.aggregator.is_weighted,
+                is_masked=sums is not None,
             )
             self._reviews.append(self._decisions.review)
         self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints, bases)
@@ -221,7 +222,7 @@ class SwarmMember:
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
         self._has_joined = self._is_exchanging = False
-        self._departures = Departures(self.life)
+        self._departures = Departures(self.life, lists_sites=bool(config.swarm.sites))
         self._farewell = Farewell.ENDED  # why this peer leaves, unless the run is over
         self._last_report: RoundReport | None = None
         self._has_adopted = False  # whether most members had other final weights

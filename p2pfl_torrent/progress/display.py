@@ -152,6 +152,7 @@ def create_console(stream: TextIO | None = None, *, plain: bool = False) -> Cons
         force_terminal=False if plain else None,
         force_jupyter=False,
         highlight=False,
+        emoji=False,  # a name may contain :smile:
     )
     if not console.is_terminal:
         console.width = max(console.width, 120)

@@ -146,8 +146,10 @@ def _learning(run: RunSummary) -> Iterator[str]:
         text = f"{name} was {after[first]:.3f} after round {first}"
         text += f" and {after[last]:.3f} after round {last}" * (last > first)
         before = run.means(f"{what}_before").get(last)
-        alone = f"; the peers' own models had {before:.3f} before that merge"
-        yield text + (alone if before is not None else "") + "."
+        alone = (
+            "" if before is None else f"; the peers' own models had {before:.3f} before that merge"
+        )
+        yield f"{text}{alone}."
     for what in run.shared_names():
         means = run.means(f"{what}_shared")
         first, last = min(means), max(means)

@@ -24,6 +24,7 @@ from p2pfl_torrent.core.user_events import (
     UpdateRefused,
 )
 from p2pfl_torrent.core.user_input import repair_texts
+from p2pfl_torrent.wording import printable
 
 EVENTS = "events.jsonl"
 SAMPLES = "samples.jsonl"
@@ -109,13 +110,17 @@ def decode_event(line: bytes) -> LoggedEvent | None:
 
 
 def _round_finished(line: bytes) -> RoundFinished:
-    """Decode a finished round; null in its metrics stands for NaN, which JSON does not have."""
+    """Decode a finished round; null in its metrics stands for NaN, which JSON does not have.
+
+    Control characters in their names are escaped, since views and reports show the names.
+    """
     fields = msgspec.json.decode(line)
     report = fields.get("report")
     for key in ("metrics", "shared_metrics", "scores_before", "scores_after"):
         if isinstance(report, dict) and isinstance(values := report.get(key), dict):
             report[key] = {
-                name: math.nan if value is None else value for name, value in values.items()
+                printable(name): math.nan if value is None else value
+                for name, value in values.items()
             }
     return msgspec.convert(fields, prepared(RoundFinished))
 

@@ -14,7 +14,8 @@ import pytest
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.commands import watch_command
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import Joined, Left, RoundStarted
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished, RoundStarted
 from p2pfl_torrent.fleetlog import (
     FAULTS,
     FLEET_EVENTS_FILE,
@@ -177,3 +178,20 @@ def test_the_default_directory_of_runs() -> None:
     assert runs_root({RUNS_VARIABLE: "/runs"}) == Path("/runs")
     assert runs_root({"XDG_STATE_HOME": "/state"}) == Path("/state/p2pfl-torrent/testnet")
     assert runs_root({}) == Path.home() / ".local/state/p2pfl-torrent/testnet"
+
+
+def test_names_are_shown_without_emoji_and_control_characters(tmp_path: Path, capsys) -> None:
+    scores = {"a:smile:b": 1.0, "c\x1b[31md": 2.0}
+    report = RoundReport(1, 2, "complete", 2, (), 1.0, 0, 0, 0, 1, 1, 0, "ab", scores_after=scores)
+    with RunLogWriter(tmp_path, clock=lambda: 1.5) as log:
+        log.write(Joined("f" * 64, PeerId("peer"), 1, 2))
+        log.write(RoundStarted(1, "cd" * 32, 2))
+        log.write(RoundFinished(report))
+        log.write(Left("finished"))
+    assert main(["watch", str(tmp_path), "--plain"]) == 0
+    watched = capsys.readouterr().out
+    assert main(["report", str(tmp_path)]) == 0
+    page = (tmp_path / "report" / "report.html").read_text(encoding="utf-8")
+    for text in (watched, capsys.readouterr().out + page):
+        assert "a:smile:b" in text
+        assert "\x1b" not in text

@@ -36,7 +36,7 @@ def run(loss, weight=lambda site, round: 10, rounds=12, remembers=True, without=
             if name not in without
         }
         state[BEST_ROUND] = updates[0][BEST_ROUND]
-        standings.append(read_standing(TERMS, round, state))
+        standings.append(read_standing(TERMS, round, state, is_masked=False))
         if standings[-1].should_stop:
             break
     return standings

@@ -99,7 +99,8 @@ class RecordKeeper:
             compute_hash = partial(model_hash, self._weights, state)
             weights_hash = await context.storage.compute(compute_hash, shield=True)
             if plan.terms.metrics is not None:
-                means = read_standing(plan.terms.metrics, round, state).means
+                is_masked = plan.terms.secure_sums is not None
+                means = read_standing(plan.terms.metrics, round, state, is_masked=is_masked).means
         metrics = tuple(sorted(means.items()))
         entry = Entry(round, start_hash, state_hash, weights_hash, tuple(counted), metrics)
         signature = context.sign(signed_bytes(plan.swarm, entry.digest(), self._name))

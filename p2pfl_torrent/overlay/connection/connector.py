@@ -56,9 +56,12 @@ class Connector:
         Raises:
             DialError: no address worked.
         """
+        if not self._network.best_connection(ID.from_base58(peer_id)):
+            await self.dial(peer_id, addrs)
+
+    async def dial(self, peer_id: str, addrs: Sequence[str]) -> None:
+        """Open a new connection to a peer, beside any others; DialError if no address works."""
         peer = ID.from_base58(peer_id)
-        if self._network.best_connection(peer):
-            return
         if self._network.is_full():
             raise DialError(f"there are {self._network.limits.connections} connections already")
         if not addrs:

@@ -35,6 +35,10 @@ UNACKNOWLEDGED_TIMEOUT = 60
 """Seconds after which a connection is closed if its data or probes stay unanswered. Linux would
 repeat data for a quarter of an hour, and a hidden peer would not reconnect to its relay so long."""
 
+CONNECT_RETRY = 2.0
+"""Seconds between attempts to reach an address that is silent. TCP doubles its own pauses, and
+would notice only after up to 16 s that a link is back."""
+
 _sockets: WeakSet[trio.socket.SocketType] = WeakSet()
 
 
@@ -169,10 +173,46 @@ class BoundedTcp(TCP):
 
 async def open_tcp_socket(host: str, port: int) -> trio.SocketStream:
     """Open a TCP connection that is kept alive, and that forked children do not keep open."""
-    stream = await trio.open_tcp_stream(host, port)
+    stream = await _connect(host, port)
     keep_alive(stream)
     _sockets.add(stream.socket)
     return stream
+
+
+async def _connect(host: str, port: int) -> trio.SocketStream:
+    """Connect by one patient attempt and, while that gets no answer, by brief further ones."""
+    outcome: trio.SocketStream | Exception | None = None
+
+    async def attempt() -> None:
+        nonlocal outcome
+        try:
+            stream = await trio.open_tcp_stream(host, port)
+        except (OSError, ValueError) as error:  # the latter for a malformed name
+            outcome = outcome or error
+        else:
+            if isinstance(outcome, trio.SocketStream):
+                outcome.socket.close()
+            outcome = stream
+        nursery.cancel_scope.cancel()
+
+    async def attempt_again() -> None:
+        await trio.sleep(2 * CONNECT_RETRY)  # TCP's own first repeats are quick
+        while outcome is None:
+            with trio.move_on_after(CONNECT_RETRY):
+                await attempt()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(attempt)
+            await attempt_again()
+    except BaseException:
+        if isinstance(outcome, trio.SocketStream):
+            outcome.socket.close()
+        raise
+    if isinstance(outcome, Exception):
+        raise outcome
+    assert outcome is not None
+    return outcome
 
 
 def plain_reason(error: OSError) -> str:

@@ -11,6 +11,7 @@ from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import (
     GRACE,
+    MIN_MASKED_SHARE,
     MetricTerms,
     Scorer,
     Standing,
@@ -26,6 +27,7 @@ class JointDecisions:
 
     Args:
         is_weighted: whether updates count by their numbers of samples.
+        is_masked: whether the swarm has secure sums.
     """
 
     def __init__(
@@ -36,8 +38,10 @@ class JointDecisions:
         emit: Callable[[WarningIssued], object],
         *,
         is_weighted: bool,
+        is_masked: bool,
     ) -> None:
         self._is_weighted = is_weighted
+        self._is_masked = is_masked
         self._scores: dict[int, float] = {}  # this site's, of the best round and the last
         self._terms = terms
         self._checkpoints = checkpoints
@@ -71,7 +75,8 @@ class JointDecisions:
 
     def follow(self, round: int) -> None:
         """Act on the stored result of a round: keep the best checkpoint, and stop if it is time."""
-        self._standing = read_standing(self._terms, round, self._checkpoints.load(round))
+        state = self._checkpoints.load(round)
+        self._standing = read_standing(self._terms, round, state, is_masked=self._is_masked)
         self._checkpoints.best_round = self._standing.best_round
         if self._standing.should_stop:
             self._life.total = min(self._life.total, round)
@@ -84,14 +89,23 @@ class JointDecisions:
         means = self._standing.means
         missing = set(self._terms.shared_metrics).difference(means)
         for name in sorted(missing & self._missing):  # a trainer may validate after round 1 first
-            message = (
-                f"No site has shared the metric {name!r} for two rounds, so nothing is decided by "
-                "it. Pass it to exchange, or let the trainer validate at the end of each round."
-            )
-            self._emit(WarningIssued(f"metric {name}", message))
+            self._emit(WarningIssued(f"metric {name}", self._explain_missing(name, report)))
         self._missing = missing
         self._warn_of_other_scorers(report.next_round - 1)
         return replace(report, shared_metrics=means, best_round=self._standing.best_round)
+
+    def _explain_missing(self, name: str, report: RoundReport) -> str:
+        start = f"No site has shared the metric {name!r}"
+        advice = "Pass it to exchange, or let the trainer validate at the end of each round."
+        if self._is_masked or report.lacking or report.untouched or name in report.metrics:
+            start = f"The metric {name!r} has had no mean"
+            advice = "A site whose update counts must pass a finite value to exchange."
+        if self._is_masked:
+            advice += (
+                f" With secure sums, the sites that pass it need {MIN_MASKED_SHARE:.1%} of all "
+                "samples; peer.sum has no such limit."
+            )
+        return f"{start} for two rounds, so nothing is decided by it. {advice}"
 
     def _warn_of_other_scorers(self, round: int) -> None:
         name, standing = self._terms.best_metric, self._standing

@@ -37,6 +37,7 @@ from p2pfl_torrent.peer.network.connectivity import Connectivity
 from p2pfl_torrent.peer.network.gossip_topics import GossipTopics
 from p2pfl_torrent.peer.network.neighbourhood import Neighbourhood
 from p2pfl_torrent.peer.network.protocol_server import ProtocolServer
+from p2pfl_torrent.peer.network.reconnection import Reconnection
 from p2pfl_torrent.peer.network.uplink_meter import UplinkMeter
 from p2pfl_torrent.peer.outputs.event_rate_limiter import EventRateLimiter
 from p2pfl_torrent.protocols import state_protocol
@@ -118,6 +119,8 @@ class SwarmConnection:
         self._nursery.start_soon(self.neighbourhood.run)
         self._nursery.start_soon(self.connectivity.run)
         self._nursery.start_soon(self.connectivity.close_unused)
+        reconnection = Reconnection(self._local.host, self.membership, self.exchange.banned_for)
+        self._nursery.start_soon(reconnection.run)
         self._nursery.start_soon(self._topics.run_publisher)
         self._nursery.start_soon(self._topics.run_subscriptions, self.exchange, self.membership)
         await self._nursery.start(self.exchange.run)  # type: ignore[arg-type]  # trio's protocol

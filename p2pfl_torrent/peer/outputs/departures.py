@@ -9,8 +9,10 @@ import trio
 from p2pfl_torrent.core.errors import ConfigError, UpdateError
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
-from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
+
+SHOWN_ADDRESSES = 3
 
 _FAILURES = {
     Farewell.UPDATE: "has left, because it could not share its update",
@@ -35,10 +37,15 @@ def farewell_after(error: BaseException) -> Farewell:
 
 
 class Departures:
-    """The members that have gone before the end of the run, and have not returned."""
+    """The members that have gone before the end of the run, and have not returned.
 
-    def __init__(self, life: Lifecycle) -> None:
+    Args:
+        lists_sites: whether the configuration names all sites, so that each can find the others.
+    """
+
+    def __init__(self, life: Lifecycle, *, lists_sites: bool) -> None:
         self._life = life
+        self._lists_sites = lists_sites
         self._gone: dict[PeerId, Farewell | None] = {}
 
     def note(self, event: MemberChanged) -> None:
@@ -62,6 +69,14 @@ class Departures:
             effect = f" Nothing is averaged until {needed} members run." if waits else ""
             message = (
                 f"In round {life.round}, {member} {what}.{effect} That site's output has the "
-                "details; start it again."
+                f"details; start it again.{self._how_to_return()}"
             )
             yield WarningIssued(f"{member} {what}", message)
+
+    def _how_to_return(self) -> str:
+        """Give this peer's address, without which the first site would begin a new swarm."""
+        addrs = self._life.membership.addrs(self._life.membership.local)
+        if self._lists_sites or not addrs or is_hidden(addrs):
+            return ""
+        shown = " or ".join(addrs[:SHOWN_ADDRESSES])
+        return f" If it has no state directory, give it this peer's address: {shown}"

@@ -167,3 +167,15 @@ async def test_a_run_of_an_earlier_version_goes_on_and_an_infinite_value_is_name
     for site in await run.run(nn.Linear(8, 8), train):
         assert site.reports[3].best_round == 2
     assert len(run.warned("the mean of 'loss' lacks this site's, because it is inf")) == 1
+
+
+@pytest.mark.parametrize("settings", [REDUCE, SECURE], ids=["plain", "masked"])
+async def test_the_metric_of_a_tiny_site_counts_or_the_warning_says_why_not(tmp_path, settings):
+    run = Sites(tmp_path, 3, SHARED, settings)
+    train = passing(lambda number, round: {"loss": 1.0} if number else {"rare": 0.25})
+    sites = await run.run(nn.Linear(8, 8), train, samples=lambda number, round: 1 + 5000 * number)
+    assert not run.warned("No site has shared")
+    if settings is SECURE:
+        assert len(run.warned("the sites that pass it need 0.1% of all samples")) == 3
+    else:
+        assert sites[1].reports[2].shared_metrics == pytest.approx({"loss": 1.0, "rare": 0.25})
