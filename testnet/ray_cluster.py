@@ -44,6 +44,10 @@ START_SECONDS = 120.0
 KNOCK_SECONDS = 10.0
 STORE = 80_000_000  # bytes of shared memory: Ray's minimum, since the testnet does not use it
 RAYLET = "/logs/raylet."
+LOCAL_ONLY = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0"}
+"""Despite its name, the first variable makes Ray use the loopback address on Linux, too."""
+
+NO_TPUS = '--resources={"TPU": 0}'  # about a TPU, Ray would ask Google's metadata server
 _connecting = threading.RLock()
 
 
@@ -111,7 +115,7 @@ def existing(run_dir: Path) -> RayCluster | None:
         return None
     context = _connect_to(named)
     cluster = RayCluster(
-        import_ray().get_runtime_context().gcs_address, False, context.dashboard_url
+        import_ray().get_runtime_context().gcs_address, False, context.dashboard_url or ""
     )
     _write(run_dir, cluster)
     return cluster
@@ -139,26 +143,25 @@ def begin(run: str, run_dir: Path, cores: float, gpus: int) -> RayCluster:
     root = str(Path(__file__).parents[1])
     path = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH", "")]))
     run_command(
-        [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--port=0",
+        [sys.executable, "-m", "testnet.ray_head", "start", "--head", "--port=0",
          f"--temp-dir={folder}", f"--num-cpus={max(1, round(cores + 0.5))}", f"--num-gpus={gpus}",
-         f"--object-store-memory={STORE}", "--disable-usage-stats"],
+         f"--object-store-memory={STORE}", "--disable-usage-stats", NO_TPUS],
         timeout=START_SECONDS,
         environment={
             **{name: value for name, value in os.environ.items() if name != ADDRESS_VARIABLE},
-            "PYTHONPATH": path, **_authentication(token),
+            "PYTHONPATH": path, **_authentication(token), **LOCAL_ONLY,
             **process_tags.tag_variables(run, CLUSTER_NODE),
         },
     )  # fmt: skip
     address = (folder / "ray_current_cluster").read_text().strip()
-    _write(run_dir, RayCluster(address, True))
-    context = connect(run_dir)
-    cluster = RayCluster(address, True, context.dashboard_url if context is not None else "")
+    cluster = RayCluster(address, True)
     _write(run_dir, cluster)
+    connect(run_dir)
     return cluster
 
 
-def connect(run_dir: Path) -> Any:
-    """Connect this process to the run's cluster. Return Ray's context, or None if it was connected.
+def connect(run_dir: Path) -> None:
+    """Connect this process to the run's cluster, unless it is connected.
 
     Raises:
         BackendError: there is no cluster, or it does not answer.
@@ -168,15 +171,15 @@ def connect(run_dir: Path) -> Any:
         raise BackendError("The run has no Ray cluster: it was not built.")
     with _connecting:
         if cluster.ours:
-            os.environ.update(_authentication(_token(run_dir)))  # before the import, see `package`
+            os.environ.update(_authentication(_token(run_dir)), **LOCAL_ONLY)  # before the import
         ray = import_ray()
         if ray.is_initialized():
             if ray.get_runtime_context().gcs_address == cluster.address:
-                return None
+                return
             ray.shutdown()
         if not is_reachable(cluster):
             raise BackendError(f"The Ray cluster at {cluster.address} does not answer any more.")
-        return _connect_to(cluster.address)
+        _connect_to(cluster.address)
 
 
 def disconnect() -> None:
@@ -284,7 +287,7 @@ def _writes_log(pid: int, folder: Path) -> bool:
 def _authentication(token: Path) -> Mapping[str, str]:
     """Return variables for authentication.
 
-    Ray listens beyond loopback, and clients can run code.
+    Whoever reaches Ray's port can run code.
     """
     return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token)}
 

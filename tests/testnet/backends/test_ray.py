@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -47,7 +49,14 @@ def a_plan(run: str, peers: int, cpus: float = 0.5) -> Plan:
 
 
 @pytest.fixture(scope="module")
-def backend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RayBackend]:
+def proxy() -> Iterator[socket.socket]:
+    """Stands in for the internet: HTTP requests of the cluster would arrive here."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def backend(tmp_path_factory: pytest.TempPathFactory, proxy: socket.socket) -> Iterator[RayBackend]:
     folder = tmp_path_factory.mktemp("ray")
     (folder / "waits.py").write_text(WAITS)
     run = f"test-ray-{os.getpid()}"
@@ -58,6 +67,9 @@ def backend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RayBackend]:
                 patch.delenv(name)
         patch.setenv("RAY_AUTH_MODE", "token")  # restored after the test
         patch.setenv("RAY_AUTH_TOKEN_PATH", "")
+        for name in ("http_proxy", "https_proxy"):
+            patch.setenv(name, f"http://127.0.0.1:{proxy.getsockname()[1]}")
+        patch.setenv("no_proxy", "127.0.0.1")
         patch.setenv("PYTHONPATH", str(folder))
         try:
             backend.build()
@@ -181,6 +193,17 @@ def test_ray_links_cannot_be_shaped_or_partitioned(backend: RayBackend) -> None:
         backend.set_blocked_nodes("peer-1", ["peer-2"])
     with pytest.raises(BackendError, match="failed: it is so"):
         backend.run_command("peer-1", ["sh", "-c", "echo it is so >&2; exit 1"], 60)
+
+
+@pytest.mark.slow
+@pytest.mark.quiet
+@needs_ray
+def test_the_cluster_contacts_nothing_outside(backend: RayBackend, proxy: socket.socket) -> None:
+    assert ray_cluster.read(backend.run_dir).address.startswith("127.0.0.1:")
+    logs = ray_cluster._folder(backend.plan.key) / "session_latest" / "logs"
+    assert (logs / "raylet.out").exists()
+    assert not (logs / "dashboard.log").exists()  # of the process that reports
+    assert select.select([proxy], [], [], 0)[0] == []
 
 
 def test_a_missing_package_is_reported_with_the_install_command(
