@@ -8,6 +8,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.setup-done
 # More arguments for pip when it installs torch, for example another index with CPU-only builds.
+# Such an index is no mirror of PyPI, so the dependencies of torch are installed with the rest.
 TORCH_ARGS ?=
 ARGS ?=
 PYTEST := $(BIN)/python -m pytest -rfEs
@@ -28,7 +29,7 @@ setup: $(STAMP)  ## make .venv and install everything at the pinned versions
 $(STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 	@$(PYTHON) scripts/check_machine.py
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt $(TORCH_ARGS) torch
+	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt --no-deps $(TORCH_ARGS) torch
 	$(BIN)/python scripts/install.py -e '.[demo,dev,docker,plots,tensorboard]'
 	@touch $(STAMP)
 

@@ -9,6 +9,7 @@ ARG BASE_IMAGE=python:3.11-slim
 
 FROM ${BASE_IMAGE} AS build
 # This index has torch for CPUs. PyPI's torch for Linux contains CUDA, which is gigabytes.
+# It is no mirror of PyPI, so only torch itself comes from there.
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 COPY wheelhouse/ /tmp/wheelhouse/
 COPY requirements.txt constraints.txt /tmp/
@@ -22,7 +23,8 @@ RUN python3 -m venv /opt/venv; \
     if ls /tmp/wheelhouse/*.whl >/dev/null 2>&1; then \
         $install --no-index --find-links /tmp/wheelhouse --requirement /tmp/requirements.txt; \
     else \
-        $install --index-url "$TORCH_INDEX" torch && $install --requirement /tmp/requirements.txt; \
+        $install --no-deps --index-url "$TORCH_INDEX" torch \
+        && $install --requirement /tmp/requirements.txt; \
     fi && { /opt/venv/bin/python -m compileall -q -j 0 /opt/venv/lib >/dev/null || true; }
 
 FROM ${BASE_IMAGE}
@@ -30,7 +32,8 @@ COPY --from=build /opt/venv /opt/venv
 ENV PATH=/opt/venv/bin:/usr/local/bin:/usr/bin:/bin PYTHONPATH=/opt/p2pfl-torrent \
     PYTHONUNBUFFERED=1 HOME=/tmp
 COPY packages/ /opt/p2pfl-torrent/
-RUN python -m compileall -q /opt/p2pfl-torrent
+# A volume at /state takes over the mode of this folder.
+RUN python -m compileall -q /opt/p2pfl-torrent && mkdir -m 1777 /state
 # A user without files in the image.
 USER 10001:10001
 WORKDIR /tmp
