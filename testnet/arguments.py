@@ -7,20 +7,25 @@ Each command has a function here and a module in ``testnet/commands`` with
 from __future__ import annotations
 
 import argparse
+import re
+import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from p2pfl_torrent.cli.argument_parser import CommandParser
 from testnet.faults.fault_actions import KEYS
 
 ACTIONS = (*KEYS, "clear")
+MAX_SEEDS = 1000
 FLEETS = Path(__file__).resolve().parent / "fleets"
 
 EXAMPLES = """\
 examples:
-  python -m testnet plan mixed --clients 20 --gpus 2
+  python -m testnet plan mixed --peers 20 --gpus 2
   python -m testnet up mixed
+  python -m testnet up mixed train.py swarm.yaml
+  python -m testnet sweep mixed train.py swarm.yaml --vary chunk.compression=none,int8
   python -m testnet status
   python -m testnet fault partition peer-1..5 peer-6..10 --for 30
   python -m testnet down --all
@@ -31,11 +36,32 @@ examples:
 
 def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     """Parse one command. Raises SystemExit after printing help, or with code 2 for a mistake."""
-    return _parser().parse(argv)
+    words = sys.argv[1:] if argv is None else list(argv)
+    takes_program = words[:1] in (["plan"], ["up"], ["sweep"], ["render"])
+    end = words.index("--") if takes_program and "--" in words else len(words)
+    arguments = _parser().parse(words[:end])
+    arguments.words, arguments.program_arguments = words[:end], words[end + 1 :]
+    return arguments
+
+
+class _Parser(CommandParser):
+    """Accepts options between the fleet and its files, which argparse does not in Python 3.11."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        found, rest = super().parse_known_args(args, namespace)
+        if hasattr(found, "files") and not any(word.startswith("-") for word in rest):
+            found.files, rest = [*found.files, *rest], []
+        return found, rest
+
+    def error(self, message: str) -> NoReturn:
+        is_unknown = message.startswith("there is no option") and "did you mean" not in message
+        if is_unknown and "--data" in self._option_string_actions:
+            message += " (write a program's own options after --)"
+        super().error(message)
 
 
 def _parser() -> CommandParser:
-    parser = CommandParser(
+    parser = _Parser(
         prog="python -m testnet",
         description="Fleets of peers with the links, limits and faults of real devices.",
         epilog=EXAMPLES,
@@ -44,6 +70,7 @@ def _parser() -> CommandParser:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     _plan(commands)
     _up(commands)
+    _sweep(commands)
     _status(commands)
     _logs(commands)
     _fault(commands)
@@ -70,24 +97,70 @@ def _fleet(command: argparse.ArgumentParser, *, backend: bool = True) -> None:
     add = command.add_argument
     ours = ", ".join(sorted(path.stem for path in FLEETS.glob("*.toml")))
     add("fleet", type=_fleet_file, metavar="FLEET", help=f"a TOML file, or one of: {ours}")
+    add("files", nargs="*", default=[], metavar="FILE",
+        help="your program and the swarm's YAML files; its other arguments follow -- "
+        "(default: the fleet's recipe)")  # fmt: skip
     add("--name", metavar="NAME", help="name of the run (default: the fleet's)")
-    add("--clients", type=int, metavar="N", help="number of peers; devices keep their shares")
+    add("--peers", "--clients", dest="clients", type=int, metavar="N",
+        help="number of peers; devices keep their shares")  # fmt: skip
     add("--rounds", type=int, metavar="R", help="number of rounds")
     add("--topology", metavar="T", help="mesh, star, ring, tree, full, groups or custom")
+    add("--seed", type=int, metavar="S", help="seed of the fleet, and swarm.seed")
+    add("--set", dest="settings", type=_setting, action="append", default=[], metavar="KEY=VALUE",
+        help="set a key of the configuration or of the fleet; repeatable")  # fmt: skip
+    add("--data", metavar="DIR", help="the peers' data; {part} stands for a peer's number")
+    _package(command)
     if backend:
         add("--backend", metavar="B", help="netns, docker, process or ray (default: the best here)")
 
 
+def _package(command: argparse.ArgumentParser) -> None:
+    command.add_argument("--package", dest="packages", action="append", default=[], metavar="NAME",
+        help="a package that your program needs; repeatable")  # fmt: skip
+
+
+def _launch(command: argparse.ArgumentParser) -> None:
+    """Add the options of the commands that start a fleet."""
+    add = command.add_argument
+    add("--yes", action="store_true", help="build a missing image without asking")
+    add("--skip-link-check", action="store_true", help="start without measuring the links")
+    add("--start-timeout", metavar="S", help="seconds within which your program must join (300)")
+    add("--plain", action="store_true", help="print lines instead of a live view")
+
+
+def _setting(text: str) -> tuple[str, str]:
+    key, equals, value = text.partition("=")
+    if not equals or not key.strip():
+        raise argparse.ArgumentTypeError("write a key and its value, as in chunk.compression=int8")
+    return key.strip(), value.strip()
+
+
+def _variation(text: str) -> tuple[str, list[str]]:
+    key, listed = _setting(text)
+    values = [value.strip() for value in re.split(r",(?![^\[]*\])", listed)]  # not inside a list
+    if not all(values):
+        raise argparse.ArgumentTypeError("a value is empty: write chunk.compression=none,int8")
+    return key, values
+
+
+def _seed_count(text: str) -> int:
+    if not text.isdecimal() or not 1 <= int(text) <= MAX_SEEDS:
+        raise argparse.ArgumentTypeError(f"give the number of seeds, from 1 to {MAX_SEEDS}")
+    return int(text)
+
+
 def _fleet_file(text: str) -> Path:
     """Return the path of a file, or of a fleet that comes with the package, given by its name."""
+    if text.endswith((".py", ".yaml", ".yml")):
+        raise argparse.ArgumentTypeError(f"name a fleet first, as in `mixed {text}`")
     path, ours = Path(text), FLEETS / f"{text}.toml"
-    return ours if path.name == text and not path.exists() and ours.exists() else path
+    return ours if path.name == text and not path.is_file() and ours.exists() else path
 
 
 def _plan(commands: Any) -> None:
     command = _command(
         commands, "plan", "print what a fleet would start, and what this machine cannot provide",
-        "plan mixed --clients 20 --topology ring",
+        "plan mixed --peers 20 --topology ring",
     )  # fmt: skip
     _fleet(command)
     add = command.add_argument
@@ -98,16 +171,29 @@ def _plan(commands: Any) -> None:
 def _up(commands: Any) -> None:
     command = _command(
         commands, "up", "start a fleet, show its progress, and remove it when it has finished",
-        "up mixed",
+        "up mixed train.py swarm.yaml --data 'sites/{part}' -- --epochs 2",
     )  # fmt: skip
     _fleet(command)
+    _launch(command)
     add = command.add_argument
-    add("--yes", action="store_true", help="build a missing image without asking")
     add("--detach", action="store_true", help="return once the peers are started")
     add("--keep", action="store_true", help="leave everything in place until `down` removes it")
-    add("--plain", action="store_true", help="print lines instead of a live view")
     add("--json", metavar="FILE", help="write the summary as JSON; - is standard output")
     add("--detached", action="store_true", help=argparse.SUPPRESS)
+
+
+def _sweep(commands: Any) -> None:
+    command = _command(
+        commands, "sweep", "run a fleet with several values and seeds, or continue doing so",
+        "sweep mixed train.py swarm.yaml --vary chunk.compression=none,progressive --seeds 3",
+    )  # fmt: skip
+    _fleet(command)
+    _launch(command)
+    add = command.add_argument
+    add("--vary", dest="varied", type=_variation, action="append", default=[], metavar="KEY=A,B",
+        help="a key as for --set, and its values; several keys give all combinations")  # fmt: skip
+    add("--seeds", type=_seed_count, default=3, metavar="N",
+        help="number of seeds, counted from --seed or from 1 (3)")  # fmt: skip
 
 
 def _status(commands: Any) -> None:
@@ -177,6 +263,7 @@ def _image(commands: Any) -> None:
     add(
         "--wheelhouse", type=Path, metavar="DIR", help="install from the wheels in this folder only"
     )
+    _package(command)
     add("--cuda", action="store_true", help="install torch with CUDA")
     add("--yes", action="store_true", help="build without asking")
 

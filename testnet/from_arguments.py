@@ -1,29 +1,53 @@
-"""Loads the fleet and the run's name that a command line asks for."""
+"""Loads the fleet, the run's name and the plan that a command line asks for."""
 
 from __future__ import annotations
 
 from argparse import Namespace
+from dataclasses import replace
+from typing import Any
 
+import yaml
+
+from p2pfl_torrent.config.yaml_file import parse_yaml
 from p2pfl_torrent.core.errors import quoted
-from testnet.plans import description
+from testnet.faults import fault_checks
+from testnet.machine import Machine
+from testnet.plans import description, planning
 from testnet.plans.description import Fleet
+from testnet.plans.plan import Plan
+from testnet.programs import inputs
+from testnet.programs.workload import DATA_KEY, read_workload
 from testnet.runs.run_directory import NAME
 from testnet.testnet_errors import DescriptionError
 
 
 def load_fleet(arguments: Namespace) -> Fleet:
-    """Load the fleet's file and apply the values of the command line.
+    """Load the fleet's file, the program and its files, and apply the values of the command line.
 
     Raises:
-        DescriptionError: the file or a value is wrong.
+        P2PFLError: a file or a value is wrong.
     """
-    return description.load(
-        arguments.fleet,
-        peers=arguments.clients,
-        rounds=arguments.rounds,
-        topology=arguments.topology,
-        backend=getattr(arguments, "backend", None),
-    )
+    options = ("rounds", "topology", "backend", "seed", "start_timeout")
+    changes: dict[str, Any] = {name: getattr(arguments, name, None) for name in options}
+    changes["peers"] = arguments.clients
+    settings: dict[str, Any] = {DATA_KEY: arguments.data} if arguments.data else {}
+    for key, text in arguments.settings:
+        is_fleets = key in description.KEYS or key.startswith(("devices.", "profiles."))
+        (changes if is_fleets else settings)[key] = _parse_value(key, text)
+    workload = read_workload(arguments.files, arguments.program_arguments, settings)
+    fleet = description.load(arguments.fleet, workload, **changes)
+    packages = description.checked_packages([*fleet.packages, *arguments.packages])
+    return replace(fleet, packages=packages)
+
+
+def make_plan(arguments: Namespace, fleet: Fleet, machine: Machine) -> Plan:
+    """Plan the fleet for a machine, and find mistakes before anything is built.
+
+    Raises:
+        TestnetError: the name, a fault or a path is wrong.
+    """
+    plan = planning.plan(fleet, machine, run_name(arguments, fleet))
+    return inputs.with_mounts(fault_checks.add_fault_problems(fleet, plan, machine), fleet.workload)
 
 
 def run_name(arguments: Namespace, loaded: Fleet) -> str:
@@ -39,3 +63,15 @@ def run_name(arguments: Namespace, loaded: Fleet) -> str:
             "with a letter or digit."
         )
     return str(given)
+
+
+def _parse_value(key: str, text: str) -> object:
+    """Return a list or table that is written as in YAML; any other value stays text."""
+    if not (text.startswith("[") or (text.startswith("{") and ":" in text)):
+        return text
+    try:
+        return parse_yaml(text)
+    except yaml.YAMLError as error:
+        raise DescriptionError(
+            f"{key} is {quoted(text)}: write a list as [a, b], and a table as {{a: 1, b: 2}}."
+        ) from error

@@ -2,7 +2,7 @@
 
 An image has a label with a hash of all files in it, so that any change of the package needs a new
 image. If only the package has changed, the engine takes the other layers from its cache, and the
-build takes seconds.
+build takes seconds. A user's packages go into a second image on top of that one.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ from __future__ import annotations
 import hashlib
 import io
 import re
+import shlex
 import sys
 import tarfile
 import tempfile
-from collections.abc import Generator, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
 from typing import IO, Any
@@ -35,6 +36,7 @@ DISTRIBUTION = "p2pfl-torrent"
 EXTRAS = ("demo",)  # scikit-learn, for the digits
 CUDA_INDEX = "https://pypi.org/simple"  # its torch for Linux has CUDA
 DOCKERFILE = Path(__file__).with_name("Dockerfile")
+PACKAGES_DOCKERFILE = Path(__file__).with_name("packages.Dockerfile")
 STEP = re.compile(r"Step (\d+)/(\d+) : (.*)")
 BUILT = re.compile(r"Successfully built ([0-9a-f]+)")
 
@@ -47,28 +49,38 @@ class Recipe:
         base: image with Python 3.10 to 3.13; "" for the Dockerfile's default.
         wheelhouse: folder of wheels to install from, instead of a package index.
         cuda: install torch with CUDA.
+        packages: what to add to the base, which must then be an image of this package.
     """
 
     base: str = ""
     wheelhouse: Path | None = None
     cuda: bool = False
+    packages: tuple[str, ...] = ()
 
     @property
     def tag(self) -> str:
         """Return the image's name. An older image of the same version loses it."""
         version = current_version().replace("+", "-")  # a tag cannot contain +
-        return f"{NAME}:{version}{'-cuda' if self.cuda else ''}"
+        return f"{NAME}:{version}{'-cuda' * self.cuda}{_suffix(self.packages)}"
+
+    @property
+    def command(self) -> str:
+        """Return the command that builds such an image."""
+        added = "".join(f" --package {shlex.quote(package)}" for package in self.packages)
+        return f"python -m testnet image build{' --cuda' * self.cuda}{added}"
 
 
-def find(client: Any, *, cuda: bool = False) -> str | None:
+def find(client: Any, *, cuda: bool = False, packages: Sequence[str] = ()) -> str | None:
     """Return the id of the image that has exactly this package's files, or None."""
-    label = f"{SOURCES_LABEL}={fingerprint(cuda=cuda)}"
+    label = f"{SOURCES_LABEL}={fingerprint(cuda=cuda)}{_suffix(packages)}"
     with engine_errors("The engine does not list its images"):
         images = client.images.list(filters={"label": label})
     return str(images[0].id) if images else None
 
 
-def ensure(console: Console, *, yes: bool, cuda: bool = False) -> str:
+def ensure(
+    console: Console, *, yes: bool, cuda: bool = False, packages: tuple[str, ...] = ()
+) -> str:
     """Return the id of this package's image. If there is none, build it if the user agrees.
 
     Raises:
@@ -77,7 +89,9 @@ def ensure(console: Console, *, yes: bool, cuda: bool = False) -> str:
     """
     client = connect()
     try:
-        return find(client, cuda=cuda) or _build_if_wanted(client, console, cuda=cuda, yes=yes)
+        found = find(client, cuda=cuda, packages=packages)
+        recipe = Recipe(cuda=cuda, packages=packages)
+        return found or _build_if_wanted(client, recipe, console, yes=yes)
     finally:
         client.close()
 
@@ -88,6 +102,10 @@ def build(client: Any, recipe: Recipe, console: Console) -> str:
     Raises:
         BackendError: a step failed; the message ends with its last output.
     """
+    if recipe.packages:
+        plain = replace(recipe, packages=())
+        base = find(client, cuda=recipe.cuda) or build(client, plain, console)
+        recipe = replace(recipe, base=base)
     columns = TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[line]}")
     with Progress(*columns, TimeElapsedColumn(), console=console, transient=True) as progress:
         task = progress.add_task("image", total=None, line="sending the package")
@@ -111,7 +129,9 @@ def build_output(client: Any, recipe: Recipe) -> Generator[str, None, None]:
     arguments = {"BASE_IMAGE": recipe.base, "TORCH_INDEX": CUDA_INDEX if recipe.cuda else ""}
     last = ""
     with tempfile.TemporaryFile() as file:
-        write_context(file, wheelhouse=recipe.wheelhouse, cuda=recipe.cuda)
+        write_context(
+            file, wheelhouse=recipe.wheelhouse, cuda=recipe.cuda, packages=recipe.packages
+        )
         file.seek(0)
         with engine_errors("The image cannot be built"):
             for event in client.api.build(
@@ -126,7 +146,7 @@ def build_output(client: Any, recipe: Recipe) -> Generator[str, None, None]:
                 if "error" in event:
                     raise BackendError(f"The image cannot be built: {event['error']} {last}")
                 for line in _lines(event):
-                    last = line
+                    last = last if line.startswith(("--->", "Removing intermediate")) else line
                     yield line
 
 
@@ -139,14 +159,21 @@ def fingerprint(*, cuda: bool = False) -> str:
     return digest.hexdigest()[:32]
 
 
-def write_context(file: IO[bytes], *, wheelhouse: Path | None = None, cuda: bool = False) -> None:
+def write_context(
+    file: IO[bytes],
+    *,
+    wheelhouse: Path | None = None,
+    cuda: bool = False,
+    packages: Sequence[str] = (),
+) -> None:
     """Write the input of `docker build -`: a tar file of the Dockerfile and all that it copies."""
-    label = f"\nLABEL {SOURCES_LABEL}={fingerprint(cuda=cuda)}\n".encode()
+    label = f"\nLABEL {SOURCES_LABEL}={fingerprint(cuda=cuda)}{_suffix(packages)}\n".encode()
+    texts = _package_texts(packages) if packages else _texts()
     with tarfile.open(fileobj=file, mode="w|") as tar:
         _add_folder(tar, "wheelhouse")
         for wheel in sorted(wheelhouse.glob("*.whl")) if wheelhouse is not None else ():
             tar.add(wheel, f"wheelhouse/{wheel.name}", filter=_anonymous)
-        for name, content in sorted(_texts().items()):
+        for name, content in sorted(texts.items()):
             content = content + label if name == "Dockerfile" else content
             entry = tarfile.TarInfo(name)
             entry.size = len(content)
@@ -167,6 +194,16 @@ def _texts() -> Mapping[str, bytes]:
                 files[f"packages/{root.name}/{path.relative_to(root)}"] = path.read_bytes()
     files[f"packages/p2pfl_torrent/{COMMIT_FILE}"] = current_commit().encode()
     return files
+
+
+def _suffix(packages: Sequence[str]) -> str:
+    """Return the end of the name and label of an image with added packages."""
+    return f"-{hashlib.sha256(' '.join(packages).encode()).hexdigest()[:8]}" if packages else ""
+
+
+def _package_texts(packages: Sequence[str]) -> Mapping[str, bytes]:
+    listed = "".join(f"{package}\n" for package in packages)
+    return {"Dockerfile": PACKAGES_DOCKERFILE.read_bytes(), "packages.txt": listed.encode()}
 
 
 def _requirements() -> bytes:
@@ -214,19 +251,18 @@ def _lines(event: Mapping[str, Any]) -> Iterator[str]:
     if "status" in event:  # progress of downloading the base image
         progress = event.get("progress", "")
         yield f"{event['status']} {event.get('id', '')} {progress}".strip()
-    for line in str(event.get("stream", "")).splitlines():
+    for line in re.sub(r"\x1b\[\d*m", "", str(event.get("stream", ""))).splitlines():
         if line.strip():
             yield line.strip()
 
 
-def _build_if_wanted(client: Any, console: Console, *, cuda: bool, yes: bool) -> str:
-    recipe = Recipe(cuda=cuda)
+def _build_if_wanted(client: Any, recipe: Recipe, console: Console, *, yes: bool) -> str:
     if not yes:
-        question = f"There is no image of this version of {NAME}. Build {recipe.tag} now"
+        added = f" with {escape(', '.join(recipe.packages))}" if recipe.packages else ""
+        question = f"There is no image of this version of {NAME}{added}. Build {recipe.tag} now"
         if not confirm(console, f"{question} (about a gigabyte, some minutes)?"):
             raise Unavailable(
-                "A fleet in containers needs its image: build it with "
-                f"`python -m testnet image build{' --cuda' if cuda else ''}`."
+                f"A fleet in containers needs its image: build it with `{recipe.command}`."
             )
     return build(client, recipe, console)
 

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import math
+import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import msgspec
 from rich.console import Console
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.cli import program_copy
+from p2pfl_torrent.config import PeerConfig, combine_sources
 from p2pfl_torrent.fleetlog import ENDED_EVENT, FleetFile, FleetPeer, write_fleet
 from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.follower import RunFollower
 from p2pfl_torrent.statistics import RoundStarted
-from testnet import node_commands, ray_cluster
+from p2pfl_torrent.wording import duration, named, printable
+from testnet import node_commands, ray_cluster, units
 from testnet.backends import BOOTSTRAP, Backend, ProcessStatus, docker_labels
 from testnet.backends.factory import open_backend
 from testnet.faults import clocks, fault_checks, limited_disks
@@ -32,11 +37,15 @@ from testnet.network.measure import (
     require,
     table,
 )
+from testnet.plans.description import START_TIMEOUT
 from testnet.plans.plan import Plan
 from testnet.processes import forkserver, process_tags
 from testnet.processes.daemonize import STARTED
 from testnet.processes.resource_limits import LimitCheck, LimitEnforcer
 from testnet.processes.signal_mask import ignore_interrupts
+from testnet.programs import inputs, node, peer_files, work_directory
+from testnet.programs.supervision import Supervisor
+from testnet.programs.workload import Workload
 from testnet.runs import run_directory
 from testnet.runs.run_directory import RunDir
 from testnet.runs.summary import RunOutcome, failure_reason, print_results, run_summary
@@ -49,6 +58,7 @@ BOOTSTRAP_TIMEOUT = (
 START_SECONDS_PER_PEER = (
     3.0  # seconds that each further peer adds, since all import and start at once
 )
+FAULT_HORIZON = 86400.0  # most seconds for which a fault without an end is planned
 GRACE = 10.0  # seconds for peers to leave the swarm before they are killed
 POLL = 0.25  # seconds between two checks of the peers' files
 STATUS_EVERY = 1.0  # seconds between two checks of their processes
@@ -68,6 +78,10 @@ class FleetJob:
         topology: the overlay in words, for people.
         faults: tables of the fleet's file.
         tolerance: share by which a link's measured rates and round trip may differ from the plan.
+        workload: what the peers run.
+        start_timeout: seconds within which a user's program must join.
+        checks_links: whether links are measured before the peers start.
+        settings: as in ``FleetFile``.
     """
 
     plan: Plan
@@ -76,10 +90,16 @@ class FleetJob:
     topology: str
     faults: Sequence[Mapping[str, Any]] = ()
     tolerance: float = TOLERANCE
+    workload: Workload = field(default_factory=Workload)
+    start_timeout: float = START_TIMEOUT
+    checks_links: bool = True
+    settings: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def max_seconds(self) -> float:
         """Return the longest time that the run may take, from the start of its peers."""
+        if not self.workload.is_built_in:
+            return math.inf
         federate, torrent = self.config.federate, self.config.bittorrent
         per_round = federate.train_timeout + 2 * torrent.timeout  # a deadline may be extended once
         waits = federate.join_timeout + torrent.linger
@@ -96,8 +116,9 @@ class FleetJob:
         Raises:
             DescriptionError: a table is wrong, or names a round that the fleet does not have.
         """
-        rounds = self.config.federate.total_round_num
-        return fault_checks.read_faults(self.faults, self.plan, self.max_seconds, rounds)
+        rounds = None if self.workload.program else self.config.federate.total_round_num
+        horizon = self.max_seconds if self.workload.is_built_in else FAULT_HORIZON
+        return fault_checks.read_faults(self.faults, self.plan, horizon, rounds)
 
 
 def run_fleet(
@@ -126,6 +147,7 @@ def run_fleet(
             raise
         except TestnetError as error:
             launch.outcome.problem = str(error)
+            launch.print_output()
             raise
         finally:
             with ignore_interrupts():
@@ -169,6 +191,7 @@ class FleetLauncher:
     backend: Backend = field(init=False)
     _display: Display = field(init=False)
     _fleet: FleetFile = field(init=False)
+    _supervisor: Supervisor = field(init=False)
     _ended_once: set[str] = field(default_factory=set)
     _checked_at: float = 0.0
     _began: float = field(default_factory=time.monotonic)
@@ -187,9 +210,14 @@ class FleetLauncher:
             )
             for peer in plan.peers
         )
-        rounds = self.job.config.federate.total_round_num
-        self._fleet = FleetFile(plan.run, self.job.topology, rounds, seats)
-        self.state = FleetState(plan.run, self.job.topology, rounds, seats)
+        job, federate = self.job, self.job.config.federate
+        about = ("", 0) if job.workload.program else (job.topology, federate.total_round_num)
+        self._fleet = FleetFile(plan.run, *about, seats, plan.seed, job.settings)
+        self.state = FleetState(plan.run, *about, seats)
+        self._supervisor = Supervisor(job.start_timeout)
+        self.outcome.may_end_early = bool(
+            job.workload.program or federate.patience or job.config.privacy.max_epsilon
+        )
         self.backend = open_backend(plan, self.run.path)
 
     def write_files(self) -> None:
@@ -209,9 +237,7 @@ class FleetLauncher:
         if plan.backend == "ray":
             self._log_and_print("ray", ray_cluster.describe_cluster(self.run.path))
         self._measure()
-        address = self._start_bootstrap()
-        config = self.job.config.with_values(network__bootstrap=[address])
-        self.run.swarm.write_text(config.to_yaml(), encoding="utf-8")
+        self._configure_peers(self._start_bootstrap())
         faults = FaultApplier(self.run, self.backend)
         limiter = LimitEnforcer(self.run, self.backend, faults)
         with Display(self.state, self.console) as display:
@@ -230,7 +256,8 @@ class FleetLauncher:
         """
         try:
             left = []
-            for step in () if keep else (self._stop, self.backend.remove, self._unmount):
+            steps = self._stop, self.backend.remove, self._unmount, self._tidy_work_directories
+            for step in () if keep else steps:
                 try:
                     step()
                 except Exception as error:  # noqa: BLE001 - the next step may still remove something
@@ -240,6 +267,8 @@ class FleetLauncher:
             self.run.log_event(
                 ENDED_EVENT, failure_reason(self.state, self.outcome) or "all peers have finished"
             )
+            if not keep:
+                run_directory.give_to_caller(self.run)
 
     def _write_end(self, left: Sequence[str], *, removed: bool) -> None:
         self.outcome.seconds = time.monotonic() - self._began
@@ -257,11 +286,31 @@ class FleetLauncher:
     def _unmount(self) -> None:
         limited_disks.unmount(self.run)
 
+    def _tidy_work_directories(self) -> None:
+        for name in self.state.peers:
+            work = self.run.node_folder(name) / node.WORK
+            work_directory.keep_only_results(work, Path(self.job.workload.directory))
+
+    def print_output(self) -> None:
+        """Print the last lines of a user's program: of the first copy that failed, or of peer-1."""
+        failed = [name for name, peer in self.state.peers.items() if peer.problem]
+        name = [*failed, *self.state.peers][0]
+        if self.job.workload.program and node_commands.size(self.run.log(name)):
+            self.console.print(f"Last lines of {name}:")
+            for line in program_copy.last_lines(self.run.log(name)):
+                self.console.print(f"  {printable(line)}", markup=False, soft_wrap=True)
+            self.console.print()
+
     def finish(self) -> dict[str, Any]:
         """Print the results and return the summary."""
+        self.print_output()
         if 0 < len(self.links) < len(self.state.peers):
             self.console.print(f"{of_all(len(self.links), len(self.state.peers))} were measured")
         print_results(self.console, self.state, self.outcome, read_records(self.run))
+        hints = [f"`p2pfl-torrent report {self.run.name}` draws the run"]
+        if self.job.workload.program:
+            hints.append(f"The program's files are in {self.run.node_folder('*') / node.WORK}")
+        self.console.print("\n".join(hints), markup=False, soft_wrap=True)
         return self._result()
 
     def _result(self) -> dict[str, Any]:
@@ -270,17 +319,17 @@ class FleetLauncher:
 
     def _prepare(self) -> None:
         """Prepare what faults need from the start: disks of limited size, and clocks to change."""
-        named = {what: set[str]() for what in ("disk_full", "clock_skew")}
+        affected = {what: set[str]() for what in ("disk_full", "clock_skew")}
         for timed in self.actions:
-            named.get(timed.action.what, set()).update(timed.action.peers)
-        for peer in sorted(named["clock_skew"]):
+            affected.get(timed.action.what, set()).update(timed.action.peers)
+        for peer in sorted(affected["clock_skew"]):
             clocks.prepare(self.run, peer, self.job.plan.backend)
         limited_disks.mount(
             self.run,
             [
                 peer
                 for peer in self.job.plan.peers
-                if peer.limits.disk is not None or peer.name in named["disk_full"]
+                if peer.limits.disk is not None or peer.name in affected["disk_full"]
             ],
         )
 
@@ -293,11 +342,17 @@ class FleetLauncher:
         if self.job.plan.shaping == "none":
             self._log_and_print("links", "links are not shaped, so none is measured")
             return
+        if not self.job.checks_links:
+            self._log_and_print("links", "links are shaped, but not measured")
+            return
         self._log_and_print(
             "links",
-            f"measuring {of_all(len(peers_to_measure(self.job.plan)), len(self.state.peers))}",
+            f"measuring {of_all(len(peers_to_measure(self.job.plan)), len(self.state.peers))}"
+            " (--skip-link-check leaves this out)",
         )
-        self.links = measure(self.backend, self.job.tolerance)
+        self.links = measure(
+            self.backend, self.job.tolerance, lambda step: self.console.print(f"  {step}")
+        )
         self.run.write(self.run.links, msgspec.json.format(msgspec.json.encode(self.links)))
         self.console.print(table(self.links, len(self.state.peers)))
         require(self.links)
@@ -316,10 +371,28 @@ class FleetLauncher:
             time.sleep(POLL)
         return address
 
+    def _configure_peers(self, bootstrap: str) -> None:
+        """Create each peer's key, and write the files from which it starts."""
+        from p2pfl_torrent.peer.peer_identity import identity_of  # libp2p takes a second to load
+
+        plan, workload = self.job.plan, self.job.workload
+        sites = {peer.name: identity_of(self.run.state(peer.name)) for peer in plan.peers}
+        if not workload.program:
+            keys = {**peer_files.member_keys(workload, sites), "network.bootstrap": [bootstrap]}
+            self.run.write(
+                self.run.swarm, combine_sources(self.job.config, keys).to_yaml().encode()
+            )
+        for peer in plan.peers:
+            folder = self.run.node_folder(peer.name)
+            inside = self.backend.path_in_node(folder)
+            if file := peer_files.peer_file(workload, plan, peer, sites, inside):
+                self.run.write(folder / file[0], file[1].encode())
+
     def _start_peers(self, limiter: LimitEnforcer) -> None:
         def start(name: str) -> None:
             self.backend.start(name, node_commands.peer_process(self.run, self.backend, name))
             limiter.started(name)
+            self._supervisor.started(name, time.monotonic())
 
         names = [peer.name for peer in self.job.plan.peers]
         self.run.log_event(STARTED, f"starting {len(names)} peers")
@@ -343,7 +416,13 @@ class FleetLauncher:
         while True:
             now = time.monotonic()
             status = self._status(now)  # before reading the logs, so that they are complete below
-            for _, event in follower.poll():
+            known_faults = len(self.state.faults)
+            events = follower.poll()
+            for fault in self.state.faults[known_faults:]:
+                for name in fault.peers if fault.what == "start" else ():
+                    self._supervisor.started(name, now)
+            for name, event in events:
+                self._supervisor.handle_event(name, event)
                 if isinstance(event, RoundStarted):
                     player.round_started(event.round, now)
             for figures in limiter.limit_started():
@@ -355,12 +434,40 @@ class FleetLauncher:
                 faults.log_missed(player.missed())
                 follower.poll()
                 return
+            if status is not None and not self.job.workload.is_built_in:
+                self._supervise(status, player, now)
             if now > deadline:
                 raise LauncherError(
                     f"The fleet did not finish within {self.job.max_seconds:.0f} s, the sum of its "
                     f"own deadlines: see `python -m testnet logs {self.run.name}`."
                 )
             time.sleep(POLL)
+
+    def _supervise(
+        self, status: Mapping[str, ProcessStatus], player: ActionScheduler, now: float
+    ) -> None:
+        """End peers that would wait for ever.
+
+        Raises:
+            LauncherError: a peer has not joined in time after its first start.
+        """
+        alive = [name for name in self.state.peers if status[name].state in ALIVE]
+        new = [name for name in alive if name not in self.state.killed]
+        if late := self._supervisor.overdue(new, now):
+            self._display.show_failure(late[0], "it did not join in time.")
+            raise LauncherError(
+                f"{named(late)} did not join the swarm within {duration(self.job.start_timeout)}. "
+                "If the program needs longer to start, raise --start-timeout."
+            )
+        if slow := self._supervisor.pop_reminders(alive, now):
+            line = node_commands.last_line(self.run.log(slow[0]))
+            printed = f"; {slow[0]} last printed: {line}" if line else ""
+            self._log("waiting", f"still waiting for {named(slow)} to join{printed}")
+        will_return = any(map(player.will_start, self.state.peers))
+        if not will_return and self._supervisor.are_stranded(alive, now):
+            for name in alive:
+                self._display.show_failure(name, "too few members were left.")
+            self.backend.stop(alive, GRACE)
 
     def _status(self, now: float) -> Mapping[str, ProcessStatus] | None:
         """Return the state of the processes; None if they were checked a moment ago."""
@@ -394,11 +501,25 @@ class FleetLauncher:
             self._ended_once.add(name)  # maybe killed by `fault`, which logs it right afterwards
             return
         self.outcome.exit_codes[name] = code
-        if code != 0 and name not in self.state.down:
-            words = node_commands.last_line(self.run.log(name))
-            self._display.show_failure(
-                name, words if code is None or code > 0 else f"signal {-code}"
-            )
+        peer, workload = self.state.peers[name], self.job.workload
+        if name in self.state.down or peer.problem:
+            return
+        if code != 0:
+            self._display.show_failure(name, why := self._why_failed(name, code))
+            if not workload.is_built_in and not self.state.faults:  # else it may be their effect
+                raise LauncherError(f"{name} failed: {printable(why)}")
+        elif workload.program and not peer.peer:
+            self._display.show_failure(name, "it ended without joining.")
+            raise LauncherError(program_copy.NOT_JOINED.format(name))
+
+    def _why_failed(self, name: str, code: int | None) -> str:
+        plan = self.job.plan
+        if code == -signal.SIGKILL and plan.limited and (memory := plan.peer(name).limits.memory):
+            return f"signal 9, probably for using more than its device's {units.size(memory)}"
+        if code is not None and code < 0:
+            return f"signal {-code}"
+        line = node_commands.last_line(self.run.log(name)) or f"exit code {code}"
+        return line + inputs.advice(line, plan.backend)
 
     def _log_and_print(self, what: str, text: str) -> None:
         """Log and print a message while there is no live view yet."""

@@ -7,7 +7,7 @@ import re
 import shutil
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -51,7 +51,7 @@ class Machine:
         engine_cores, engine_memory: of the engine's machine, which may be another one.
         congestion: TCP congestion controls that a network namespace may use.
         own_congestion: the system's default, "" if it is none of these.
-        gpus: as listed by ``nvidia-smi``.
+        gpus: those in CUDA_VISIBLE_DEVICES, or all that ``nvidia-smi`` lists.
         mps: whether NVIDIA's MPS daemon is running.
         subnets: parts of 198.18.0.0/15 that are in use.
         why_no_sites: why devices cannot be put behind NAT and firewalls; "" if they can.
@@ -112,12 +112,13 @@ def inspect_machine() -> Machine:
     )
 
 
-def read_gpus(table: str, listing: str) -> tuple[Gpu, ...]:
+def read_gpus(table: str, listing: str, visible: str | None = None) -> tuple[Gpu, ...]:
     """Parse the output of ``nvidia-smi``.
 
     Args:
         table: index, name and memory in MiB, separated by commas.
         listing: output of ``nvidia-smi -L``, which contains MIG slices.
+        visible: the value of CUDA_VISIBLE_DEVICES; None if it is not set.
     """
     slices: dict[int, list[MigSlice]] = {}
     current = -1
@@ -137,7 +138,29 @@ def read_gpus(table: str, listing: str) -> tuple[Gpu, ...]:
             index = int(cells[0])
             memory = int(cells[2]) << 20
             gpus.append(Gpu(index, cells[1], memory, tuple(slices.get(index, ()))))
+    if visible is not None:
+        gpus = _visible_gpus(gpus, listing, visible)
     return tuple(gpu for gpu in gpus if gpu.memory)
+
+
+def _visible_gpus(gpus: Sequence[Gpu], listing: str, visible: str) -> list[Gpu]:
+    """Keep the GPUs and slices that are named. As in CUDA, an unknown name ends the list."""
+    uuids = dict(re.findall(r"^GPU (\d+):.*\(UUID: ([^)\s]+)\)", listing, re.MULTILINE))
+    names = {str(gpu.index): uuids.get(str(gpu.index), "") for gpu in gpus}
+    names.update({each.uuid: each.uuid for gpu in gpus for each in gpu.slices})
+    chosen = set()
+    for word in map(str.strip, visible.split(",")):
+        meant = [name for name, uuid in names.items() if word == name or uuid.startswith(word)]
+        if not word or len(meant) != 1:
+            break
+        chosen.update(meant)
+    kept = []
+    for gpu in gpus:
+        if str(gpu.index) in chosen:
+            kept.append(gpu)
+        elif slices := tuple(each for each in gpu.slices if each.uuid in chosen):
+            kept.append(replace(gpu, slices=slices))
+    return kept
 
 
 def read_subnets(routes: str) -> tuple[str, ...]:
@@ -241,7 +264,8 @@ def _gpus() -> tuple[Gpu, ...]:
         return ()
     columns = "--query-gpu=index,name,memory.total"
     table = _output_of(["nvidia-smi", columns, "--format=csv,noheader,nounits"])
-    return read_gpus(table, _output_of(["nvidia-smi", "-L"])) if table else ()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    return read_gpus(table, _output_of(["nvidia-smi", "-L"]), visible) if table else ()
 
 
 def _output_of(command: Sequence[str]) -> str:

@@ -1,15 +1,17 @@
-"""The commands that run in a fleet's nodes, and what their logs say. They are the product's own."""
+"""The commands that run in a fleet's nodes, and what their logs say."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import error_message
+from p2pfl_torrent.runlog import EVENTS
 from testnet import sites
 from testnet.backends import BOOTSTRAP, Backend, ProcessSpec
 from testnet.faults import clocks
 from testnet.plans import gpu
 from testnet.plans.plan import PeerPlan, Plan
+from testnet.programs import node, peer_files
 from testnet.runs.run_directory import RunDir
 
 MODULE = "p2pfl_torrent"
@@ -35,7 +37,6 @@ def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
     plan = backend.plan
     who = plan.peer(name)
     arguments = [
-        *("join", backend.path_in_node(run.swarm), "--plain"),
         *("--part", f"{who.number}/{len(plan.peers)}"),
         *_network_options(run, plan, who),
         *(
@@ -48,7 +49,33 @@ def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
     environment = {**gpu.environment(who.gpu), **clocks.environment(run, name, backend)}
     if who.site:  # no cable leads to this machine's proxy
         environment["no_proxy"] = "*"
-    return ProcessSpec(MODULE, arguments, environment, run.log(name))
+    if (program := _program_file(run, name)).exists():
+        environment.update(peer_files.thread_variables(plan, who))
+        if "--bootstrap" not in arguments:
+            arguments += ["--bootstrap", address(run.log(BOOTSTRAP)) or ""]
+        module, first = node.MODULE, [backend.path_in_node(program)]
+    else:
+        own = run.node_folder(name) / peer_files.SITE_FILE
+        files = [run.swarm, own] if own.exists() else [run.swarm]
+        module, first = MODULE, ["join", *map(backend.path_in_node, files), "--plain"]
+    return ProcessSpec(module, [*first, *arguments], environment, run.log(name))
+
+
+def start_mark(run: RunDir, name: str) -> int:
+    """Return how much a peer has logged so far, for ``has_started`` after its next start."""
+    is_program = _program_file(run, name).exists()
+    return size(run.peer_run_dir(name) / EVENTS if is_program else run.log(name))
+
+
+def has_started(run: RunDir, name: str, mark: int) -> bool:
+    """Return whether a peer has loaded all that it needs. A program may never print its address."""
+    if _program_file(run, name).exists():
+        return start_mark(run, name) > mark
+    return address(run.log(name), mark) is not None
+
+
+def _program_file(run: RunDir, name: str) -> Path:
+    return run.node_folder(name) / peer_files.PROGRAM_FILE
 
 
 def _network_options(run: RunDir, plan: Plan, peer: PeerPlan) -> list[str]:

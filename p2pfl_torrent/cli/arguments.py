@@ -30,6 +30,9 @@ EPILOG = """\
 example:
   p2pfl-torrent demo --peers 6 --rounds 8 --topology mesh
 
+to run your program on emulated links, behind NAT and with faults (Linux):
+  python -m testnet --help
+
 exit codes:
   0    success
   1    failure; one sentence on standard error says why and what to do
@@ -419,12 +422,14 @@ def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
 
 def _report(commands: Any) -> None:
     command = _add_command(
-        commands, "report", "write a report on a run: an HTML page and its plots as PNG files",
+        commands, "report", "write a page with plots on a run, or compare several runs",
         "p2pfl-torrent demo --run-dir demo && p2pfl-torrent report demo --open",
     )  # fmt: skip
     add = command.add_argument
     add("run", metavar="RUN", help="run directory of a peer, a demo or a fleet, or a fleet's name")
-    add("--out", metavar="DIR", help="directory to write to (RUN/report)")
+    add("others", nargs="*", default=[], metavar="RUN",
+        help="runs to compare it with; the name of a sweep stands for all its runs")  # fmt: skip
+    add("--out", metavar="DIR", help="directory to write to (RUN/report, or comparison)")
     add("--open", action="store_true", help="open the page in the browser")
     _add_json_option(command, "the report's sentences and file names")
 
@@ -435,7 +440,8 @@ def _export(commands: Any) -> None:
         "p2pfl-torrent export state model.safetensors",
     )  # fmt: skip
     add = command.add_argument
-    add("state_dir", metavar="DIR", help="storage.state_dir of a peer, which may be running")
+    add("state_dir", metavar="DIR",
+        help="storage.state_dir of a peer, which may be running; or a fleet's name")  # fmt: skip
     add("output", metavar="FILE",
         help="file to write; adapter_model.safetensors gets a PEFT adapter's names")  # fmt: skip
     add("--best", action="store_true", help="the best round by federate.best_metric (the last)")

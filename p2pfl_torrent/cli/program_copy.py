@@ -1,20 +1,108 @@
-"""Runs a user's program as ``python PROGRAM`` does, as a child of ``p2pfl-torrent run``.
+"""Configures and runs one copy of a user's program, for ``p2pfl-torrent run`` and the testnet.
 
-It ends with its parent, and SIGTERM leaves its ``with`` blocks.
+``python -m p2pfl_torrent.cli.program_copy PROGRAM ARGUMENTS`` runs it.
 """
 
 from __future__ import annotations
 
+import os
+import re
 import runpy
 import signal
 import sys
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
+from p2pfl_torrent.core.errors import P2PFLError
 
-if __name__ == "__main__":
+SHOWN_LINES = 20  # of a program's output
+SHOWN_BYTES = 1 << 14
+NOT_JOINED = (
+    "{} ended without joining the swarm: the program must train in a "
+    "`with p2pfl_torrent.join(...)` block, or with one of the callbacks."
+)
+
+
+class ProgramError(P2PFLError):
+    """The program cannot be run as a swarm; the text says what to do."""
+
+
+def check_program(program: str, command: str) -> None:
+    """Raise ProgramError if the first argument of a command is not a file with a program."""
+    example = f"`{command} train.py swarm.yaml`"
+    if program.endswith((".yaml", ".yml")):
+        raise ProgramError(
+            f"{program} is a configuration: give the program first, as in {example}."
+        )
+    if Path(program).is_file():
+        return
+    if re.fullmatch(r"python[\d.]*", program):
+        raise ProgramError(f"Leave out {program}, and name only the program, as in {example}.")
+    raise ProgramError(
+        f"{program} is not a file: give a Python program that creates a Peer, such as the train.py "
+        "that `p2pfl-torrent init` writes."
+    )
+
+
+def common_keys(sites: Mapping[str, str]) -> dict[str, Any]:
+    """Return the keys that are replaced in all copies, given each copy's name and PeerId.
+
+    The copies admit only each other, so that they never touch a real swarm, and so that secure sums
+    have their allowlist.
+    """
+    return {
+        "swarm.sites": dict(sites), "swarm.site": "", "swarm.newcomer": False,
+        "federate.client_num": len(sites), "topology.members": [],
+        "network.announce": [], "network.relay_nodes": [], "network.lan": False,
+        "network.upnp": False,
+        "security.admission": "allowlist", "security.allow": list(sites.values()),
+        "security.authorities": [], "security.invitation": "",
+        "storage.previous_dir": "", "metrics.prometheus_port": 0, "task.parts": len(sites),
+    }  # fmt: skip
+
+
+def own_keys(
+    part: int, state_dir: Path, run_dir: Path, listen: Sequence[str], bootstrap: str
+) -> dict[str, Any]:
+    """Return the keys that give one copy its number, its directories and its addresses."""
+    return {
+        "task.part": part, "storage.state_dir": str(state_dir), "storage.run_dir": str(run_dir),
+        "network.listen": list(listen), "network.bootstrap": [bootstrap],
+    }  # fmt: skip
+
+
+def threads_per_copy(copies: int) -> int:
+    """Return each copy's share of the cores: by default, torch would take all in each copy."""
+    return max(1, (os.cpu_count() or 1) // copies)
+
+
+def last_lines(output: Path) -> list[str]:
+    """Return the last lines of a file with a program's output."""
+    with output.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - SHOWN_BYTES))
+        return file.read().decode(errors="replace").splitlines()[-SHOWN_LINES:]
+
+
+def run_program(command: Sequence[str]) -> None:
+    """Run a program with its arguments as ``python PROGRAM`` does.
+
+    It ends with its parent, and SIGTERM leaves its ``with`` blocks.
+    """
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     exit_with_parent()
-    del sys.argv[0]
-    sys.path[0] = str(Path(sys.argv[0]).resolve().parent)
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    sys.argv[:] = command
+    sys.path[0] = str(Path(command[0]).resolve().parent)
+    try:
+        runpy.run_path(command[0], run_name="__main__")
+    except Exception as error:  # noqa: BLE001 - printed as Python does, without this module's frames
+        frames = error.__traceback__
+        while frames is not None and frames.tb_frame.f_code.co_filename != command[0]:
+            frames = frames.tb_next
+        sys.excepthook(type(error), error.with_traceback(frames), frames)
+        sys.exit(1)
+
+
+if __name__ == "__main__":
+    run_program(sys.argv[1:])

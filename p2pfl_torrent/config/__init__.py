@@ -19,6 +19,7 @@ key_texts         describes the keys, for docs/reference and in a new configurat
 from p2pfl_torrent.config.config_schema import MAX_BOOTSTRAP, ChunkSection, TaskSection
 from p2pfl_torrent.config.key_texts import KeyReference, annotated_yaml, list_keys
 from p2pfl_torrent.config.peer_config import (
+    DEFAULTS_VARIABLE,
     OVERRIDES_VARIABLE,
     ConfigSource,
     PeerConfig,
@@ -34,6 +35,7 @@ from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.config.yaml_file import read_yaml
 
 __all__ = [
+    "DEFAULTS_VARIABLE",
     "MAX_BOOTSTRAP",
     "OVERRIDES_VARIABLE",
     "ChunkSection",

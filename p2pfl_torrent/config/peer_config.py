@@ -62,6 +62,9 @@ OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
 """Names a YAML file whose keys replace those of every configuration; ``p2pfl-torrent run`` sets it
 for each copy of a program."""
 
+DEFAULTS_VARIABLE = "P2PFL_TORRENT_DEFAULTS"
+"""Names a YAML file whose keys apply where a configuration lacks them; the testnet sets it."""
+
 SMALL_OUTER_RATE = 0.1  # with less, even a momentum of 0.9 moves a model less than averaging does
 
 
@@ -88,9 +91,10 @@ class PeerConfig(Sections):
         Raises:
             ConfigError: the text names the wrong key.
         """
-        if overrides := os.environ.get(OVERRIDES_VARIABLE):
-            replacing = check_keys(cls, read_yaml(Path(overrides)))
-            data = merge_keys(cls, check_keys(cls, data), replacing)
+        if defaults := keys_from_environment(DEFAULTS_VARIABLE):
+            data = merge_keys(cls, defaults, check_keys(cls, data))
+        if overrides := keys_from_environment(OVERRIDES_VARIABLE):
+            data = merge_keys(cls, check_keys(cls, data), overrides)
         plain, config = _convert(cls, data)
         config = replace(config, _origin=given_in(plain))
         config = fill(config, aggregator_defaults(config.federate.aggregator))
@@ -312,6 +316,12 @@ class PeerConfig(Sections):
 
 ConfigSource = PeerConfig | str | os.PathLike[str] | Mapping[str, Any]
 """A configuration, the path of a YAML file, or a dictionary with nested or dotted keys."""
+
+
+def keys_from_environment(variable: str) -> dict[str, Any]:
+    """Return the keys in the file that an environment variable names; none if it is not set."""
+    file = os.environ.get(variable)
+    return check_keys(PeerConfig, read_yaml(Path(file))) if file else {}
 
 
 def dotted(values: Mapping[str, object]) -> dict[str, object]:

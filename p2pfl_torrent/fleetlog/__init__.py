@@ -10,12 +10,13 @@ Each line of the two logs has ``t``, ``what`` and ``text``; ``testnet`` writes m
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from typing import TypeVar
@@ -50,6 +51,13 @@ EVENTS_BEFORE_JOINING = 50  # most that are read to find a site's name
 
 RUNS_VARIABLE = "P2PFL_TESTNET_RUNS"
 
+SUDO_RUNS = Path("/var/lib/p2pfl-torrent")
+"""Has a folder for each user's runs under sudo. The user cannot read root's home, and peers, which
+give up root's privileges, cannot read the user's."""
+
+SWEEP_SUFFIX = ".sweep.json"
+"""Follows a sweep's name in that of the file which lists its runs."""
+
 
 class NoRunError(RunLogError):
     """There is no run in the given place."""
@@ -83,14 +91,18 @@ class FleetFile:
     Attributes:
         name: the run's name.
         topology: a short name of the overlay, such as ``mesh of 3``.
-        rounds: the total number of rounds.
+        rounds: the total number of rounds; 0 if only the peers' program knows it.
         seats: the peers.
+        seed: the fleet's seed; None if it is not known.
+        settings: all else that defines the run, as text by key.
     """
 
     name: str
     topology: str
     rounds: int
     seats: tuple[FleetPeer, ...]
+    seed: int | None = None
+    settings: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,12 +134,45 @@ N = TypeVar("N", bound=FleetEvent)
 
 
 def runs_root(environment: Mapping[str, str] = os.environ) -> Path:
-    """Return the directory of the runs that are known by their name."""
-    chosen = environment.get(RUNS_VARIABLE)
-    if chosen:
-        return Path(chosen).expanduser().absolute()
+    """Return the directory for new runs that are known by their name."""
+    return runs_roots(environment)[0]
+
+
+def runs_roots(environment: Mapping[str, str] = os.environ) -> list[Path]:
+    """Return all directories with this user's runs, with and without sudo."""
+    if chosen := environment.get(RUNS_VARIABLE):
+        return [Path(chosen).expanduser().absolute()]
     state = environment.get("XDG_STATE_HOME") or "~/.local/state"
-    return Path(state).expanduser() / "p2pfl-torrent" / "testnet"
+    home = Path(state).expanduser() / "p2pfl-torrent" / "testnet"
+    user, caller = environment.get("USER"), environment.get("SUDO_USER", "root")
+    if user == "root" and caller != "root":
+        return [SUDO_RUNS / caller, home]
+    return [home, SUDO_RUNS / user] if user else [home]
+
+
+def find_named(name: str) -> Path:
+    """Return the newest entry of this name in ``runs_roots``, or the path for a new one."""
+    found = [root / name for root in runs_roots() if os.path.exists(root / name)]
+    return max(found, key=os.path.getmtime, default=runs_root() / name)
+
+
+def write_sweep(name: str, runs: Sequence[str]) -> None:
+    """Record the names of a sweep's runs."""
+    runs_root().mkdir(parents=True, exist_ok=True)
+    fresh = runs_root() / f"{name}{SWEEP_SUFFIX}.new"
+    fresh.write_bytes(msgspec.json.format(msgspec.json.encode(runs)))
+    replace(fresh, fresh.with_suffix(""))
+
+
+def find_sweep(name: str) -> list[Path] | None:
+    """Return the directories of a sweep's runs, which may not exist yet.
+
+    Returns None if there is no such sweep, or if a run of this name is newer.
+    """
+    file, run = find_named(f"{name}{SWEEP_SUFFIX}"), find_named(name) / FLEET
+    if not file.exists() or (run.exists() and run.stat().st_mtime > file.stat().st_mtime):
+        return None
+    return [file.parent / each for each in read_json(file, list[str]) or ()]
 
 
 def read_fleet(directory: Path) -> FleetFile | None:
@@ -145,7 +190,7 @@ def find_run(name: str) -> Path:
     Raises:
         NoRunError: there is no such run.
     """
-    for path in (Path(name), runs_root() / name):
+    for path in (Path(name), find_named(name)):
         if (path / FLEET).exists() or log_folders(path):
             return path
     raise NoRunError(
@@ -162,15 +207,17 @@ def read_run(directory: Path) -> FleetFile:
         RunLogError: a file cannot be read or is not valid.
     """
     fleet = read_fleet(directory)
-    if fleet is not None:
+    if fleet is not None and fleet.rounds:
         return fleet
-    seats = find_peers(directory)
+    seats = find_peers(directory) if fleet is None else fleet.seats
     if not seats:
         raise NoRunError(
             f"{directory} is not a run directory: there is no {EVENTS} in it or its folders."
         )
     seen = next(filter(None, (read_statistics(directory / seat.run_dir) for seat in seats)), None)
     topology, rounds = (seen.topology, seen.total_rounds) if seen is not None else ("", 0)
+    if fleet is not None:
+        return dataclasses.replace(fleet, topology=topology, rounds=rounds)
     return FleetFile(repair_text(directory.absolute().name), topology, rounds, seats)
 
 

@@ -135,12 +135,12 @@ def score(report: RoundReport, name: str) -> float | None:
 
 
 def average_cell(reports: Sequence[RoundReport]) -> str:
-    """Describe a round's average for a table: ``exact``, ``lossy``, or ``lossy, 9%``."""
+    """Describe a round's average for a table: ``exact``, ``lossy``, or ``9% of bytes``."""
     known = [report.is_exact for report in reports if report.is_exact is not None]
     if not known or all(known):
         return "exact" if known else "-"
     depth = mean(depth for report in reports for depth in report.depths) or 1.0
-    return f"lossy, {byte_share(depth)}" if depth < 1 else "lossy"
+    return f"{byte_share(depth)} of bytes" if depth < 1 else "lossy"
 
 
 P = TypeVar("P", bound=PeerHistory)

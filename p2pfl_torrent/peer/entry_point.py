@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
 from p2pfl_torrent.config.key_validation import similar_key
-from p2pfl_torrent.config.peer_config import dotted
+from p2pfl_torrent.config.peer_config import DEFAULTS_VARIABLE, dotted, keys_from_environment
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.learning.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
@@ -80,6 +80,7 @@ def join(
     given = {"address": address or None, "listen": listen, "peers": peers, "rounds": rounds}
     combined = combine_sources(
         DEFAULTS,
+        keys_from_environment(DEFAULTS_VARIABLE),
         *(config if isinstance(config, (list, tuple)) else [config]),
         dotted(keys),
         {KEYS[name]: value for name, value in given.items() if value is not None},

@@ -16,6 +16,7 @@ from p2pfl_torrent.progress.text_lines import Line, side_by_side
 from p2pfl_torrent.progress.updates_panel import updates_panel
 
 MIN_EVENTS = 4  # fewest lines for events, except in a tiny terminal
+FEWEST_EVENTS = 2  # lines for events if the curve would not fit otherwise
 MAX_EVENTS = 12  # most lines for events
 MIN_PANEL_HEIGHT = 5  # smallest useful height of a panel, in lines
 GAP = 3  # columns between panels
@@ -33,7 +34,11 @@ def live_frame(swarm: SwarmState, width: int, height: int, *, ascii_only: bool =
     left = height - 2 - len(top)
     events = min(MIN_EVENTS, max(0, left // 4)) + 1
     arrange = _arrange_wide if width >= WIDE_COLUMNS and overlay_width(swarm) else _arrange_narrow
-    panels = _stack(arrange(swarm, width, left - events, glyphs))
+    parts = arrange(swarm, width, left - events, glyphs)
+    if len(parts) == 1 and events > FEWEST_EVENTS + 1:  # the curve matters more than old events
+        lines = left - FEWEST_EVENTS - 1 - len(parts[0]) - 1
+        parts.append(curve_panel(swarm, width, lines, glyphs) if width < WIDE_COLUMNS else [])
+    panels = _stack(parts)
     latest = latest_events(swarm, min(MAX_EVENTS, left - len(panels) - 1))
     return Group(*_stack([top, panels, latest])[: max(1, height - 1)])
 

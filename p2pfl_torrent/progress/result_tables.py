@@ -10,8 +10,11 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl_torrent.fleetlog.run_history import average_cell
+from p2pfl_torrent.progress.fitted_table import FittedTable
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import change, mean, number, size
+
+MAX_HASHES = 2  # that fit into a cell
 
 
 def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
@@ -19,7 +22,7 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
 
     "to merge" is the longest time from the end of a peer's training to its merged model.
     The column "viable" appears only if a round was incomplete, "counted" only if a member's
-    update was missing, and "average" only if one was lossy.
+    update was missing, and "average" only if one was lossy. A narrow terminal gets fewer columns.
 
     Args:
         rounds: the number of each round, and the peers' reports of it.
@@ -30,7 +33,7 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
     counted = ("counted",) if lacking else ()
     is_lossy = any(report.is_exact is False for _, reports in rounds for report in reports)
     average = ("average",) if is_lossy else ()
-    table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
+    table = FittedTable(["unused", "viable", "received", "complete", "counted"])
     for name in (
         "round",
         "to merge",
@@ -73,6 +76,8 @@ def model_hashes(reports: Sequence[RoundReport]) -> Text:
     counts = Counter(report.model_hash[:8] for report in reports)
     if len(counts) == 1:
         return Text(f"{next(iter(counts))} equal on {len(reports)}", style="green")
+    if len(counts) > MAX_HASHES:
+        return Text(f"{len(counts)} different", "magenta")
     return Text(", ".join(f"{value} x{count}" for value, count in counts.most_common()), "magenta")
 
 

@@ -48,23 +48,17 @@ def create_plots(run: RunSummary) -> list[Plot]:
 
 def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
     """Return the page's HTML."""
-    style = files("p2pfl_torrent.report").joinpath("page.css").read_text(encoding="utf-8")
-    light = variables({colour: colour for colour in DARK})
-    style = style.replace("/*light*/", light).replace("/*dark*/", variables(DARK))
     when = datetime.fromtimestamp(run.began, timezone.utc).strftime("%Y-%m-%d %H:%M UTC")
     took = duration(run.ended - run.began)
     attended = round_attendance(run)
     parts = [
-        '<!doctype html><html lang="en"><head><meta charset="utf-8">',
-        '<meta name="viewport" content="width=device-width,initial-scale=1">',
-        '<meta name="color-scheme" content="light dark">',
-        f"<title>{escape(run.name)}: report</title><style>{style}</style></head><body>",
+        html_head(f"{run.name}: report"),
         f"<header><h1>{escape(run.name)}</h1><p class=when>{when}, {took}</p>",
         f"<p class=headline>{escape(headline(run))}</p>",
         "<ul>",
         *(f"<li>{escape(sentence)}</li>" for sentence in highlights(run)),
         "</ul></header><main>",
-        *(_figure(plot) for plot in drawn),
+        *(html_figure(plot) for plot in drawn),
         "</main>",
         *_attendance(run, attended),
         *_depths(run),
@@ -79,7 +73,21 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
     return "\n".join(parts)
 
 
-def _figure(plot: Plot) -> str:
+def html_head(title: str) -> str:
+    """Return the start of a page, up to its body."""
+    style = files("p2pfl_torrent.report").joinpath("page.css").read_text(encoding="utf-8")
+    light = variables({colour: colour for colour in DARK})
+    style = style.replace("/*light*/", light).replace("/*dark*/", variables(DARK))
+    return (
+        '<!doctype html><html lang="en"><head><meta charset="utf-8">\n'
+        '<meta name="viewport" content="width=device-width,initial-scale=1">\n'
+        '<meta name="color-scheme" content="light dark">\n'
+        f"<title>{escape(title)}</title><style>{style}</style></head><body>"
+    )
+
+
+def html_figure(plot: Plot) -> str:
+    """Create a figure with a plot's title and caption."""
     if plot.wide_height is None:
         picture = to_svg(plot, NARROW)
     else:
@@ -94,7 +102,7 @@ def _figure(plot: Plot) -> str:
     )
 
 
-def _table(title: str, heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def html_table(title: str, heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Create a table that can be scrolled if it is wider than the screen."""
     head = "".join(f"<th scope=col>{escape(text)}</th>" for text in heads)
     body = "\n".join(
@@ -109,7 +117,7 @@ def _table(title: str, heads: Sequence[str], rows: Sequence[Sequence[str]]) -> s
 def _attendance(run: RunSummary, rounds: Sequence[Attendance]) -> Iterator[str]:
     rows = attendance_rows(rounds_by_member(run, rounds))
     if rows:
-        yield _table("Whose update was merged", HEADS, rows)
+        yield html_table("Whose update was merged", HEADS, rows)
 
 
 def _depths(run: RunSummary) -> Iterator[str]:
@@ -119,7 +127,9 @@ def _depths(run: RunSummary) -> Iterator[str]:
     ]
     if rows:
         heads = ("member", "least", "median", "most")
-        yield _table("Share of each update's bytes that counted", heads, sorted(rows)[:MAX_ROWS])
+        yield html_table(
+            "Share of each update's bytes that counted", heads, sorted(rows)[:MAX_ROWS]
+        )
 
 
 def _rounds(run: RunSummary, attended: Sequence[Attendance]) -> Iterator[str]:
@@ -135,7 +145,7 @@ def _rounds(run: RunSummary, attended: Sequence[Attendance]) -> Iterator[str]:
         _round(number, counted.get(number, "none"), list(by_peer.values()))
         for number, by_peer in rounds[-MAX_ROWS:]
     ]
-    yield _table("Rounds", heads, rows)
+    yield html_table("Rounds", heads, rows)
 
 
 def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, ...]:
@@ -175,7 +185,7 @@ def _scores(run: RunSummary) -> Iterator[str]:
         (str(number), *(format_number(values.get(number)) for values in columns.values()))
         for number, _ in run.reports()[-MAX_ROWS:]
     ]
-    yield _table("Scores: the peers' means before and after merging", ("round", *columns), rows)
+    yield html_table("Scores: the peers' means before and after merging", ("round", *columns), rows)
 
 
 def _scores_by_site(run: RunSummary) -> Iterator[str]:
@@ -187,14 +197,14 @@ def _scores_by_site(run: RunSummary) -> Iterator[str]:
         for (round, member), scores in shown
     ]
     if rows:
-        yield _table("Scores that sites have shown", ("after round", "site", *names), rows)
+        yield html_table("Scores that sites have shown", ("after round", "site", *names), rows)
 
 
 def _peers(run: RunSummary) -> Iterator[str]:
     with_device = any(seat.device for seat in run.seats.values())
     heads = ("peer", *(("device",) if with_device else ()), "rounds", "received", "sent",
              "edges", "complete", "accuracy", "end")  # fmt: skip
-    yield _table(
+    yield html_table(
         "Peers", heads, [_peer(run, peer, with_device=with_device) for peer in run.peers.values()]
     )
 
@@ -230,11 +240,11 @@ def _settings(run: RunSummary) -> Iterator[str]:
         for setting, where in sorted(labels.items())
     ]
     if rows:
-        yield _table("Settings that differ from the defaults", ("key", "value", "peers"), rows)
+        yield html_table("Settings that differ from the defaults", ("key", "value", "peers"), rows)
 
 
 def _fleet_events(run: RunSummary) -> Iterator[str]:
     events = [event for event in run.fleet_events if event.text][-MAX_ROWS:]
     if events:
         rows = [(f"{event.t - run.began:.1f}", event.text) for event in events]
-        yield _table("Events of the fleet", ("second", "what happened"), rows)
+        yield html_table("Events of the fleet", ("second", "what happened"), rows)

@@ -181,6 +181,9 @@ class _PeerLogReader:
             all_published=max(
                 (unfinished.published.get(p, 0.0) for p in report.counted), default=0
             ),
+            last_trainer=max(
+                report.counted, key=lambda p: unfinished.published.get(p, 0.0), default=""
+            ),
             last_owner=unfinished.last_owner,
             late_rate=unfinished.late_bytes / max(0.001, closed - (unfinished.announced or called)),
             seconds_allowed=unfinished.seconds_allowed,

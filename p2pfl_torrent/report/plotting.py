@@ -137,6 +137,13 @@ def to_svg(plot: Plot, width: float = NARROW) -> str:
     return text.replace("<svg", f"<svg{label}", 1).strip()
 
 
+def to_svg_file(plot: Plot) -> bytes:
+    """Draw a plot as an SVG file, without a title, as a paper needs it."""
+    file, metadata = io.BytesIO(), {"Date": None, "Creator": None}
+    _figure(plot, NARROW).savefig(file, format="svg", facecolor=PAPER, metadata=metadata)
+    return file.getvalue()
+
+
 def to_png(plot: Plot) -> bytes:
     """Draw a plot with its title as a PNG picture."""
     figure = _figure(plot, NARROW if plot.wide_height is None else WIDE)

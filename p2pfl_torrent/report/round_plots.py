@@ -159,6 +159,20 @@ def plot_completeness(run: RunSummary) -> Plot | None:
     )
 
 
+def _describe_slowest_trainer(run: RunSummary) -> str:
+    """Return a sentence on the peer for which the others waited longest; "" if none waited."""
+    waits: dict[str, float] = {}
+    for peer in run.peers.values():
+        for done in peer.rounds.values():
+            if (seconds := _phase_seconds(done)[1]) > 0 and done.last_trainer != peer.peer:
+                waits[done.last_trainer] = waits.get(done.last_trainer, 0.0) + seconds
+    if not waits:
+        return ""
+    slowest = max(waits, key=waits.__getitem__)
+    share = waits[slowest] / sum(waits.values())
+    return f" {share:.0%} of the waiting was for {run.name_with_device(slowest)}."
+
+
 def plot_round_times(run: RunSummary) -> Plot | None:
     """Plot the mean duration of a round's parts, and the duration of its slowest peer."""
     rounds = [(n, [_phase_seconds(d) for d in by_peer.values()]) for n, by_peer in run.rounds()]
@@ -192,6 +206,7 @@ def plot_round_times(run: RunSummary) -> Plot | None:
         f"A round took {duration(sum(total))} on average: {waiting:.0%} of it waiting for "
         f"{trainer}, and {exchange:.0%} for the exchange after that."
     )
+    usual += _describe_slowest_trainer(run)
     if any("federate.overlap" in peer.settings for peer in run.peers.values()):
         usual += " The peers trained the next round meanwhile."
     scale = f" Each bar is the mean of {together} rounds." if together > 1 else ""

@@ -61,6 +61,7 @@ class PeerRound:
         is_alone: whether no other's update was merged.
         all_announced: when all received updates had been announced, and the exchange had begun.
         all_published: when the last update that this peer merged had been announced.
+        last_trainer: owner of that update.
         last_owner: owner of the last chunk that arrived; empty if none did.
         late_rate: bytes per second received after ``all_announced``.
         seconds_allowed: seconds until the deadline; None if not known.
@@ -77,6 +78,7 @@ class PeerRound:
     last_owner: str = ""
     late_rate: float = 0.0
     seconds_allowed: float | None = None
+    last_trainer: str = ""
 
     @property
     def phase_times(self) -> tuple[float, ...]:
@@ -155,6 +157,12 @@ class RunSummary(RunHistory[PeerSummary]):
         off = {name for each in self.faults if each.what == "clock_skew" for name in each.peers}
         peers = list(self.peers.values())
         return [peer for peer in peers if peer.label not in off] or peers
+
+    def name_with_device(self, peer: str) -> str:
+        """Return the name of a PeerId and, in a fleet, its device."""
+        name = self.name_of(peer)
+        device = self.seats[name].device if name in self.seats else ""
+        return f"{name} ({device})" if device else name
 
     def rounds(self) -> list[tuple[int, dict[str, PeerRound]]]:
         """Return each round with its course at the peers that finished it, by label."""

@@ -39,6 +39,7 @@ LONGEST_PREFIX = 24
 
 LOG_OPTIONS = {"max-size": "1m", "max-file": "1"}  # small: peers log to the run directory
 TEMPORARY = {"/tmp": "size=64m,mode=1777"}
+SHARED_MEMORY = "2g"  # at most; the workers of a DataLoader pass their batches through it
 SIGNALLED = 128
 
 WAIT = 'until [ -e "$0" ]; do sleep 0.2; done; . "$0"'
@@ -84,6 +85,7 @@ def settings(plan: Plan, node: str, *, image: str, user: str, congestion: str) -
         "security_opt": ["no-new-privileges"],
         "read_only": True,
         "tmpfs": TEMPORARY,
+        "shm_size": SHARED_MEMORY,
         "sysctls": {"net.ipv4.tcp_congestion_control": congestion} if congestion else {},
         "log_config": {"Type": "json-file", "Config": LOG_OPTIONS},
         **_memory(limits_of(plan, node)),

@@ -20,6 +20,7 @@ from testnet.backends.docker_labels import for_each_parallel, ignore_if_done
 from testnet.engine import connect, engine_errors
 from testnet.image import find
 from testnet.plans.plan import GpuShare, Limits, LinkShape, Plan
+from testnet.programs.inputs import container_user
 from testnet.testnet_errors import BackendError, Unavailable
 
 CONGESTION = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
@@ -45,7 +46,11 @@ class DockerBackend:
         Raises:
             Unavailable: the image is missing, or this machine cannot shape links.
         """
-        image = find(self._client, cuda=any(peer.gpu for peer in self.plan.peers))
+        image = find(
+            self._client,
+            cuda=any(peer.gpu for peer in self.plan.peers),
+            packages=self.plan.packages,
+        )
         if image is None:
             raise Unavailable(
                 "There is no image of this version of the package: build it with "
@@ -200,6 +205,7 @@ class DockerBackend:
         address = made.node_addresses(self.plan)[node]
         settings = made.settings(self.plan, node, image=image, user=user, congestion=congestion)
         own = self._writable_folder(node)
+        mounts = () if node in (BOOTSTRAP, PROBE) else self.plan.peer(node).mounts
         volumes = {
             str(self.run_dir): {"bind": made.RUN_DIR_MOUNT, "mode": "ro"},
             str(own): {"bind": self.path_in_node(own), "mode": "rw"},
@@ -209,6 +215,10 @@ class DockerBackend:
             self._client.containers.create(
                 **settings,
                 volumes=volumes,
+                mounts=[
+                    {"Type": "bind", "Source": path, "Target": path, "ReadOnly": True}
+                    for path in mounts
+                ],
                 device_requests=_device_requests(self._gpu(node)),
                 network=name,
                 networking_config={name: endpoint},
@@ -301,13 +311,14 @@ class DockerBackend:
         for directory in (self.run_dir, self.run_dir / "peers", self.run_dir / made.SCRIPTS):
             if directory.exists():
                 directory.chmod(directory.stat().st_mode | 0o011)
-        return f"{made.USER}:{made.USER}"
+        return "{}:{}".format(*container_user(self.plan))
 
     def _change_owner(self, own: Path) -> None:
         """Give the containers' user a folder that root has created."""
         if os.geteuid() == 0:
+            user = container_user(self.plan)
             for path in (own, *own.rglob("*")):
-                os.chown(path, made.USER, made.USER, follow_symlinks=False)
+                os.chown(path, *user, follow_symlinks=False)
 
     def _congestion(self) -> str:
         """Return the planned congestion control; "" if the engine is not on this machine."""

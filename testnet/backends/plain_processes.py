@@ -238,12 +238,15 @@ class ProcessBackend:
             raise BackendError(f"Nothing runs in {node} of run {self.plan.run}.")
 
     def _status(self, node: str, states: list[str] | None) -> ProcessStatus:
-        if states is not None:
-            state: ProcessState = "frozen" if set(states) <= {"T", "t"} else "running"
-            return ProcessStatus(state)
         try:
             code = self._code_file(node).read_text().strip()
         except OSError:
+            code = ""
+        has_ended = code.lstrip("-").isdigit()  # even if children of a user's program live on
+        if states is not None and not has_ended:
+            state: ProcessState = "frozen" if set(states) <= {"T", "t"} else "running"
+            return ProcessStatus(state)
+        if not code:
             return ProcessStatus("absent")
         if code.startswith(forkserver.FORKED):
             servers = {str(marked.pid) for marked in self._processes([forkserver.SERVER_NODE])}

@@ -90,5 +90,6 @@ def take_down(run: RunDir) -> None:
         run.log_event(run_directory.REMOVED, "")
         if not run.ended():
             run.log_event(ENDED_EVENT, "the run was taken down")
+        run_directory.give_to_caller(run)
     how = " (its launcher had to be killed)" if killed else ""
     print(f"{run.name}: removed {left}{how}" if left else f"{run.name}: nothing is left of it{how}")

@@ -9,6 +9,7 @@ from rich.console import Console
 
 from testnet import image
 from testnet.engine import connect
+from testnet.plans.description import checked_packages
 from testnet.testnet_errors import DescriptionError, Unavailable
 
 
@@ -19,19 +20,24 @@ def run(arguments: Namespace) -> int:
         raise DescriptionError(
             f"There are no wheels in {wheelhouse}: create them with `pip wheel`."
         )
+    packages = checked_packages(getattr(arguments, "packages", []))
     if arguments.action == "context":
+        if packages:
+            raise DescriptionError("--package adds to a finished image: use it with `image build`.")
         if sys.stdout.isatty():
             raise DescriptionError("The context is a tar file: pipe it into `docker build -`.")
         image.write_context(sys.stdout.buffer, wheelhouse=wheelhouse, cuda=arguments.cuda)
         return 0
-    return _build(image.Recipe(arguments.base, wheelhouse, arguments.cuda), yes=arguments.yes)
+    return _build(
+        image.Recipe(arguments.base, wheelhouse, arguments.cuda, packages), yes=arguments.yes
+    )
 
 
 def _build(recipe: image.Recipe, *, yes: bool) -> int:
     console = Console()
     client = connect()
     try:
-        found = image.find(client, cuda=recipe.cuda)
+        found = image.find(client, cuda=recipe.cuda, packages=recipe.packages)
         if found is not None:
             console.print(f"{recipe.tag} is up to date", highlight=False)
             return 0

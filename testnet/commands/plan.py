@@ -8,8 +8,7 @@ from dataclasses import replace
 from p2pfl_torrent.cli.command_output import STDOUT, check_writable, write_json
 from p2pfl_torrent.progress.display import create_console
 from testnet import from_arguments, machine
-from testnet.faults import fault_checks
-from testnet.plans import gpu, plan_table, planning
+from testnet.plans import gpu, plan_table
 
 
 def run(arguments: Namespace) -> int:
@@ -19,9 +18,8 @@ def run(arguments: Namespace) -> int:
     here = machine.inspect_machine()
     if arguments.gpus is not None:
         here = replace(here, gpus=gpu.simulated_gpus(arguments.gpus))
-    plan = planning.plan(fleet, here, from_arguments.run_name(arguments, fleet))
-    plan = fault_checks.add_fault_problems(fleet, plan, here)
+    plan = from_arguments.make_plan(arguments, fleet, here)
     write_json(arguments.json, plan)
     if arguments.json != STDOUT:
-        plan_table.show(plan, fleet.rounds, fleet.topology, create_console())
+        plan_table.show(plan, fleet, create_console())
     return 0

@@ -17,17 +17,20 @@ RENDERERS = {"compose": compose.render, "kubernetes": kubernetes.render}
 def run(arguments: Namespace) -> int:
     """Write the files, and print what differs from the fleet's file."""
     fleet = from_arguments.load_fleet(arguments)
+    recipe = Recipe(cuda=arguments.gpus > 0, packages=fleet.packages)
     made = fleet_objects.plan_for_engine(
         fleet,
         from_arguments.run_name(arguments, fleet),
         gpus=arguments.gpus,
-        image=arguments.image or Recipe(cuda=arguments.gpus > 0).tag,
+        image=arguments.image or recipe.tag,
         link_image=arguments.link_image,
     )
     console = create_console()
     for name, text in RENDERERS[arguments.engine](made).items():
         _write(arguments.out / name, text)
         console.print(arguments.out / name, markup=False, soft_wrap=True)
+    if fleet.packages and not arguments.image:
+        console.print(f"`{recipe.command}` builds the image", markup=False, soft_wrap=True)
     for sentence in made.plan.not_enforced:
         console.print(f"- {sentence}", markup=False, soft_wrap=True)
     return 0

@@ -6,7 +6,6 @@ import signal
 from argparse import Namespace
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import TextIO
 
 from rich.console import Console
@@ -18,32 +17,23 @@ from p2pfl_torrent.fleetlog import runs_root
 from p2pfl_torrent.progress.display import create_console
 from testnet import from_arguments, machine
 from testnet.entry import interrupt
-from testnet.faults import fault_checks
 from testnet.launcher import FleetJob, LauncherError, run_fleet
-from testnet.plans import planning
 from testnet.plans.description import Fleet, swarm_config
 from testnet.plans.plan import Plan
 from testnet.processes.daemonize import LOG, start_in_background
+from testnet.programs import inputs
 from testnet.runs.run_directory import RunDir, root_id
-
-# Back ends whose peers read the data from the same files as this process.
-SHARED_FILES = ("process", "netns", "ray")
+from testnet.runs.run_settings import describe_settings
 
 
 def run(arguments: Namespace) -> int:
     """Run a fleet to its end, or start it in the background."""
     check_writable(arguments.json)
     fleet = from_arguments.load_fleet(arguments)
-    here = machine.inspect_machine()
-    plan = planning.plan(fleet, here, from_arguments.run_name(arguments, fleet))
-    plan = fault_checks.add_fault_problems(
-        fleet, plan, here
-    )  # finds mistakes before anything is built
-    plan = replace(plan, home=root_id(runs_root()))
-    job = _job(fleet, plan, arguments.fleet)
-    _prepare(job, yes=arguments.yes, stream=progress_stream(arguments.json))
-    if arguments.detach:
-        return _detach(arguments, plan)
+    job = create_job(arguments, fleet, machine.inspect_machine())
+    prepare(job, yes=arguments.yes, stream=progress_stream(arguments.json))
+    if arguments.detach and not arguments.detached:
+        return _detach(arguments, job.plan)
     signal.signal(signal.SIGHUP, interrupt)  # handle a closed terminal like Ctrl-C
     summary = run_fleet(job, lambda run: _console(arguments, run), keep=arguments.keep)
     write_json(arguments.json, summary)
@@ -52,26 +42,39 @@ def run(arguments: Namespace) -> int:
     return 0
 
 
-def _job(fleet: Fleet, plan: Plan, path: Path) -> FleetJob:
+def create_job(arguments: Namespace, fleet: Fleet, here: machine.Machine) -> FleetJob:
+    """Plan a fleet for this machine; TestnetError if it has a mistake."""
+    plan = replace(from_arguments.make_plan(arguments, fleet, here), home=root_id(runs_root()))
     config = swarm_config(fleet, plan)
     return FleetJob(
         plan=plan,
-        description=path.read_bytes(),
+        description=arguments.fleet.read_bytes(),
         config=config,
         topology=topology_name(config),
         faults=fleet.faults,
         tolerance=fleet.tolerance,
+        workload=fleet.workload,
+        start_timeout=fleet.start_timeout,
+        checks_links=not arguments.skip_link_check,
+        settings=describe_settings(fleet, plan),
     )
 
 
-def _prepare(job: FleetJob, *, yes: bool, stream: TextIO) -> None:
+def prepare(job: FleetJob, *, yes: bool, stream: TextIO) -> None:
     """Do what may take minutes or ask a question: fetch the data, and build a missing image."""
-    if job.plan.backend in SHARED_FILES:
-        prepare_data(job.config.task)  # once, before many processes need it
+    plan, task = job.plan, job.config.task
+    if not job.workload.program:  # once, before many processes need it
+        for folder in {inputs.data_folder(job.workload, peer.number) for peer in plan.peers}:
+            if plan.backend != "docker" or task.recipe != inputs.DIGITS:  # the image has these
+                prepare_data(replace(task, data_root=folder))
+    inputs.check_data(plan, job.workload)
     if job.plan.backend == "docker":
         from testnet.image import ensure
 
-        ensure(create_console(stream), yes=yes, cuda=any(peer.gpu for peer in job.plan.peers))
+        cuda = any(peer.gpu for peer in plan.peers)
+        ensure(create_console(stream), yes=yes, cuda=cuda, packages=plan.packages)
+    else:
+        inputs.check_installed(plan.packages)
 
 
 def _console(arguments: Namespace, run: RunDir) -> Console:
@@ -92,17 +95,5 @@ def _detach(arguments: Namespace, plan: Plan) -> int:
 
 def _background_arguments(arguments: Namespace, plan: Plan) -> Sequence[str]:
     """Return the arguments of the launcher in the background."""
-    command_line = [
-        "up",
-        str(arguments.fleet),
-        "--name",
-        plan.run,
-        "--backend",
-        plan.backend,
-        "--detached",
-    ]
-    for option in ("clients", "rounds", "topology", "json"):
-        value = getattr(arguments, option)
-        if value is not None:
-            command_line += [f"--{option}", str(value)]
-    return [*command_line, "--yes", *(["--keep"] if arguments.keep else [])]
+    chosen = ["--name", plan.run, "--backend", plan.backend, "--detached", "--yes"]
+    return [*arguments.words, *chosen, "--", *arguments.program_arguments]

@@ -20,9 +20,9 @@ from testnet.testnet_errors import Unavailable
 
 
 def read_faults(
-    tables: Sequence[Mapping[str, Any]], plan: Plan, horizon: float, rounds: int
+    tables: Sequence[Mapping[str, Any]], plan: Plan, horizon: float, rounds: int | None
 ) -> tuple[TimedAction, ...]:
-    """Read the faults of a fleet that has a last round.
+    """Read the faults of a fleet. ``rounds`` is None if only its program knows their number.
 
     Raises:
         DescriptionError: a table is wrong, or names a round that the fleet does not have.
@@ -30,7 +30,7 @@ def read_faults(
     timed = timeline.read(tables, plan, horizon)
     for number, raw in enumerate(tables, 1):
         table = FaultTable(number, raw)
-        if (begins := table.when()[0]) > rounds:
+        if rounds is not None and (begins := table.when()[0]) > rounds:
             raise table.error("round", f"is {begins}, but the fleet has {rounds} rounds")
     return timed
 
@@ -41,7 +41,7 @@ def add_fault_problems(fleet: Fleet, plan: Plan, machine: Machine) -> Plan:
     Raises:
         DescriptionError: a fault is wrong.
     """
-    timed = read_faults(fleet.faults, plan, fleet.deadline * fleet.rounds, fleet.rounds)
+    timed = read_faults(fleet.faults, plan, fleet.deadline * fleet.rounds, fleet.known_rounds)
     return replace(
         plan, not_enforced=(*plan.not_enforced, *find_fault_problems(timed, plan, machine))
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import Any
 
 from rich.table import Table
 
+from p2pfl_torrent.progress.fitted_table import FittedTable
 from testnet.backends import PROBE, Backend, ProcessSpec
 from testnet.network import probe
 from testnet.plans.plan import LinkShape, PeerPlan, Plan
@@ -67,6 +68,7 @@ class LinkMeasurement:
 def measure(
     backend: Backend,
     tolerance: float = TOLERANCE,
+    on_step: Callable[[str], None] = lambda _: None,
 ) -> tuple[LinkMeasurement, ...]:
     """Measure the links of the ``peers_to_measure``, in a fleet that was built and is still idle.
 
@@ -75,6 +77,7 @@ def measure(
 
     Args:
         tolerance: share by which rates and round trips may differ.
+        on_step: gets a line of text before each step.
 
     Raises:
         BackendError: the system refused.
@@ -89,11 +92,12 @@ def measure(
         ask = [MODULE, "address", "--to", backend.plan.bootstrap]
         address = backend.run_command(PROBE, ["python", "-m", *ask], COMMAND_SECONDS).strip()
         found = []
-        for figures in _measure_links(backend, address, peers):
+        for figures in _measure_links(backend, address, peers, on_step):
             checked = compare_with_plan(figures, tolerance, len(peers))
             if checked.wrong:
                 peer = backend.plan.peer(figures.place)
-                [again] = _measure_links(backend, address, [peer])
+                on_step(f"{checked.wrong[0]} Measuring it again.")
+                [again] = _measure_links(backend, address, [peer], lambda _: None)
                 checked = compare_with_plan(again, tolerance, len(peers))
             found.append(checked)
         return tuple(found)
@@ -107,7 +111,7 @@ def require(figures: Iterable[LinkMeasurement]) -> None:
         shown = " ".join(wrong[:5]) + (f" ({len(wrong) - 5} more)" if len(wrong) > 5 else "")
         raise TestnetError(
             f"Links are not as planned: {shown} End other programs that keep this machine busy, "
-            "or change the fleet's tolerance or network_simulation."
+            "change the fleet's tolerance or network_simulation, or add --skip-link-check."
         )
 
 
@@ -188,12 +192,14 @@ def _read_from(log: Path, start: int) -> str:
 
 
 def _measure_links(
-    backend: Backend, address: str, peers: Sequence[PeerPlan]
+    backend: Backend, address: str, peers: Sequence[PeerPlan], on_step: Callable[[str], None]
 ) -> list[LinkMeasurement]:
     with ThreadPoolExecutor(ECHOES_TOGETHER) as pool:
+        on_step("round trips and losses")
         echoes = list(pool.map(lambda peer: _echo(backend, address, peer), peers))
         found: dict[str, dict[str, Any]] = {}
         for group in groups(peers):
+            on_step(f"rates, {len(found)} of {len(peers)} links done")
             of_group = pool.map(lambda peer: _rates(backend, address, peer), group)
             found.update(zip((peer.name for peer in group), of_group, strict=True))
     return [
@@ -290,7 +296,9 @@ def table(figures: Sequence[LinkMeasurement], links: int) -> Table:
     Args:
         links: number of links in the fleet.
     """
-    shown = Table(title=f"{of_all(len(figures), links)}: measured / wanted")
+    shown = FittedTable(
+        ["device", "loss down %"], f"{of_all(len(figures), links)}: measured / wanted"
+    )
     shown.add_column("peer")
     shown.add_column("device")
     for name in ("up Mbit/s", "down Mbit/s", "round trip ms", "loss up %", "loss down %"):

@@ -5,31 +5,41 @@ docs/reference/fleets.md lists the keys, and testnet/fleets has examples.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from p2pfl_torrent.config import coerce
+from p2pfl_torrent.config import PeerConfig, coerce
 from p2pfl_torrent.core import quantities
-from p2pfl_torrent.core.errors import quoted
+from p2pfl_torrent.core.errors import ConfigError, quoted
 from testnet import profiles, units
 from testnet.plans.fleet_schema import FleetTable, read_toml
+from testnet.plans.plan import Plan
 from testnet.profiles import Profile
+from testnet.programs import peer_files
+from testnet.programs.workload import SET_BY_TESTNET, Workload, checked_keys
 from testnet.testnet_errors import DescriptionError
-
-if TYPE_CHECKING:
-    from p2pfl_torrent.config import PeerConfig
-    from testnet.plans.plan import Plan
 
 KEYS = (
     "name", "seed", "backend", "peers", "devices", "profiles", "topology", "connections", "rounds",
     "deadline", "network_simulation", "tolerance", "congestion", "swarm", "task", "faults",
+    "packages", "start_timeout",
 )  # fmt: skip
 BACKENDS = ("netns", "docker", "process", "ray")
 TOPOLOGIES = ("mesh", "star", "ring", "tree", "full", "groups", "custom")
-SECTIONS = ("federate", "topology", "bittorrent", "chunk", "security", "storage")
+SECTIONS = (
+    "federate",
+    "topology",
+    "bittorrent",
+    "chunk",
+    "security",
+    "storage",
+    "privacy",
+    "network",
+)
 """Sections of the peers' configuration that may appear under ``[swarm]``."""
 
 KEYS_SET_ELSEWHERE: Mapping[str, str] = {
@@ -43,9 +53,18 @@ KEYS_SET_ELSEWHERE: Mapping[str, str] = {
     "swarm.storage.run_dir": "",
     "task.part": "",
     "task.parts": "",
+    **{f"swarm.{key}": "" for key in SET_BY_TESTNET if key.startswith("network.")},
 }
 """Configuration keys that a fleet's file sets by another key, or that differ from peer to peer."""
 
+CONFIGURED_BY = {
+    "seed": "swarm.seed", "rounds": "federate.total_round_num", "topology": "topology.type",
+    "connections": "topology.connections", "deadline": "bittorrent.timeout",
+}  # fmt: skip
+"""Keys at the top of a fleet's file, with the configuration key that each sets if it is written."""
+
+PACKAGE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\w,. -]+\])? *([<>=!~][\w<>=!~.,*+ -]+)?")
+START_TIMEOUT = 300.0  # seconds for a program to load its data and model, and to join
 MAX_PEERS = 1000  # processes on one machine; for more peers there is the simulation
 MAX_ROUNDS = 1_000_000
 WEEK = 7 * 86400.0  # seconds; the peers accept no longer deadline
@@ -69,6 +88,9 @@ class Fleet:
         swarm: sections of the peers' configuration.
         task: the section ``task`` of the peers' configuration.
         faults: tables for ``timeline.read_faults``.
+        packages: what the peers need besides this package, as arguments for pip.
+        start_timeout: seconds within which a user's program must join.
+        workload: what the peers run, with all keys that were given for their configuration.
     """
 
     name: str
@@ -87,6 +109,16 @@ class Fleet:
     swarm: Mapping[str, Any]
     task: Mapping[str, Any]
     faults: tuple[Mapping[str, Any], ...]
+    packages: tuple[str, ...]
+    start_timeout: float
+    workload: Workload
+
+    @property
+    def known_rounds(self) -> int | None:
+        """The number of rounds; None if only the program knows it."""
+        if self.workload.program:
+            return self.workload.given_keys(1).get(CONFIGURED_BY["rounds"])
+        return peer_config(self, self.name).federate.total_round_num
 
     def device(self, number: int) -> str:
         """Return the device of a peer, whose number counts from 1."""
@@ -97,42 +129,52 @@ class Fleet:
         raise IndexError(f"there are {self.peers} peers")
 
 
-def load(path: Path, **changes: object) -> Fleet:
+def load(path: Path, workload: Workload | None = None, /, **changes: object) -> Fleet:
     """Read a fleet's file.
 
     Args:
-        changes: values that replace those of the file, by key; None keeps the file's. If ``peers``
-            is given, counts of devices are taken as shares.
+        workload: the program, files and keys of the command line.
+        changes: values that replace those of the file, by dotted key; None keeps the file's. If
+            ``peers`` is given, counts of devices are taken as shares.
 
     Raises:
         DescriptionError: the file or a change is wrong; the message names the file and the key.
     """
     data = read_toml(path)
     try:
-        return from_mapping(data, path.stem, **changes)
+        return from_mapping(data, path.stem, workload, **changes)
     except DescriptionError as error:
-        raise DescriptionError(f"{path}: {error}") from error
+        files = [Path(file.path).name for file in workload.files] if workload else []
+        raise DescriptionError(f"{' with '.join([str(path), *files[:2]])}: {error}") from error
 
 
-def from_mapping(data: Mapping[str, Any], name: str = "fleet", **changes: object) -> Fleet:
+def from_mapping(
+    data: Mapping[str, Any],
+    name: str = "fleet",
+    workload: Workload | None = None,
+    **changes: object,
+) -> Fleet:
     """Create a fleet from the parsed contents of its file; see ``load``.
 
     Args:
         name: used if the contents have no name.
     """
     given = {key: value for key, value in changes.items() if value is not None}
-    table = FleetTable({**data, **given}, "", KEYS)
+    for key, value in given.items():
+        data = _with_value(data, key, value)
+    table = FleetTable(data, "", KEYS)
     known = profiles.load(table.table("profiles"))
     devices = _devices(table, known, scaled="peers" in given)
+    peers = sum(count for _, count in devices)
     fleet = Fleet(
         name=_name(table, name),
         seed=table.integer("seed", 0, 1 << 53, 0),
         backend=table.choice("backend", ("", *BACKENDS), ""),
-        peers=sum(count for _, count in devices),
+        peers=peers,
         devices=devices,
         profiles=known,
         topology=table.choice("topology", TOPOLOGIES, "mesh"),
-        connections=table.integer("connections", 1, MAX_PEERS, 3),
+        connections=min(table.integer("connections", 1, MAX_PEERS, 3), max(1, peers - 1)),
         rounds=table.integer("rounds", 1, MAX_ROUNDS, 3),
         deadline=table.quantity("deadline", quantities.TIME, 0.1, WEEK, DEADLINE),
         network_simulation=table.boolean("network_simulation", True),
@@ -141,60 +183,121 @@ def from_mapping(data: Mapping[str, Any], name: str = "fleet", **changes: object
         swarm=_sections(table),
         task=_own_keys(table.table("task"), "task"),
         faults=table.tables("faults"),
+        packages=checked_packages(table.data.get("packages", [])),
+        start_timeout=table.quantity(
+            "start_timeout", quantities.TIME, 1.0, WEEK, max(START_TIMEOUT, JOIN_EACH * peers)
+        ),
+        workload=workload or Workload(),
     )
-    _check_config(fleet)
+    try:
+        fleet = _with_written_keys(fleet, table.data.keys(), given.keys())
+        _check_config(fleet)
+    except ConfigError as error:
+        section, _, rest = str(error).partition(".")
+        is_own = re.split(r"\W", rest)[0] in fleet.swarm.get(section, {})
+        raise DescriptionError(f"swarm.{error}" if is_own else str(error)) from error
     return fleet
+
+
+def checked_packages(packages: object) -> tuple[str, ...]:
+    """Return names of packages, sorted; DescriptionError if one is not a name for pip."""
+    listed = packages if isinstance(packages, (list, tuple)) else [packages]
+    for package in listed:
+        if not isinstance(package, str) or not PACKAGE.fullmatch(package):
+            raise DescriptionError(
+                f'packages has {quoted(package)}: give names such as "timm" or "pandas>=2".'
+            )
+    return tuple(sorted(set(listed)))
 
 
 def swarm_config(fleet: Fleet, plan: Plan, bootstrap: str = "") -> PeerConfig:
     """Return the configuration of a run's peers. They use GPUs if the plan gives them shares."""
     config = peer_config(fleet, plan.run, bootstrap)
-    if "device" not in fleet.task and any(peer.gpu is not None for peer in plan.peers):
+    is_chosen = "task.device" in fleet.workload.given_keys(1)
+    if not is_chosen and any(peer.gpu is not None for peer in plan.peers):
         return config.with_values(task__device="auto")
     return config
 
 
-def peer_config(fleet: Fleet, run: str, bootstrap: str = "") -> PeerConfig:
-    """Return the configuration that all peers share.
+def peer_config(fleet: Fleet, run: str, bootstrap: str = "", number: int = 0) -> PeerConfig:
+    """Return the configuration that all peers share, as far as it is known without a program.
+
+    If it lists PeerIds, these are placeholders for those that the launcher creates.
 
     Args:
         run: name of the swarm.
         bootstrap: address of the bootstrap node; "" to add it later.
+        number: of a peer whose site's file to add.
 
     Raises:
         ConfigError: some values contradict each other.
     """
-    from p2pfl_torrent.config import PeerConfig
+    workload = fleet.workload
+    given = workload.given_keys(number)
+    keys = {"swarm.name": run, **_defaults(fleet), **peer_files.without_replaced(given)}
+    keys["federate.client_num"] = fleet.peers
+    keys["network.bootstrap"] = [bootstrap] if bootstrap else []
+    if peer_files.lists_members(given):
+        from p2pfl_torrent.overlay.identity import Identity  # libp2p takes a second to load
 
-    data = {section: dict(values) for section, values in fleet.swarm.items()}
-    federate = data.setdefault("federate", {})
-    federate.setdefault("join_timeout", min(WEEK, max(JOIN_LEAST, JOIN_EACH * fleet.peers)))
-    federate.update(client_num=fleet.peers, total_round_num=fleet.rounds)
-    topology = data.setdefault("topology", {})
-    topology.update(type=fleet.topology, connections=_connections(fleet))
-    data.setdefault("bittorrent", {})["timeout"] = fleet.deadline
-    data["swarm"] = {"name": run, "seed": fleet.seed}
-    data["network"] = {"bootstrap": [bootstrap] if bootstrap else []}
-    data["task"] = dict(fleet.task)
-    return PeerConfig.from_mapping(data)
+        sites = {f"peer-{n + 1}": Identity.ephemeral().peer_id for n in range(fleet.peers)}
+        keys.update(peer_files.member_keys(workload, sites))
+    return PeerConfig.from_mapping(keys)
 
 
-def _connections(fleet: Fleet) -> int:
-    """Return the number of connections of each peer, at most one to every other peer."""
-    return min(fleet.connections, max(1, fleet.peers - 1))
+def _defaults(fleet: Fleet) -> dict[str, object]:
+    """Return the defaults that differ from a peer's. A user's own swarm gets no time-outs."""
+    if fleet.workload.program:
+        return {"federate.mode": "auto"}  # as in `join`
+    if fleet.workload.files:
+        return {}
+    return {
+        "federate.join_timeout": max(JOIN_LEAST, JOIN_EACH * fleet.peers),
+        "federate.total_round_num": fleet.rounds,
+        "bittorrent.timeout": fleet.deadline,
+    }
+
+
+def _with_value(data: Mapping[str, Any], key: str, value: object) -> dict[str, Any]:
+    """Return nested tables with another value for a dotted key."""
+    first, _, rest = key.partition(".")
+    inner = data.get(first, {})
+    if rest and not isinstance(inner, Mapping):
+        raise DescriptionError(f"{key} cannot be set, since {first} is not a table.")
+    if first == "profiles" and (device := rest.partition(".")[0]) and device not in inner:
+        profiles.look_up(device, profiles.load(inner), f"profiles.{device}")
+        inner = {**inner, device: {"like": device}}  # keeps the rest of a built-in device
+    return {**data, first: _with_value(inner, rest, value) if rest else value}
+
+
+def _with_written_keys(fleet: Fleet, written: Collection[str], changed: Collection[str]) -> Fleet:
+    """Add to the workload the configuration keys that the fleet's file and its changes set."""
+
+    def configured(names: Collection[str]) -> dict[str, Any]:
+        return {key: getattr(fleet, name) for name, key in CONFIGURED_BY.items() if name in names}
+
+    workload = replace(
+        fleet.workload,
+        fleet_keys={**checked_keys({**fleet.swarm, "task": fleet.task}), **configured(written)},
+        settings={**configured(changed), **fleet.workload.settings},
+    )
+    return replace(fleet, workload=workload)
 
 
 def _check_config(fleet: Fleet) -> None:
-    """Raise DescriptionError if the peers would reject their configuration."""
+    """Raise ConfigError if a peer would reject its configuration."""
     from p2pfl_torrent.cli.training_task import configured_recipe
-    from p2pfl_torrent.core.errors import ConfigError
 
-    try:
-        configured_recipe(peer_config(fleet, fleet.name).task)
-    except ConfigError as error:
-        text = str(error)
-        own = text.partition(".")[0] in SECTIONS
-        raise DescriptionError(f"swarm.{text}" if own else text) from error
+    sites = len(fleet.workload.site_files)
+    if sites not in (0, fleet.peers):
+        raise ConfigError(
+            f"there are files for {sites} sites, but the fleet has {fleet.peers} peers: give one "
+            f"for each peer, or add --peers {sites}."
+        )
+    for number in range(sites + 1):
+        config = peer_config(fleet, fleet.name, number=number)
+        if not fleet.workload.program:
+            configured_recipe(config.task)
 
 
 def _devices(

@@ -81,6 +81,7 @@ class PeerPlan:
         address: IPv4 address at which it listens; behind a site, that of its router.
         port: TCP; 0 lets the system choose, for peers that share an address.
         site: a key of ``sites.KINDS``; "" if the peer is not behind a router.
+        mounts: paths of this machine that its container sees, read-only and under the same names.
     """
 
     number: int
@@ -92,6 +93,7 @@ class PeerPlan:
     limits: Limits
     gpu: GpuShare | None = None
     site: str = ""
+    mounts: tuple[str, ...] = ()
 
     @property
     def router(self) -> Site | None:
@@ -115,6 +117,7 @@ class Plan:
         home: identifies the directory of runs, since another one may have a run of the same name;
             "" for a plan without a run.
         not_enforced: sentences on what the fleet asks for and this machine cannot provide.
+        packages: what the peers need besides this package, as arguments for pip.
     """
 
     run: str
@@ -129,6 +132,7 @@ class Plan:
     limited: bool = True
     home: str = ""
     not_enforced: tuple[str, ...] = ()
+    packages: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import groupby
+from pathlib import Path
 
 from rich.console import Console
-from rich.table import Table
 
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.progress.fitted_table import FittedTable
 from testnet import units
+from testnet.plans.description import Fleet, swarm_config
 from testnet.plans.plan import GpuShare, LinkShape, PeerPlan, Plan
 
-COLUMNS = ("peers", "device", "cores", "memory", "up", "down", "delay", "loss", "GPU", "held by")
+COLUMNS = ("peers", "device", "cores", "memory", "up", "down", "delay", "loss")
+ENFORCEMENTS = {
+    "mig": "a slice made by MIG",
+    "mps": "enforced by MPS",
+    "cooperative": "enforced by the peer itself",
+    "none": "not enforced",
+}
 SHAPINGS = {
     "netem": "rates by htb, delay and loss by netem",
     "queue": "rates by htb, delay and loss by a queue in user space",
@@ -20,21 +29,26 @@ SHAPINGS = {
 }
 
 
-def show(plan: Plan, rounds: int, topology: str, console: Console) -> None:
+def show(plan: Plan, fleet: Fleet, console: Console) -> None:
     """Print a plan. Peers with the same properties share a line."""
-    print_line = console.print
+    print_line, config, rounds = console.print, swarm_config(fleet, plan), fleet.known_rounds
     print_line(
-        f"{plan.run}: {len(plan.peers)} peers on {plan.backend}, {topology}, {rounds} rounds, seed "
-        f"{plan.seed}; links: {SHAPINGS[plan.shaping]}"
+        f"{plan.run}: {len(plan.peers)} peers on {plan.backend}, {config.topology_type()}, "
+        f"{f'{rounds} rounds, ' if rounds else ''}seed {plan.seed}; links: {SHAPINGS[plan.shaping]}"
         f"{f'; TCP by {plan.congestion}' if plan.congestion else ''}",
-        markup=False, soft_wrap=True,
+        markup=False,
     )  # fmt: skip
-    table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
+    print_line(_describe_workload(fleet, config), markup=False)
+    table = FittedTable(["memory", "cores"])
     for name in COLUMNS:
         table.add_column(name, no_wrap=True)
     for row in rows(plan):
         table.add_row(*row)
     print_line(table)
+    for share, group in groupby(plan.peers, key=lambda peer: peer.gpu):
+        if share is not None:
+            peers = list(group)
+            print_line(f"{_span(peers[0], peers[-1])}: {_describe_gpu(share)}", markup=False)
     if plan.not_enforced:
         print_line("Different from what the fleet asks for:", markup=False)
     for sentence in plan.not_enforced:
@@ -53,12 +67,11 @@ def rows(plan: Plan) -> Iterator[tuple[str, ...]]:
             _or_all(first.limits.cpus, lambda cpus: f"{cpus:g}"),
             _or_all(first.limits.memory, units.size),
             *_link(first.link if shaped else LinkShape()),
-            *_gpu(first.gpu),
         )
 
 
 def _alike(peer: PeerPlan) -> tuple[object, ...]:
-    return (peer.device, peer.limits, peer.link, peer.gpu)
+    return (peer.device, peer.limits, peer.link)
 
 
 def _span(first: PeerPlan, last: PeerPlan) -> str:
@@ -79,7 +92,15 @@ def _or_all(value: float | None, written: Callable[[float], str]) -> str:
     return "-" if value is None else written(value)
 
 
-def _gpu(share: GpuShare | None) -> tuple[str, str]:
-    if share is None:
-        return "-", "-"
-    return f"{share.thousandths / 1000:g} of {share.device}", share.enforced
+def _describe_gpu(share: GpuShare) -> str:
+    return f"{share.thousandths / 10:g} % of GPU {share.device}, {ENFORCEMENTS[share.enforced]}"
+
+
+def _describe_workload(fleet: Fleet, config: PeerConfig) -> str:
+    """Say what the peers run, and how they average."""
+    program = Path(fleet.workload.program).name
+    parts = [f"mode {config.federate.mode}", f"compression {config.chunk.compression}"]
+    parts += ["secure sums"] * config.federate.secure_sums
+    parts += ["noise"] * bool(config.privacy.noise_multiplier)
+    unless = ", unless the program chooses otherwise" if program else ""
+    return f"Peers run {program or f'the recipe {config.task.recipe}'}: {', '.join(parts)}{unless}."

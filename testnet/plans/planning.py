@@ -36,6 +36,7 @@ def plan(fleet: Fleet, machine: Machine, run: str = "") -> Plan:
     backend = fleet.backend or best_backend(machine)
     planner = _Planner(fleet, machine, backend)
     planner.check_backend()
+    planner.check_size()
     shaping = planner.shaping()
     profiles = {name: planner.clamped(name) for name, _ in fleet.devices}
     profiles = planner.with_possible_sites(profiles, shaping)
@@ -55,6 +56,7 @@ def plan(fleet: Fleet, machine: Machine, run: str = "") -> Plan:
         congestion=planner.congestion(),
         limited=not planner.why_no_limits(),
         not_enforced=tuple(planner.sentences),
+        packages=fleet.packages,
     )
 
 
@@ -83,6 +85,15 @@ class _Planner:
         }[self.backend]
         if why:
             self.note(f"The back end {self.backend} cannot run here. {why}")
+
+    def check_size(self) -> None:
+        """Note if the swarm's file is for another number of peers."""
+        peers = self.fleet.peers
+        if (wanted := self.fleet.workload.file_keys(1).get("federate.client_num", peers)) != peers:
+            self.note(
+                f"The swarm's file is for {wanted} peers, but the fleet has {peers}: --peers "
+                f"{wanted} changes the fleet."
+            )
 
     def shaping(self) -> Shaping:
         """Choose how links are shaped."""
@@ -197,7 +208,7 @@ class _Planner:
             for number, device in _devices(self.fleet)
             if self.fleet.profiles[device].gpu > 0
         }
-        if not wanted or self.fleet.task.get("device") == "cpu":
+        if not wanted or self.fleet.workload.given_keys(1).get("task.device") == "cpu":
             return {}
         if not self.machine.gpus:
             self.note("All peers train on processors: this machine has no GPU.")

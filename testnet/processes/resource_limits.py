@@ -59,7 +59,7 @@ class LimitEnforcer:
 
     def apply(self, action: Action, by: FaultSource) -> list[FaultRecord]:
         """Apply a fault's action, and register the peers that it starts again."""
-        before = {peer: node_commands.size(self._run.log(peer)) for peer in action.peers}
+        before = {peer: node_commands.start_mark(self._run, peer) for peer in action.peers}
         records = self._faults.apply(action, by)
         if action.what == "start":
             again = [peer for record in records if record.ok for peer in record.peers]
@@ -73,7 +73,7 @@ class LimitEnforcer:
             TestnetError: the back end does not report the state of its nodes.
         """
         for node, since in list(self._starting.items()):
-            if node_commands.address(self._run.log(node), since) is not None:
+            if node_commands.has_started(self._run, node, since):
                 del self._starting[node]
                 figures = apply_and_check(self._run, self._backend, self._faults, node)
                 if figures is not None:

@@ -6,25 +6,27 @@ to shape it. So the shape stays when the peer restarts, and the peer cannot chan
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
+from testnet.backends.containers import SHARED_MEMORY
 from testnet.plans.plan import Limits, PeerPlan
+from testnet.programs.inputs import container_user
 from testnet.render import fleet_objects
 from testnet.render.fleet_objects import (
     CONFIG,
     KEY_VARIABLE,
     SHAPED,
     STATE,
-    SWARM_FILE,
     USER,
     RenderedFleet,
 )
 
-BOOTSTRAP, NETWORK, CONFIGURATION = "bootstrap", "fleet", "swarm"
+BOOTSTRAP, NETWORK = "bootstrap", "fleet"
 STATE_BYTES = 256 << 20  # in memory, for the state directory of a device without a disk size
 HOW = """\
-  docker compose up --detach; docker compose logs --follow; docker compose down
-The key in this file belongs to the bootstrap node. The peers recognise the node by it."""
+  docker compose up --detach; docker compose logs --follow; docker compose down --volumes
+This file has the bootstrap node's key, by which the peers recognise that node."""
 
 
 def render(fleet: RenderedFleet) -> dict[str, str]:
@@ -38,11 +40,11 @@ def render(fleet: RenderedFleet) -> dict[str, str]:
         "name": f"p2pfl-{fleet.plan.run.lower()}",
         "services": services,
         "networks": {NETWORK: {"labels": _labels(fleet, "")}},
-        "configs": {CONFIGURATION: {"file": f"./{SWARM_FILE}"}},
+        "configs": {Path(name).stem: {"file": f"./{name}"} for name in fleet.files},
     }
     return {
         "compose.yaml": fleet.comment(HOW) + fleet_objects.to_yaml(file),
-        SWARM_FILE: fleet.config.to_yaml(),
+        **fleet.files,
     }
 
 
@@ -57,15 +59,32 @@ def _bootstrap(fleet: RenderedFleet) -> dict[str, Any]:
 
 
 def _peer(fleet: RenderedFleet, peer: PeerPlan) -> dict[str, Any]:
+    user = container_user(fleet.plan)
     service = {
         **_common(fleet, peer.name, fleet.image),
-        "command": _shell(fleet.peer_script(BOOTSTRAP, str(peer.number))),
-        "environment": fleet_objects.environment(peer.gpu),
-        "configs": [{"source": CONFIGURATION, "target": f"{CONFIG}/{SWARM_FILE}"}],
-        "tmpfs": _tmpfs(peer.limits.disk),
+        "command": _shell(fleet.peer_script(BOOTSTRAP, str(peer.number), peer.name)),
+        "user": "{}:{}".format(*user),
+        "environment": fleet.variables(peer),
+        "configs": [
+            {"source": Path(name).stem, "target": f"{CONFIG}/{name}"}
+            for name in fleet.files_of(peer.name)
+        ],
+        "tmpfs": _tmpfs(peer.limits.disk, user),
         "stop_grace_period": "15s",
         "deploy": {"resources": _resources(peer)},
     }
+    if peer.name in fleet.peer_keys:
+        service["environment"][fleet_objects.PEER_KEY_VARIABLE] = fleet.peer_keys[peer.name]
+    if peer.mounts:
+        paths = [path.replace("$", "$$") for path in peer.mounts]
+        service["volumes"] = [
+            {"type": "bind", "source": path, "target": path, "read_only": True} for path in paths
+        ]
+    if fleet.runs_program:
+        service["shm_size"] = SHARED_MEMORY
+        if peer.limits.disk is None:  # a real model's state is too large for the memory
+            service["tmpfs"] = service["tmpfs"][:1]
+            service["volumes"].append({"type": "volume", "target": STATE})
     if peer.limits.memory is not None:
         service["memswap_limit"] = f"{peer.limits.memory}b"  # memory and swap together, so no swap
     if not fleet.shapes:
@@ -139,9 +158,9 @@ def _limits(limits: Limits) -> dict[str, Any]:
     return found
 
 
-def _tmpfs(disk: int | None) -> list[str]:
+def _tmpfs(disk: int | None, user: tuple[int, int] = (USER, USER)) -> list[str]:
     size = STATE_BYTES if disk is None else disk
-    return ["/tmp:size=64m,mode=1777", f"{STATE}:size={size},mode=0700,uid={USER},gid={USER}"]
+    return ["/tmp:size=64m,mode=1777", f"{STATE}:size={size},mode=0700,uid={user[0]},gid={user[1]}"]
 
 
 def _labels(fleet: RenderedFleet, node: str) -> dict[str, str]:

@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 import base64
+import math
 import shlex
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import yaml
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import PeerConfig, combine_sources
 from p2pfl_torrent.overlay.identity import Identity, key_file
+from p2pfl_torrent.wording import printable
 from testnet.machine import Machine
 from testnet.network import veth
 from testnet.plans import gpu, planning
 from testnet.plans.description import Fleet, swarm_config
 from testnet.plans.plan import GpuShare, LinkShape, PeerPlan, Plan
 from testnet.plans.run_addresses import PORT
+from testnet.programs import inputs, node, peer_files
 
 USER = 10001  # the image's user; see testnet/Dockerfile
 STATE, CONFIG = "/state", "/config"
 SWARM_FILE = "swarm.yaml"
 KEY_VARIABLE = "P2PFL_BOOTSTRAP_KEY"
+PEER_KEY_VARIABLE = "P2PFL_PEER_KEY"
 LABEL = "org.p2pfl.testnet"
 EVERYTHING = 1 << 62  # the resources of the target machines are unknown here
 DEVICE = "eth0"
@@ -32,10 +37,13 @@ umask 077
 printf %s "${KEY_VARIABLE}" | base64 -d >{STATE}/identity.key
 exec python -m p2pfl_torrent bootstrap --listen /ip4/0.0.0.0/tcp/{PORT} --state {STATE}
 """
+STORE_KEY = f"""\
+(umask 077; printf %s "${PEER_KEY_VARIABLE}" | base64 -d >{STATE}/identity.key)
+"""
 PEER = f"""\
 find() {{ python -c 'import socket, sys; print(socket.gethostbyname(sys.argv[1]))' "$1"; }}
 until there=$(find @meeting@ 2>/dev/null); do sleep 1; done
-exec python -m p2pfl_torrent join {CONFIG}/{SWARM_FILE} --plain --part @part@/@parts@ \\
+exec python -m @command@ --part @part@/@parts@ \\
     --listen /ip4/${{POD_IP:-$(find "$(hostname)")}}/tcp/{PORT} \\
     --bootstrap /ip4/$there/tcp/{PORT}/p2p/@id@ --state {STATE} --run-dir {STATE}/run
 """
@@ -48,6 +56,9 @@ class RenderedFleet:
     Attributes:
         image: for the peers.
         link_image: for shaping links, with ``tc`` and ``ip``; "" if links are not shaped.
+        runs_program: whether the peers run a user's program.
+        peer_keys: each peer's key by its name, if the swarm lists its members.
+        peer_files: the name and text of each peer's own file, if it has one.
     """
 
     plan: Plan
@@ -55,6 +66,26 @@ class RenderedFleet:
     identity: Identity
     image: str
     link_image: str
+    runs_program: bool = False
+    peer_keys: Mapping[str, str] = field(default_factory=dict)
+    peer_files: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+
+    @property
+    def files(self) -> dict[str, str]:
+        """Return the texts of the files that peers find in ``CONFIG``, by name."""
+        shared = {} if self.runs_program else {SWARM_FILE: self.config.to_yaml()}
+        return {**shared, **dict(self.peer_files.values())}
+
+    def files_of(self, peer: str) -> list[str]:
+        """Return the names of the files from which a peer starts."""
+        shared = [] if self.runs_program else [SWARM_FILE]
+        return [*shared, *self.peer_files.get(peer, ())[:1]]
+
+    def variables(self, peer: PeerPlan) -> dict[str, str]:
+        """Return a peer's environment, without its key."""
+        if self.runs_program and peer.limits.cpus:
+            return {**environment(peer.gpu), "OMP_NUM_THREADS": str(math.ceil(peer.limits.cpus))}
+        return environment(peer.gpu)
 
     @property
     def shapes(self) -> bool:
@@ -64,22 +95,26 @@ class RenderedFleet:
     @property
     def key(self) -> str:
         """Return the bootstrap node's key as its container expects it."""
-        return base64.b64encode(key_file(self.identity)).decode()
+        return _encode_key(self.identity)
 
-    def peer_script(self, bootstrap_host: str, part: str) -> str:
+    def peer_script(self, bootstrap_host: str, part: str, peer: str = "") -> str:
         """Return the shell script of a peer's container.
 
         Args:
             bootstrap_host: name at which the bootstrap node is found.
             part: number of the peer's part of the data, from 1; may be a shell expression.
+            peer: its name, if it has a key or a file of its own.
         """
+        files = " ".join(f"{CONFIG}/{name}" for name in self.files_of(peer))
+        join = f"p2pfl_torrent join {files} --plain"
         words = {
+            "command": f"{node.MODULE} {files}" if self.runs_program else join,
             "meeting": shlex.quote(bootstrap_host),
             "part": part,
             "parts": str(len(self.plan.peers)),
             "id": self.identity.peer_id,
         }
-        script = PEER
+        script = STORE_KEY + PEER if peer in self.peer_keys else PEER
         for name, value in words.items():
             script = script.replace(f"@{name}@", value)
         return script
@@ -88,6 +123,11 @@ class RenderedFleet:
         """Return the comment at the top of a file."""
         lines = [f"Fleet {self.plan.fleet}, run {self.plan.run}: {len(self.plan.peers)} peers."]
         lines += how.splitlines()
+        if self.peer_keys:
+            lines.append("The peers' keys were made for this fleet only.")
+        if mounts := dict.fromkeys(path for peer in self.plan.peers for path in peer.mounts):
+            lines += ["", "The machines need these paths, which are mounted read-only:"]
+            lines += [f"- {printable(path)}" for path in mounts]
         if self.plan.not_enforced:
             lines += ["", "Different from what the fleet asks for:"]
             lines += [f"- {each}" for each in self.plan.not_enforced]
@@ -116,8 +156,30 @@ def plan_for_engine(
             why = "Links are not shaped: give --link-image, an image with tc and ip."
             plan = replace(plan, shaping="none")
         plan = replace(plan, not_enforced=(*plan.not_enforced, why))
-    config = swarm_config(fleet, plan)
-    return RenderedFleet(plan, config, Identity.ephemeral(), image, link_image)
+    workload = fleet.workload
+    plan, config = inputs.with_mounts(plan, workload), swarm_config(fleet, plan)
+    has_keys = workload.program or peer_files.lists_members(workload.given_keys(1))
+    identities = {peer.name: Identity.ephemeral() for peer in plan.peers if has_keys}
+    sites = {name: identity.peer_id for name, identity in identities.items()}
+    files = {
+        peer.name: (f"{peer.name}-{file[0]}", file[1])
+        for peer in plan.peers
+        if (file := peer_files.peer_file(workload, plan, peer, sites, STATE))
+    }
+    return RenderedFleet(
+        plan,
+        combine_sources(config, peer_files.member_keys(workload, sites)),
+        Identity.ephemeral(),
+        image,
+        link_image,
+        runs_program=bool(workload.program),
+        peer_keys={name: _encode_key(identity) for name, identity in identities.items()},
+        peer_files=files,
+    )
+
+
+def _encode_key(identity: Identity) -> str:
+    return base64.b64encode(key_file(identity)).decode()
 
 
 def shaping_script(link: LinkShape) -> str:

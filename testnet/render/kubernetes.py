@@ -12,12 +12,12 @@ from typing import Any
 
 from testnet.plans.plan import LinkShape, PeerPlan
 from testnet.plans.run_addresses import PORT
+from testnet.programs.inputs import container_user
 from testnet.render import fleet_objects
 from testnet.render.fleet_objects import (
     CONFIG,
     KEY_VARIABLE,
     STATE,
-    SWARM_FILE,
     USER,
     RenderedFleet,
 )
@@ -28,7 +28,7 @@ KEY = "key"
 HOW = """\
   kubectl apply --filename fleet.yaml; kubectl logs --follow --selector {selector} --prefix
   kubectl delete --filename fleet.yaml
-The key in this file belongs to the bootstrap node. The peers recognise the node by it."""
+This file has the bootstrap node's key, by which the peers recognise that node."""
 
 
 def render(fleet: RenderedFleet) -> dict[str, str]:
@@ -39,7 +39,7 @@ def render(fleet: RenderedFleet) -> dict[str, str]:
     objects = [_config(fleet, name), _secret(fleet, name), _service(name), _bootstrap(fleet, name)]
     for device, peers in fleet_objects.devices(fleet.plan):
         shares = {peer.gpu for peer in peers}
-        if len(shares) == 1:
+        if len(shares) == 1 and not fleet.peer_keys and not fleet.peer_files:
             objects.append(_job(fleet, name, f"{name}-{_dns(device)}", peers))
         else:  # all pods of a Job are equal
             objects += [_job(fleet, name, f"{name}-{peer.name}", [peer]) for peer in peers]
@@ -52,7 +52,7 @@ def _config(fleet: RenderedFleet, name: str) -> dict[str, Any]:
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": _metadata(name, name),
-        "data": {SWARM_FILE: fleet.config.to_yaml()},
+        "data": fleet.files,
     }
 
 
@@ -62,7 +62,7 @@ def _secret(fleet: RenderedFleet, name: str) -> dict[str, Any]:
         "kind": "Secret",
         "metadata": _metadata(name, _bootstrap_name(name)),
         "type": "Opaque",
-        "stringData": {KEY: fleet.key},
+        "stringData": {KEY: fleet.key, **fleet.peer_keys},
     }
 
 
@@ -105,8 +105,10 @@ def _bootstrap(fleet: RenderedFleet, name: str) -> dict[str, Any]:
 def _job(fleet: RenderedFleet, name: str, own: str, peers: Sequence[PeerPlan]) -> dict[str, Any]:
     """Return a Job for equal peers with consecutive numbers."""
     first = peers[0]
-    script = fleet.peer_script(_bootstrap_name(name), f"$(({first.number} + JOB_COMPLETION_INDEX))")
-    variables = fleet_objects.environment(first.gpu)
+    script = fleet.peer_script(
+        _bootstrap_name(name), f"$(({first.number} + JOB_COMPLETION_INDEX))", first.name
+    )
+    variables = fleet.variables(first)
     container = {
         **_container("peer", fleet.image, script),
         "env": [
@@ -122,6 +124,10 @@ def _job(fleet: RenderedFleet, name: str, own: str, peers: Sequence[PeerPlan]) -
     pod = _pod(container, shaping, disk=first.limits.disk)
     pod["restartPolicy"] = "Never"
     pod["volumes"] = [*pod["volumes"], {"name": "config", "configMap": {"name": name}}]
+    if first.name in fleet.peer_keys:
+        secret = {"secretKeyRef": {"name": _bootstrap_name(name), "key": first.name}}
+        container["env"].append({"name": fleet_objects.PEER_KEY_VARIABLE, "valueFrom": secret})
+    _mount_inputs(fleet, first, pod)
     labels = _labels(name, first.device)
     return {
         "apiVersion": "batch/v1",
@@ -135,6 +141,20 @@ def _job(fleet: RenderedFleet, name: str, own: str, peers: Sequence[PeerPlan]) -
             "template": {"metadata": {"labels": labels}, "spec": pod},
         },
     }
+
+
+def _mount_inputs(fleet: RenderedFleet, peer: PeerPlan, pod: dict[str, Any]) -> None:
+    """Add a peer's program and data to its pod, which runs as their owner unless that is root."""
+    mounts = pod["containers"][0]["volumeMounts"]
+    for number, path in enumerate(peer.mounts, 1):
+        pod["volumes"].append({"name": f"input-{number}", "hostPath": {"path": path}})
+        mounts.append({"name": f"input-{number}", "mountPath": path, "readOnly": True})
+    if fleet.runs_program:  # for the workers of a DataLoader
+        pod["volumes"].append({"name": "shm", "emptyDir": {"medium": "Memory"}})
+        mounts.append({"name": "shm", "mountPath": "/dev/shm"})
+    user, group = container_user(fleet.plan)
+    if user != 0:
+        pod["securityContext"].update(runAsUser=user, runAsGroup=group)
 
 
 def _pod(

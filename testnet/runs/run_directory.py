@@ -10,6 +10,7 @@ fleet.jsonl          what the launcher did
 faults.jsonl         the faults that were applied
 summary.json         the results
 peers/NAME/state, peers/NAME/run, peers/NAME/log, and the same in bootstrap/
+peers/NAME/work      the working directory of a user's program
 """
 
 from __future__ import annotations
@@ -186,7 +187,7 @@ def find(name: str) -> RunDir:
     Raises:
         RunError: there is none.
     """
-    run = RunDir(runs_root() / name)
+    run = RunDir(fleetlog.find_named(name))
     if _NAMES.fullmatch(name) is None or not run.path.is_dir():
         known = ", ".join(each.name for each in runs()) or "none"
         raise RunError(f"There is no run {quoted(name)} in {runs_root()}; there are: {known}.")
@@ -195,10 +196,9 @@ def find(name: str) -> RunDir:
 
 def runs() -> list[RunDir]:
     """Return all runs that have a directory, the latest first."""
-    try:
-        found = [RunDir(path) for path in runs_root().iterdir() if path.is_dir()]
-    except FileNotFoundError:
-        return []
+    own, *others = fleetlog.runs_roots()
+    roots = [own, *(root for root in others if os.access(root, os.W_OK))]
+    found = [RunDir(path) for root in roots for path in root.glob("*") if path.is_dir()]
     return sorted(found, key=lambda run: run.path.stat().st_mtime, reverse=True)
 
 
@@ -239,6 +239,9 @@ def created(name: str, still_there: Callable[[RunDir], str | None]) -> Iterator[
     run = RunDir(runs_root() / name)
     try:
         run.path.mkdir(parents=True, exist_ok=True)
+        if caller := _sudo_caller(run):  # no other user may read the logs
+            os.chown(run.path.parent, -1, caller[1])
+            run.path.parent.chmod(0o750)
     except OSError as error:
         raise RunError(f"{run.path} cannot be made: {error.strerror}.") from error
     with _locked(run):
@@ -257,6 +260,22 @@ def created(name: str, still_there: Callable[[RunDir], str | None]) -> Iterator[
         run.path.mkdir()
     with _locked(run):
         yield run
+
+
+def give_to_caller(run: RunDir) -> None:
+    """Make the user who has called sudo the owner of a run, for ``report`` and ``export``."""
+    if caller := _sudo_caller(run):
+        for _, folders, files, parent in os.fwalk(run.path, topdown=False):
+            for name in (*folders, *files):
+                os.chown(name, *caller, dir_fd=parent, follow_symlinks=False)
+        os.chown(run.path, *caller)
+
+
+def _sudo_caller(run: RunDir) -> tuple[int, int] | None:
+    """Return the user and group for which root keeps this run; None if it does not."""
+    user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
+    is_kept = os.geteuid() == 0 and run.path.parent.parent == fleetlog.SUDO_RUNS
+    return (int(user), int(group)) if is_kept and user.isdigit() and group.isdigit() else None
 
 
 def stop_lock_holder(run: RunDir, patience: float) -> bool:

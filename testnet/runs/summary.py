@@ -15,7 +15,7 @@ from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.statistics import RoundReport
-from p2pfl_torrent.wording import number
+from p2pfl_torrent.wording import mean, number
 from testnet.faults.fleet_faults import FaultRecord
 from testnet.plans.plan import Plan
 from testnet.processes.resource_limits import LimitCheck
@@ -32,6 +32,7 @@ class RunOutcome:
         killed: peers that a fault has killed, also if they were started again.
         problem: why the whole run ended early; "" if it did not.
         limits: limits of each peer, read back after each of its starts.
+        may_end_early: whether a peer may finish before the last round, as a user's program may.
     """
 
     seconds: float = 0.0
@@ -39,6 +40,7 @@ class RunOutcome:
     killed: frozenset[str] = frozenset()
     problem: str = ""
     limits: list[LimitCheck] = field(default_factory=list)
+    may_end_early: bool = False
 
     def wrong_limits(self) -> dict[str, str]:
         """Return a sentence for each peer whose limits differ from the plan."""
@@ -51,9 +53,8 @@ class RunOutcome:
     def finished(self, peer: PeerState, rounds: int) -> bool:
         """Return whether a peer has done all rounds and exited with code 0."""
         last = peer.last_report
-        return (
-            self.exit_codes.get(peer.label) == 0 and last is not None and last.next_round > rounds
-        )
+        is_done = self.may_end_early or (last is not None and last.next_round > rounds)
+        return self.exit_codes.get(peer.label) == 0 and is_done and not peer.problem
 
 
 def failure_reason(state: FleetState, outcome: RunOutcome) -> str | None:
@@ -128,11 +129,19 @@ def _round(round: int, by_peer: Mapping[str, RoundReport]) -> dict[str, Any]:
         "bytes_payload": sum(r.bytes_payload for r in reports),
         "bytes_duplicate": sum(r.bytes_duplicate for r in reports),
         "hashes_equal": len(models) == 1,
+        "scores": _mean_scores(reports),
         "models": dict(models.most_common()),
         "closed_by": dict(Counter(report.closed_by for report in reports)),
         "solo": [label for label, report in by_peer.items() if report.solo],
         "late": [label for label, report in by_peer.items() if report.late],
     }
+
+
+def _mean_scores(reports: Sequence[RoundReport]) -> dict[str, float | None]:
+    """Return the peers' mean of each score of the merged model."""
+    scores = [report.scores("after") for report in reports]
+    names = dict.fromkeys(name for each in scores for name in each)
+    return {name: mean(each.get(name) for each in scores) for name in names}
 
 
 def _peer(state: FleetState, outcome: RunOutcome, peer: PeerState) -> dict[str, Any]:

@@ -135,4 +135,12 @@ def test_line_and_view_say_whether_the_average_was_exact():
     facts = "lossy average, updates counted with 9.0% of their bytes"
     assert facts in said[-1]
     assert view(swarm)[2] == f"Round 2: {facts}."
-    assert "lossy, 9.0%" in drawn(rounds_table([(2, [lossy])]), 100)[1]
+    assert "9.0% of bytes" in drawn(rounds_table([(2, [lossy])]), 100)[1]
+
+
+def test_a_round_takes_one_line_in_80_columns() -> None:
+    layered = tuple(replace(own, depth=0.09) for own in owners("complete", "complete"))
+    lossy = report(2, owners=layered, is_exact=False, expected=10, completeness=0.9)
+    _, row = drawn(rounds_table([(2, [lossy] * 10)]), 80)
+    assert "9.0% of bytes" in row
+    assert row.rstrip().endswith("equal on 10")

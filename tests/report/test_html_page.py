@@ -19,6 +19,7 @@ from p2pfl_torrent.fleetlog import FleetEvent
 from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.plotting import NARROW, plot_style
+from p2pfl_torrent.report.round_plots import plot_round_times
 from tests.report.written_runs import Written, write_demo, write_run
 
 VOID = {"meta", "link", "br", "img", "path", "use"}
@@ -159,3 +160,8 @@ def test_the_page_says_how_deep_each_progressive_update_has_counted(tmp_path: Pa
 
     assert "Progressive updates counted with 2.0% to 4.0% of their bytes." in page
     assert "<td>peer-1</td><td>2.0%</td><td>2.0%</td><td>4.0%</td>" in page
+
+
+def test_the_device_for_which_the_others_waited_is_named(tmp_path: Path) -> None:
+    run = load_run(write_run(tmp_path, Written(hurried=frozenset({(1, 2), (2, 2)}))))
+    assert "of the waiting was for peer-2 (iot_device)." in plot_round_times(run).caption

@@ -67,4 +67,4 @@ def test_the_report_says_which_averages_were_exact(tmp_path):
     page = html_page(run_of_north(tmp_path, *rounds), [])
     assert "all complete, with a lossy average in 1 round." in page
     assert "The average was lossy in round 2, and exact in round 1." in page
-    assert page.index("<td>exact</td><td>1.2") < page.index("<td>lossy, 9.0%</td>")
+    assert page.index("<td>exact</td><td>1.2") < page.index("<td>9.0% of bytes</td>")

@@ -141,3 +141,12 @@ def test_the_image_contains_nothing_about_its_builder(client: Any) -> None:
     assert str(ROOT) not in told
     assert "PIP_" not in told
     assert "http_proxy" not in told.lower()
+
+
+def test_added_packages_make_an_image_with_a_label_of_its_own() -> None:
+    file = io.BytesIO()
+    image.write_context(file, packages=["timm>=1"])
+    with tarfile.open(fileobj=io.BytesIO(file.getvalue())) as tar:
+        assert tar.extractfile("packages.txt").read() == b"timm>=1\n"
+        assert f"={image.fingerprint()}-".encode() in tar.extractfile("Dockerfile").read()
+    assert image.Recipe(packages=("timm",)).tag != image.Recipe(packages=("six",)).tag

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+import pytest
+
 from testnet.machine import inspect_machine, read_gpus, read_subnets
 from testnet.plans.gpu import MigSlice
 
@@ -50,3 +52,12 @@ def test_inspecting_this_machine_changes_nothing() -> None:
     assert here.own_congestion in ("", *here.congestion)
     after = os.listdir("/sys/class/net") if os.path.isdir("/sys/class/net") else []
     assert "try" not in set(after) - set(before)
+
+
+@pytest.mark.parametrize(
+    ("visible", "found"),
+    [("", []), ("-1", []), ("0", [(0, 0)]), ("GPU-7a", [(1, 2)]), ("MIG-9e8f", [(1, 1)]),
+     ("1, 0", [(0, 0), (1, 2)]), ("0,5,1", [(0, 0)])],
+)  # fmt: skip
+def test_only_visible_gpus_and_slices_are_used(visible: str, found: list[tuple[int, int]]) -> None:
+    assert [(gpu.index, len(gpu.slices)) for gpu in read_gpus(TABLE, LISTING, visible)] == found

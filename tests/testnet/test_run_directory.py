@@ -223,3 +223,17 @@ def test_an_unknown_run_is_an_error() -> None:
             run_directory.find(name)
     with run_directory.created("a", nothing) as run, pytest.raises(RunError, match="has no plan"):
         run.read_plan()
+
+
+def test_a_user_finds_a_run_that_was_started_with_sudo(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfl_torrent.fleetlog.SUDO_RUNS", tmp_path / "sudo")
+    for name in (RUNS_VARIABLE, "SUDO_UID"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("USER", "root")
+    monkeypatch.setenv("SUDO_USER", "someone")
+    with run_directory.created("mine", lambda _: None) as run:
+        monkeypatch.setenv("USER", "someone")
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+        assert run_directory.find("mine") == run

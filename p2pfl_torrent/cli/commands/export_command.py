@@ -6,12 +6,14 @@ import sys
 from argparse import Namespace
 from pathlib import Path
 
+from p2pfl_torrent.cli.run_states import find_state
 from p2pfl_torrent.peer.model_export import export_model
 
 
 def run(arguments: Namespace) -> int:
     """Write the file and its record, and print which round it is from."""
-    state_dir, output = Path(arguments.state_dir).expanduser(), Path(arguments.output).expanduser()
+    state_dir, whose = find_state(arguments.state_dir)
+    output = Path(arguments.output).expanduser()
     base = Path(arguments.base).expanduser() if arguments.base else None
     model = export_model(state_dir, output, best=arguments.best, prefix=arguments.prefix, base=base)
     print(f"{output} has the model of round {model.round}.")
@@ -19,6 +21,6 @@ def run(arguments: Namespace) -> int:
         print(f"It has no signed record: {model.no_record}")
     else:
         print(f"{model.record} has its signed record, which p2pfl-torrent verify checks.")
-    for note in model.notes:
+    for note in filter(None, [whose, *model.notes]):
         print(note, file=sys.stderr)
     return 0

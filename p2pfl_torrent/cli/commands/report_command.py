@@ -1,24 +1,29 @@
-"""``p2pfl-torrent report``: writes a report on a run as an HTML page and PNG plots."""
+"""``p2pfl-torrent report``: writes a page and plots on one run, or compares several runs."""
 
 from __future__ import annotations
 
 import webbrowser
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
+from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.fleetlog import find_run
+from p2pfl_torrent.fleetlog import find_run, find_sweep
 from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.progress.fitted_table import FittedTable
+from p2pfl_torrent.report.comparison import compare_runs
+from p2pfl_torrent.report.comparison_page import comparison_page, comparison_plots
+from p2pfl_torrent.report.comparison_tables import csv_files, result_table
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
-from p2pfl_torrent.report.plotting import plot_style, to_png
+from p2pfl_torrent.report.plotting import plot_style, to_png, to_svg_file
 from p2pfl_torrent.report.round_attendance import (
     HEADS,
     MemberRounds,
@@ -38,20 +43,54 @@ class ReportError(P2PFLError):
 def run(arguments: Namespace) -> int:
     """Write the report and print its summary."""
     check_writable(arguments.json)
-    directory = find_run(arguments.run)
+    names = [arguments.run, *arguments.others]
+    sweeps = [find_sweep(name) for name in names]
+    if sweeps == [None]:
+        page = _report(arguments, find_run(arguments.run))
+    else:
+        found = (runs or [find_run(name)] for name, runs in zip(names, sweeps, strict=True))
+        directories = dict.fromkeys(path.resolve() for runs in found for path in runs)
+        page = _compare(arguments, list(directories))
+    if arguments.open:
+        webbrowser.open(page.absolute().as_uri())
+    return 0
+
+
+def _compare(arguments: Namespace, directories: Sequence[Path]) -> Path:
+    """Write the comparison of several runs, print its results, and return its page."""
+    out = Path(arguments.out or "comparison")
+    with plot_style():
+        comparison = compare_runs(directories)
+        drawn, tables = comparison_plots(comparison), csv_files(comparison)
+        plots = {f"{plot.name}.svg": to_svg_file(plot) for plot in drawn}
+        page = comparison_page("Runs" if arguments.others else arguments.run, comparison, drawn)
+    _write_all(out, {**plots, **tables, PAGE: page.encode()})
+    view = progress_stream(arguments.json)
+    print(comparison.headline, *(f"- {note}" for note in comparison.notes), sep="\n", file=view)
+    heads, rows = result_table(comparison)
+    further_scores = heads[3:-2]
+    shown = FittedTable([*reversed(further_scores), "runs"])
+    for head in heads:
+        shown.add_column(escape(head), no_wrap=head != heads[0], overflow="fold")
+    for row in rows:
+        shown.add_row(*map(Text, row))
+    create_console(view).print(shown)
+    print(f"The report is in {out / PAGE}, beside its SVG and CSV files", file=view)
+    written = {"page": str(out / PAGE), "plots": list(plots), "tables": list(tables)}
+    write_json(
+        arguments.json, {"headline": comparison.headline, "sentences": comparison.notes, **written}
+    )
+    return out / PAGE
+
+
+def _report(arguments: Namespace, directory: Path) -> Path:
+    """Write the report on one run, print its summary, and return its page."""
     out = Path(arguments.out) if arguments.out else directory / "report"
     with plot_style():  # fails early if matplotlib is missing, before the logs are read
         summary = load_run(directory)
         drawn = create_plots(summary)
-        try:
-            out.mkdir(parents=True, exist_ok=True)
-            for plot in drawn:
-                _write(out / f"{plot.name}.png", to_png(plot))
-            _write(out / PAGE, html_page(summary, drawn).encode())
-        except OSError as error:
-            raise ReportError(
-                f"The report cannot be written to {out} ({error.strerror}): give another --out."
-            ) from error
+        plots = {f"{plot.name}.png": to_png(plot) for plot in drawn}
+        _write_all(out, {**plots, PAGE: html_page(summary, drawn).encode()})
     first, more = headline(summary), highlights(summary)
     view = progress_stream(arguments.json)
     print(first, *(f"- {sentence}" for sentence in more), sep="\n", file=view)
@@ -59,13 +98,11 @@ def run(arguments: Namespace) -> int:
     if updates:
         _print_attendance(updates, create_console(view))
     print(f"The report is in {out / PAGE}", file=view)
-    written = {"page": str(out / PAGE), "plots": [f"{plot.name}.png" for plot in drawn]}
+    written = {"page": str(out / PAGE), "plots": list(plots)}
     write_json(
         arguments.json, {"headline": first, "sentences": more, "updates": updates, **written}
     )
-    if arguments.open:
-        webbrowser.open((out / PAGE).absolute().as_uri())
-    return 0
+    return out / PAGE
 
 
 def _print_attendance(updates: Sequence[MemberRounds], console: Console) -> None:
@@ -78,8 +115,15 @@ def _print_attendance(updates: Sequence[MemberRounds], console: Console) -> None
     console.print()
 
 
-def _write(path: Path, data: bytes) -> None:
-    """Replace a file in one step, so that a browser never loads a half-written one."""
-    fresh = path.with_name(f"{path.name}.new")
-    fresh.write_bytes(data)
-    replace(fresh, path)
+def _write_all(out: Path, files: Mapping[str, bytes]) -> None:
+    """Replace each file in one step, so that a browser never loads a half-written one."""
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+        for name, data in files.items():
+            fresh = out / f"{name}.new"
+            fresh.write_bytes(data)
+            replace(fresh, out / name)
+    except OSError as error:
+        raise ReportError(
+            f"The report cannot be written to {out} ({error.strerror}): give another --out."
+        ) from error

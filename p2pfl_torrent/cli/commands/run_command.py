@@ -13,7 +13,9 @@ from pathlib import Path
 import yaml
 from rich.console import Console
 
+from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcess, ChildProcesses
+from p2pfl_torrent.cli.program_copy import ProgramError
 from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
 from p2pfl_torrent.config import OVERRIDES_VARIABLE
 from p2pfl_torrent.core.errors import P2PFLError
@@ -24,19 +26,14 @@ from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.runlog import EVENTS
 
 POLL = 0.2  # seconds between two reads of the peers' logs
-SHOWN_LINES = 20  # of each of a program's two outputs
-SHOWN_BYTES = 1 << 14
 OWN_OPTIONS = ("--peers", "--run-dir", "--plain")
+LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 STATE = "state"  # each copy's state directory, inside its run directory
-
-
-class ProgramError(P2PFLError):
-    """The program cannot be run as a swarm; the text says what to do."""
 
 
 def run(arguments: Namespace) -> int:
     """Run the copies and show their progress, then print the output of the first."""
-    _check_program(arguments.program)
+    program_copy.check_program(arguments.program, "p2pfl-torrent run")
     console = create_console(plain=arguments.plain)
     labels = [f"peer-{k}" for k in range(1, arguments.peers + 1)]
     swarm = SwarmState(Path(arguments.program).name, "", 0, labels)
@@ -74,23 +71,6 @@ def run(arguments: Namespace) -> int:
     return 0
 
 
-def _check_program(program: str) -> None:
-    """Raise ProgramError if the first argument is not a file with a program."""
-    example = "`p2pfl-torrent run train.py swarm.yaml`"
-    if program.endswith((".yaml", ".yml")):
-        raise ProgramError(
-            f"{program} is a configuration: give the program first, as in {example}."
-        )
-    if Path(program).is_file():
-        return
-    if re.fullmatch(r"python[\d.]*", program):
-        raise ProgramError(f"Leave out {program}, and name only the program, as in {example}.")
-    raise ProgramError(
-        f"{program} is not a file: give a Python program that creates a Peer, such as the train.py "
-        "that `p2pfl-torrent init` writes."
-    )
-
-
 def _rejected_option(words: Sequence[str], failure: str) -> str:
     """Return an option of ``run`` that the program got instead, and has refused; else ``""``."""
     given = [word.partition("=")[0] for word in words]
@@ -99,40 +79,21 @@ def _rejected_option(words: Sequence[str], failure: str) -> str:
 
 
 def _write_overrides(dirs: RunDirectories, labels: Sequence[str], bootstrap: str) -> list[Path]:
-    """Write for each copy the keys that replace those of the program, and return the files.
-
-    The copies get new keys and admit only each other, so that they never touch a real swarm or its
-    state directories, and so that secure sums have their allowlist.
-    """
+    """Write for each copy the keys that replace those of the program, and return the files."""
     from p2pfl_torrent.peer.peer_identity import identity_of  # libp2p takes a second to load
 
-    members = [identity_of(dirs.run / label / STATE) for label in labels]
-    sites = dict(zip(labels, members, strict=True))
+    sites = {label: identity_of(dirs.run / label / STATE) for label in labels}
     files = [dirs.scratch / f"{label}.yaml" for label in labels]
     for part, (label, file) in enumerate(zip(labels, files, strict=True), 1):
-        overrides = {
-            "swarm": {"sites": sites, "site": "", "newcomer": False},
-            "federate": {"client_num": len(labels)},
-            "network": {
-                "listen": ["/ip4/127.0.0.1/tcp/0"], "bootstrap": [bootstrap], "announce": [],
-                "relay_nodes": [], "lan": False, "upnp": False,
-            },
-            "security": {
-                "admission": "allowlist", "allow": members, "authorities": [], "invitation": "",
-            },
-            "storage": {
-                "state_dir": str(dirs.run / label / STATE), "run_dir": str(dirs.run / label),
-                "previous_dir": "",
-            },
-            "metrics": {"prometheus_port": 0},
-            "task": {"part": part, "parts": len(labels)},
-        }  # fmt: skip
+        run_dir = dirs.run / label
+        own = program_copy.own_keys(part, run_dir / STATE, run_dir, [LOOPBACK], bootstrap)
+        overrides = {**program_copy.common_keys(sites), **own}
         file.write_text(yaml.safe_dump(overrides), encoding="utf-8")
     return files
 
 
 def _environment(overrides: Path, copies: int) -> dict[str, str]:
-    threads = max(1, (os.cpu_count() or 1) // copies)  # torch would take all cores in each copy
+    threads = program_copy.threads_per_copy(copies)
     defaults = {"OMP_NUM_THREADS": str(threads), "PYTHONUNBUFFERED": "1"}
     return {**defaults, **os.environ, OVERRIDES_VARIABLE: str(overrides)}
 
@@ -157,10 +118,7 @@ def _show_progress(
                 copies[label].check()
             if code == 0 and not (directory / label / EVENTS).stat().st_size:
                 display.show_failure(label, "it ended without joining.")
-                raise ProgramError(
-                    f"{label} ended without joining the swarm: the program must train in a "
-                    "`with p2pfl_torrent.join(...)` block, or with one of the callbacks."
-                )
+                raise ProgramError(program_copy.NOT_JOINED.format(label))
         if all(code == 0 for code in codes.values()):
             return
         node.check()
@@ -170,10 +128,8 @@ def _show_progress(
 def _print_output(console: Console, directory: Path, label: str) -> None:
     """Print the last lines that a copy wrote to its standard output and standard error."""
     for stream, title in (("stdout", "Output"), ("stderr", "Messages")):
-        with (directory / f"{label}.{stream}").open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - SHOWN_BYTES))
-            lines = file.read().decode(errors="replace").splitlines()
+        lines = program_copy.last_lines(directory / f"{label}.{stream}")
         if lines:
             console.print(f"\n{title} of {label}:")
-        for line in lines[-SHOWN_LINES:]:
+        for line in lines:
             console.print(f"  {line}", markup=False, highlight=False, soft_wrap=True)

@@ -27,7 +27,7 @@ def test_the_table_shows_each_peer(capsys: pytest.CaptureFixture[str]) -> None:
     assert "seed: 10 peers on netns, ring, 3 rounds" in shown
     assert "peer-3..6" in shown or "peer-4..6" in shown
     assert "128 kbit" in shown
-    assert "0.219 of 0  cooperative" in shown
+    assert "21.9 % of GPU 0, enforced by the peer itself" in shown
     assert "- edge_server should have 2 cores, but gets all 1." in shown
 
 

@@ -1,0 +1,46 @@
+"""Finds the state directory with the model of a fleet, or of ``p2pfl-torrent run``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+from p2pfl_torrent.fleetlog import FLEET, NoRunError, find_run
+from p2pfl_torrent.report.load_run import load_run
+
+CHECKPOINTS = "checkpoints"
+
+
+def find_state(name: str) -> tuple[Path, str]:
+    """Return a state directory, and a sentence if the other peers have other models.
+
+    Of a run, it is that of the first peer with the most common model of the last round. Any other
+    name is taken as the path of a state directory.
+
+    Raises:
+        RunLogError: no peer of the fleet has kept a model.
+    """
+    given = Path(name).expanduser()
+    try:
+        directory = find_run(name)
+    except NoRunError:
+        return given, ""
+    is_fleet = (directory / FLEET).exists()
+    if (given / CHECKPOINTS).exists() or not (is_fleet or any(directory.glob("peer-*/state"))):
+        return given, ""
+    run, models = load_run(directory), {}
+    for label, peer in run.peers.items():
+        logs = directory / run.seats[label].run_dir
+        state = (logs.parent if is_fleet else logs) / "state"
+        if peer.last_report is not None and (state / CHECKPOINTS).exists():
+            models[label, state] = peer.last_report.next_round, peer.last_report.model_hash
+    if not models:
+        raise NoRunError(
+            f"No peer of {name} has a model: none has finished a round, or their disks had a size "
+            "limit and were removed with the fleet, which `up --keep` prevents."
+        )
+    last = max(round for round, _ in models.values())
+    counts = Counter(model for model in models.values() if model[0] == last)
+    label, state = max(models, key=lambda peer: counts[models[peer]])
+    note = f"The peers have {len(counts)} different models; this is that of {label}."
+    return state, note if len(counts) > 1 else ""

@@ -1,0 +1,76 @@
+"""The numbers of a comparison: as a table of results, and as CSV files."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import astuple
+
+from p2pfl_torrent.report.comparison import BYTES, SECONDS, Comparison, Spread
+from p2pfl_torrent.report.plotting import format_bytes
+from p2pfl_torrent.wording import number, printable
+
+MONTHS = "jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec"
+CONVERTED = re.compile(rf"[\W\d].*|true|false|({MONTHS})[a-z]*[-/. ]*\d[-/. \d]*", re.IGNORECASE)
+"""Texts that a spreadsheet may take for a formula, a number, a truth value or a date."""
+
+
+def result_table(comparison: Comparison) -> tuple[list[str], list[list[str]]]:
+    """Return the heads and rows of each variant's mean and standard deviation at its end."""
+    names = [*comparison.scores, SECONDS, BYTES]
+    rows = [
+        [
+            printable(variant.label),
+            str(len(variant.runs)),
+            *(_cell(name, variant.at_end(name)) for name in names),
+        ]
+        for variant in comparison.variants
+    ]
+    return ["variant", "runs", *map(printable, names)], rows
+
+
+def csv_files(comparison: Comparison) -> dict[str, bytes]:
+    """Return a file with each round of each run, and a file with the spread over the runs."""
+    names = [SECONDS, BYTES, *comparison.scores]
+    rounds = (
+        [variant.label, run.name, run.seed, round, *map(values.get, names)]
+        for variant in comparison.variants
+        for run in variant.runs
+        for round, values in run.rounds.items()
+    )
+    spreads = (
+        [variant.label, name, round, *astuple(spread)]
+        for variant in comparison.variants
+        for name in names
+        for round, spread in variant.by_round(name).items()
+    )
+    heads = ["variant", "value", "round", "runs", "mean", "std", "min", "max"]
+    return {
+        "runs.csv": _csv(["variant", "run", "seed", "round", *names], rounds),
+        "spread.csv": _csv(heads, spreads),
+    }
+
+
+def _cell(name: str, spread: Spread | None) -> str:
+    if spread is None:
+        return "-"
+    values = [spread.mean] if spread.deviation is None else [spread.mean, spread.deviation]
+    if name == BYTES:
+        return " ± ".join(map(format_bytes, values))
+    return " ± ".join(f"{value:.1f}" if name == SECONDS else number(value) for value in values)
+
+
+def _csv(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> bytes:
+    file = io.StringIO()
+    writer = csv.writer(file, quoting=csv.QUOTE_NONNUMERIC)  # some spreadsheets split at semicolons
+    for row in (heads, *rows):
+        writer.writerow(_as_text(cell) if isinstance(cell, str) else cell for cell in row)
+    text = file.getvalue()
+    return text.encode("utf-8" if text.isascii() else "utf-8-sig")  # Excel needs the mark
+
+
+def _as_text(name: str) -> str:
+    name = printable(name)
+    return f"'{name}" if CONVERTED.fullmatch(name) else name

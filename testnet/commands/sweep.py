@@ -1,0 +1,130 @@
+"""``python -m testnet sweep``: runs a fleet with several values and seeds, one run at a time.
+
+A run's name has a hash of all that defines the run. So the same command finds the runs that have
+finished, also after values or seeds were added, and repeats those whose program has changed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import signal
+import sys
+from argparse import Namespace
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from itertools import product
+from pathlib import Path
+
+from p2pfl_torrent.fleetlog import runs_root, write_sweep
+from p2pfl_torrent.progress.display import create_console
+from testnet import from_arguments, machine
+from testnet.commands import down, up
+from testnet.entry import interrupt
+from testnet.launcher import FleetJob, LauncherError, run_fleet
+from testnet.plans.description import Fleet
+from testnet.runs.run_directory import RunDir, lock_holder
+from testnet.testnet_errors import DescriptionError
+
+NAME_LENGTH = 31  # of the sweep's name in that of a run, which has up to 40 characters
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One run of a sweep, with its values and seed in words."""
+
+    title: str
+    job: FleetJob
+
+    @property
+    def run(self) -> RunDir:
+        """The directory of its run."""
+        return RunDir(runs_root() / self.job.plan.run)
+
+    def has_finished(self) -> bool:
+        """Return whether an earlier command has run it to its end."""
+        try:
+            return not json.loads(self.run.summary.read_bytes())["problem"]
+        except (OSError, ValueError, KeyError):
+            return False
+
+
+def run(arguments: Namespace) -> int:
+    """Run all trials that have not finished yet. A failed trial does not stop the others."""
+    name, trials = plan_sweep(arguments)
+    write_sweep(name, [trial.run.name for trial in trials])
+    signal.signal(signal.SIGHUP, interrupt)
+    problems, checked_links = [], set()
+    for number, trial in enumerate(trials, 1):
+        is_done = trial.has_finished()
+        state = "has finished before" if is_done else "starts"
+        print(f"Run {number} of {len(trials)} {state}: {trial.title}", flush=True)
+        if is_done:
+            continue
+        links = trial.job.plan.backend, *(peer.link for peer in trial.job.plan.peers)
+        try:
+            problem = _run_trial(trial, arguments, are_links_checked=links in checked_links)
+        except KeyboardInterrupt:
+            print(f"The same command continues with run {number}.")
+            raise
+        checked_links.add(links)
+        if problem:
+            problems.append(f"{trial.run.name} ({trial.title}): {problem}")
+    if len(problems) < len(trials):
+        print(f"`p2pfl-torrent report {name}` compares the runs")
+    if problems:
+        raise LauncherError(
+            f"{len(problems)} of {len(trials)} runs failed, and the same command repeats them. The "
+            f"first was {problems[0]}"
+        )
+    return 0
+
+
+def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:
+    """Return the sweep's name and its trials, after checking all of them.
+
+    Raises:
+        P2PFLError: a value is wrong, or does not fit the other settings.
+    """
+    here, name, trials = machine.inspect_machine(), "", {}
+    for title, own in _variants(arguments):
+        fleet = from_arguments.load_fleet(own)
+        name = from_arguments.run_name(own, fleet) + ("" if arguments.name else "-sweep")
+        own.name = f"{name[:NAME_LENGTH]}-{_fingerprint(fleet)}"
+        trials[own.name] = Trial(title, up.create_job(own, fleet, here))
+    return name, list(trials.values())
+
+
+def _variants(arguments: Namespace) -> Iterator[tuple[str, Namespace]]:
+    """Yield each trial's arguments. Values alternate, so that a busy hour affects all alike."""
+    keys = [key for key, _ in arguments.varied]
+    if twice := [key for key in keys if keys.count(key) > 1]:
+        raise DescriptionError(f"--vary has {twice[0]} twice: list its values once, with commas.")
+    if {"seed", "swarm.seed"} & {*keys, *dict(arguments.settings)}:
+        raise DescriptionError(
+            "A sweep sets the seed itself: give --seeds, and --seed for the first."
+        )
+    first = 1 if arguments.seed is None else arguments.seed
+    for seed in range(first, first + arguments.seeds):
+        for values in product(*(values for _, values in arguments.varied)):
+            chosen = list(zip(keys, values, strict=True))
+            own = {**vars(arguments), "seed": seed, "settings": [*arguments.settings, *chosen]}
+            yield ", ".join([*map("=".join, chosen), f"seed {seed}"]), Namespace(**own)
+
+
+def _fingerprint(fleet: Fleet) -> str:
+    program = Path(fleet.workload.program).read_bytes() if fleet.workload.program else b""
+    defining = replace(fleet, start_timeout=0.0, tolerance=0.0)  # these do not change a result
+    return hashlib.sha256(repr(defining).encode() + program).hexdigest()[:8]
+
+
+def _run_trial(trial: Trial, arguments: Namespace, *, are_links_checked: bool) -> str:
+    """Run a trial; return why it failed, or "" if it did not."""
+    if trial.run.plan.exists() and not trial.run.removed() and lock_holder(trial.run) is None:
+        down.take_down(trial.run)  # an earlier sweep was killed
+    job = replace(trial.job, checks_links=trial.job.checks_links and not are_links_checked)
+    up.prepare(job, yes=arguments.yes, stream=sys.stdout)
+    try:
+        return str(run_fleet(job, lambda _: create_console(plain=arguments.plain))["problem"])
+    except LauncherError as error:
+        return str(error)

@@ -1,0 +1,144 @@
+"""Finds what peers need from this machine: the program, data, packages and downloaded models."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from importlib import metadata
+from pathlib import Path
+
+from testnet.backends.containers import USER
+from testnet.plans.plan import Plan
+from testnet.programs.workload import DATA_VARIABLE, Workload
+from testnet.testnet_errors import DescriptionError, Unavailable
+
+DIGITS = "digits"  # the default recipe, which needs no files
+IMAGE_FOLDERS = frozenset(
+    "/ /bin /config /dev /etc /fleet /lib /opt /opt/p2pfl-torrent /opt/venv /proc /state /sys /tmp "
+    "/usr /usr/bin /usr/lib /usr/local".split()
+)
+"""Folders that a container needs for itself, so that no mount may hide them."""
+
+
+def with_mounts(plan: Plan, workload: Workload) -> Plan:
+    """Return the plan with the paths that each container must see.
+
+    Raises:
+        DescriptionError: such a path would hide a folder of the image.
+    """
+    if plan.backend != "docker":
+        return plan
+    peers = (replace(peer, mounts=_mounts(workload, peer.number)) for peer in plan.peers)
+    return replace(plan, peers=tuple(peers))
+
+
+def container_user(plan: Plan) -> tuple[int, int]:
+    """Return the user and group of containers: those who own the mounted files, to read them."""
+    for path in plan.peers[0].mounts:
+        if os.path.exists(path):
+            return os.stat(path).st_uid, os.stat(path).st_gid
+    return USER, USER
+
+
+def data_folder(workload: Workload, number: int) -> str:
+    """Return a peer's data: as given, or else the folder in ``P2PFL_TORRENT_DATA``, or ""."""
+    if not workload.program and workload.given_keys(number).get("task.recipe", DIGITS) == DIGITS:
+        return workload.data(number) if os.path.exists(workload.data(number)) else ""
+    usual = os.path.expanduser(os.environ.get(DATA_VARIABLE, ""))
+    return workload.data(number) or (os.path.abspath(usual) if os.path.isdir(usual) else "")
+
+
+def check_data(plan: Plan, workload: Workload) -> None:
+    """Raise DescriptionError if a peer's data is missing."""
+    for peer in plan.peers:
+        if (folder := data_folder(workload, peer.number)) and not os.path.exists(folder):
+            raise DescriptionError(
+                f"{folder}, the data of {peer.name}, does not exist: create it, or give another "
+                "--data or task.data_root."
+            )
+
+
+def check_installed(packages: Sequence[str]) -> None:
+    """Raise Unavailable if this Python lacks a package. Versions are not compared."""
+    for package in packages:
+        try:
+            metadata.distribution(re.split(r"[^\w.-]", package)[0])
+        except metadata.PackageNotFoundError:
+            raise Unavailable(
+                f"The fleet needs {package}, and its peers use this Python: run "
+                f"`pip install '{package}'`."
+            ) from None
+
+
+def advice(error: str, backend: str) -> str:
+    """Return a sentence to append to a program's last line, if the fleet may be the cause."""
+    if error.startswith("ModuleNotFoundError"):
+        how = "Add its package with --package" if backend == "docker" else "Install its package"
+        return f". {how}."
+    if "Read-only file system" in error:
+        return ". In containers your folders are read-only: write to a new, relative path."
+    if error.startswith("PermissionError") and backend == "netns" and os.geteuid() == 0:
+        return ". Peers give up root's privileges: let them read it, or start without sudo."
+    if "offline" in error.lower():
+        return " Peers have no internet: download the model on this machine first."
+    return ""
+
+
+def program_command(workload: Workload, number: int) -> list[str]:
+    """Return a peer's program and arguments. Paths that begin with ``../`` become absolute."""
+    command = [workload.program, *(file.path for file in workload.files_of(number))]
+    for word in workload.arguments:
+        option, value = _split_option(workload.expand(word, number))
+        is_outside = value.split("/")[0] == ".."
+        command.append(
+            option + (os.path.normpath(Path(workload.directory, value)) if is_outside else value)
+        )
+    return command
+
+
+def model_caches() -> dict[str, str]:
+    """Return the folders with the user's downloaded models, by the variables that name them."""
+    home = os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}")
+    cache = os.environ.get("XDG_CACHE_HOME") or f"{home}/.cache"
+    hub = f"{os.environ.get('HF_HOME') or f'{cache}/huggingface'}/hub"  # the token is beside it
+    usual = {"HF_HUB_CACHE": hub, "TORCH_HOME": f"{cache}/torch"}
+    folders = {name: os.environ.get(name) or folder for name, folder in usual.items()}
+    return {name: os.path.abspath(each) for name, each in folders.items() if os.path.isdir(each)}
+
+
+def _mounts(workload: Workload, number: int) -> tuple[str, ...]:
+    """Return the paths that a peer reads, without those that are inside others."""
+    needed = [workload.directory, os.path.dirname(workload.program)] if workload.program else []
+    needed += filter(None, [data_folder(workload, number)])
+    for path in IMAGE_FOLDERS.intersection(needed):
+        raise DescriptionError(
+            f"Containers cannot mount {path}, since they have that folder themselves: move the "
+            "program and its data into a folder of their own, and start there."
+        )
+    named = [os.path.normpath(path) for path in (*needed, *_named_paths(workload, number))]
+    with_targets = dict.fromkeys([*named, *map(os.path.realpath, named)])
+    paths = [Path(path) for path in with_targets if path not in IMAGE_FOLDERS]
+    return tuple(str(path) for path in paths if set(paths).isdisjoint(path.parents))
+
+
+def _named_paths(workload: Workload, number: int) -> Iterator[str]:
+    """Yield the paths in a program's arguments, the links in its directory, and the caches."""
+    if not workload.program:
+        return
+    words = [_split_option(word)[1] for word in program_command(workload, number)]
+    words += [name for name in sorted(os.listdir(workload.directory)) if not name.startswith(".")]
+    for word in words:
+        path = os.path.join(workload.directory, word)
+        if (os.path.isabs(word) or os.path.islink(path)) and (
+            os.path.isdir(path) or os.path.isfile(path)
+        ):
+            yield path
+    yield from model_caches().values()
+
+
+def _split_option(word: str) -> tuple[str, str]:
+    """Split ``--data=x`` after the equals sign. Any other word is a value without an option."""
+    found = re.fullmatch(r"([\w.-]+=)(.*)", word)
+    return (found[1], found[2]) if found else ("", word)

@@ -1,0 +1,93 @@
+"""Creates the file from which each peer starts, for the back ends and for ``render``."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+import yaml
+
+from p2pfl_torrent.cli import program_copy
+from testnet.plans.plan import PeerPlan, Plan
+from testnet.programs import inputs, work_directory
+from testnet.programs.node import ProgramCopy
+from testnet.programs.workload import DATA_KEY, DATA_VARIABLE, SET_BY_TESTNET, Keys, Workload
+
+PROGRAM_FILE = "program.json"
+"""A peer's ``ProgramCopy``."""
+
+SITE_FILE = "site.yaml"
+"""With a recipe, the keys that a peer has in addition to the swarm's file."""
+
+ISOLATED_BACKENDS = ("netns", "docker")
+
+
+def lists_members(keys: Keys) -> bool:
+    """Return whether a configuration needs the PeerIds of its members."""
+    is_closed = keys.get("security.admission", "open") != "open"
+    return bool(is_closed or keys.get("federate.secure_sums") or keys.get("topology.members"))
+
+
+def member_keys(workload: Workload, sites: Mapping[str, str]) -> dict[str, Any]:
+    """Return the keys that name the peers and, unless a recipe's swarm is open, admit only them."""
+    given = workload.given_keys(1)
+    if not workload.program and not lists_members(given):
+        return {"swarm.sites": dict(sites)}
+    members = list(sites.values()) if given.get("topology.members") else []
+    return {**program_copy.common_keys(sites), "topology.members": members}
+
+
+def without_replaced(keys: Keys) -> dict[str, Any]:
+    """Return the keys that the testnet leaves as they are."""
+    return {key: value for key, value in keys.items() if key not in SET_BY_TESTNET}
+
+
+def peer_file(
+    workload: Workload, plan: Plan, peer: PeerPlan, sites: Mapping[str, str], folder: str
+) -> tuple[str, str] | None:
+    """Return the name and text of a peer's file; None if the swarm's file is all that it needs.
+
+    Args:
+        sites: each peer's name and PeerId.
+        folder: where the peer may write, as its node sees it.
+    """
+    own = {}
+    if data := inputs.data_folder(workload, peer.number):
+        own[DATA_KEY] = data
+    if workload.given_keys(peer.number).get("metrics.tensorboard_dir"):
+        own["metrics.tensorboard_dir"] = f"{folder}/tensorboard"
+    if not workload.program:
+        if workload.site_files:
+            own = {**without_replaced(workload.given_keys(peer.number)), **own}
+        return (SITE_FILE, yaml.safe_dump(own)) if own else None
+    own.pop(DATA_KEY, None)  # the environment's folder must not replace the program's own
+    device = {"task.device": "auto"} if peer.gpu else {}
+    copy = ProgramCopy(
+        command=inputs.program_command(workload, peer.number),
+        directory=workload.directory,
+        data=workload.data(peer.number),
+        room=work_directory.COPIED_BYTES // len(plan.peers),
+        defaults={**device, **without_replaced(workload.file_keys(peer.number))},
+        overrides={**workload.overrides(peer.number), **own, **member_keys(workload, sites)},
+        environment={DATA_VARIABLE: data, **_environment(plan, peer, folder)},
+    )
+    return PROGRAM_FILE, msgspec.json.format(msgspec.json.encode(copy)).decode()
+
+
+def thread_variables(plan: Plan, peer: PeerPlan) -> dict[str, str]:
+    """Return the variable that limits a program's threads; numpy reads it when it is imported."""
+    threads = program_copy.threads_per_copy(len(plan.peers))
+    threads = min(threads, math.ceil(peer.limits.cpus or threads))
+    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(threads)}
+
+
+def _environment(plan: Plan, peer: PeerPlan, folder: str) -> dict[str, str]:
+    variables: dict[str, str] = {}
+    if plan.backend in ISOLATED_BACKENDS:  # else a model's loader would retry for minutes
+        variables.update(inputs.model_caches(), HF_HUB_OFFLINE="1")
+    if plan.backend == "docker":  # whose /tmp is small, and whose user has no name
+        variables.update(HOME=folder, TMPDIR=folder, USER=peer.name)
+    return variables

@@ -1,0 +1,40 @@
+"""Describes what defines a run, so that ``p2pfl-torrent report`` can tell runs apart."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import asdict
+from pathlib import Path
+
+from testnet import units
+from testnet.plans.description import Fleet
+from testnet.plans.plan import Plan
+from testnet.programs.peer_files import without_replaced
+
+FORMATS = {
+    "up": units.rate, "down": units.rate, "delay": units.time, "loss": units.percent,
+    "memory": units.size, "disk": units.size,
+}  # fmt: skip
+
+
+def describe_settings(fleet: Fleet, plan: Plan) -> dict[str, str]:
+    """Return the given keys, the program, the devices and the faults as text, without the seed."""
+    workload = fleet.workload
+    keys = {**workload.fleet_keys, **workload.file_keys(0), **workload.settings}
+    found = {key: value for key, value in without_replaced(keys).items() if "swarm." not in key}
+    found.update(backend=plan.backend, network_simulation=fleet.network_simulation)
+    found["congestion"] = fleet.congestion
+    if workload.program:
+        found["program"] = shlex.join([Path(workload.program).name, *workload.arguments])
+    for device, count in fleet.devices:
+        found[f"devices.{device}"] = count
+        for key, value in asdict(fleet.profiles[device]).items():
+            if value:
+                found[f"profiles.{device}.{key}"] = FORMATS[key](value) if key in FORMATS else value
+    faults = (" ".join(f"{key} {value}" for key, value in each.items()) for each in fleet.faults)
+    found["faults"] = "; ".join(faults) or "none"
+    return {
+        key: str(value).lower() if isinstance(value, bool) else str(value)
+        for key, value in found.items()
+        if value != ""
+    }

@@ -1,0 +1,71 @@
+"""`report` of several runs: how they are grouped, and the numbers in its files."""
+
+from __future__ import annotations
+
+import csv
+import math
+from dataclasses import replace
+from statistics import fmean
+
+import pytest
+
+from p2pfl_torrent import RoundFinished, fleetlog
+from p2pfl_torrent.cli import main
+from p2pfl_torrent.report.comparison import Spread, compare_runs
+from p2pfl_torrent.report.comparison_tables import csv_files
+from p2pfl_torrent.runlog import read_events
+from tests.report.written_runs import ROUND, Written, write_demo, write_run
+
+
+def a_run(path, seed, codec, **written):
+    write_run(path, Written(peers=2, **written))
+    settings = {"chunk.compression": codec, "backend": "netns"}
+    fleetlog.write_fleet(path, replace(fleetlog.read_fleet(path), seed=seed, settings=settings))
+    return path
+
+
+def rows_of(data):
+    return list(csv.DictReader(data.decode("utf-8-sig").splitlines()))
+
+
+def test_seeds_are_grouped_and_the_csv_equals_the_logs(tmp_path, capsys):
+    runs = [a_run(tmp_path / f"{c}{seed}", seed, c) for seed in (1, 2) for c in ("none", "int8")]
+    out = tmp_path / "out"
+    assert main(["report", *map(str, runs), "--out", str(out)]) == 0
+    assert "4 runs of 2 variants." in capsys.readouterr().out
+    events = [each.event for log in runs[0].glob("peers/*/run") for each in read_events(log)]
+    reports = [event.report for event in events if isinstance(event, RoundFinished)]
+    last = rows_of((out / "runs.csv").read_bytes())[2]
+    assert (last["variant"], last["run"], last["round"]) == ("chunk.compression=none", "none1", "3")
+    accuracy = fmean(each.accuracy_after for each in reports if each.round == 3)
+    assert float(last["accuracy"]) == pytest.approx(accuracy)
+    assert int(last["bytes"]) == sum(each.bytes_payload + each.bytes_duplicate for each in reports)
+    assert 2 * ROUND < float(last["seconds"]) < 3 * ROUND
+    assert {row["runs"] for row in rows_of((out / "spread.csv").read_bytes())} == {"2"}
+    for across in ("round", "time", "bytes"):
+        assert b"chunk.compression=int8" in (out / f"accuracy-by-{across}.svg").read_bytes()
+
+
+def test_unfinished_and_missing_runs_are_in_no_mean(tmp_path):
+    whole, cut = (
+        a_run(tmp_path / "a", 1, "none"),
+        a_run(tmp_path / "b", 2, "none", killed={1: 2, 2: 2}),
+    )
+    found = compare_runs([whole, cut, tmp_path / "c"])
+    assert [each.label for each in found.variants] == ["all seeds", "all seeds (b, unfinished)"]
+    assert found.notes == ["c is left out: it has not finished a round."]
+
+
+def test_the_spread_of_values():
+    assert Spread.of([1.0, 2.0, 3.0]) == Spread(3, 2.0, 1.0, 1.0, 3.0)
+    assert Spread.of([1.0]).deviation is None
+    assert math.isnan(Spread.of([1.0, math.inf]).mean)
+
+
+@pytest.mark.parametrize("name", ["=1+1", "@a", "-a", "1e-3", "007", "mar-1", "TRUE"])
+def test_names_stay_text_in_a_spreadsheet(tmp_path, name):
+    runs = [write_demo(tmp_path / each, Written(peers=2, rounds=1)) for each in (name, "Zürich")]
+    rows = rows_of(csv_files(compare_runs(runs))["runs.csv"])
+    assert (
+        [row["variant"] for row in rows] == [row["run"] for row in rows] == [f"'{name}", "Zürich"]
+    )

@@ -1,0 +1,108 @@
+"""Fleets that run a user's program, from the command line to the exported model."""
+
+from __future__ import annotations
+
+import csv
+import json
+import runpy
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+
+from p2pfl_torrent import cli
+from testnet.arguments import parse
+from testnet.commands.sweep import plan_sweep
+from testnet.entry import main
+from testnet.launcher import describe_remains
+from testnet.runs import run_directory
+from tests.testnet.engine_here import needs_image
+
+pytestmark = pytest.mark.slow
+HOSPITALS = Path(__file__).parents[3] / "examples" / "hospitals"
+
+AVERAGES_ITS_DATA = """\
+import pathlib, torch, p2pfl_torrent
+model = torch.nn.Linear(1, 1, bias=False)
+score = lambda model: {"weight": model.weight.item()}
+with p2pfl_torrent.Peer(p2pfl_torrent.PeerConfig(), model, evaluate=score) as peer:
+    for round in peer.rounds():
+        model.weight.data.fill_(float(pathlib.Path("data/value").read_text()))
+        peer.exchange(num_samples=1)
+pathlib.Path("result").write_text(str(model.weight.item()))
+"""
+WITH_DATA = ["two.toml", "mine.py", "--rounds", "2", "--data", "../site-{part}"]
+
+
+@pytest.fixture
+def _two_sites():
+    Path("mine.py").write_text(AVERAGES_ITS_DATA)
+    for part in (1, 2):
+        Path(f"../site-{part}").mkdir()
+        Path(f"../site-{part}/value").write_text(str(part))
+
+
+@pytest.mark.docker
+@needs_image
+@pytest.mark.usefixtures("_two_sites")
+def test_containers_run_a_program_on_their_own_data():
+    assert main(["up", *WITH_DATA, "--backend", "docker"]) == 0
+    run = run_directory.find("two")
+    assert [path.read_text() for path in run.path.glob("peers/*/work/*")] == ["1.5", "1.5"]
+    assert describe_remains(run) is None
+
+
+@pytest.mark.usefixtures("_two_sites")
+def test_a_sweep_runs_only_what_is_missing_and_its_results_can_be_read(capsys):
+    sweep = ["sweep", *WITH_DATA, "--seeds", "1", "--vary"]
+    assert main([*sweep, "chunk.compression=none"]) == 0
+    assert main([*sweep, "chunk.compression=none"]) == 0
+    assert "Run 1 of 1 has finished before" in capsys.readouterr().out
+    [run] = run_directory.runs()
+    summary = json.loads(run.summary.read_text())
+    assert [each["scores"] for each in summary["rounds"]] == [{"weight": 1.5}] * 2
+    assert cli.main(["export", run.name, "model.safetensors"]) == 0
+    assert load_file("model.safetensors")["weight"].item() == 1.5
+    assert cli.main(["report", "two-sweep"]) == 0
+    rows = csv.DictReader(Path("comparison/runs.csv").read_text().splitlines())
+    assert [(row["seed"], row["weight"]) for row in rows] == [("1", "1.5")] * 2
+
+    wider = parse([*sweep, "chunk.compression=int8,none"])
+    assert [trial.has_finished() for trial in plan_sweep(wider)[1]] == [False, True]
+    Path("mine.py").write_text("# another program")
+    assert not any(trial.has_finished() for trial in plan_sweep(wider)[1])
+
+
+@pytest.mark.parametrize(
+    ("ending", "patience", "sentence"),
+    [
+        ("import absent_package", "300", "No module named 'absent_package'. Install its package."),
+        ("subprocess.Popen(['sleep', '600'])", "300", "ended without joining the swarm"),
+        ("signal.pause()", "1", "did not join the swarm within"),
+    ],
+)
+def test_a_program_that_never_joins_is_named_and_removed(ending, patience, sentence, capsys):
+    Path("mine.py").write_text(f"import signal, subprocess\nprint('loading')\n{ending}")
+    assert main(["up", "two.toml", "mine.py", "--start-timeout", patience]) == 1
+    shown = capsys.readouterr()
+    assert sentence in shown.err
+    if patience != "1":  # within a second, Python may not have started
+        assert "\n  loading\n" in shown.out
+    assert describe_remains(run_directory.find("two")) is None
+
+
+@pytest.mark.filterwarnings("ignore")  # of transformers
+def test_the_example_for_hospitals_trains_and_saves_a_resnet(monkeypatch):
+    transformers = pytest.importorskip("transformers")
+    small = transformers.ResNetConfig(embedding_size=8, hidden_sizes=[8], depths=[1])
+    transformers.ResNetForImageClassification(small).save_pretrained("small")
+    runpy.run_path(str(HOSPITALS / "prepare.py"))["write_pictures"](Path("sites"))
+    Path("data").symlink_to("sites/1")
+    Path("alone.yaml").write_text("bittorrent.enable: false\nfederate.total_round_num: 1")
+    files = [str(HOSPITALS / "swarm.yaml"), "alone.yaml"]
+    monkeypatch.setattr("sys.argv", ["train.py", *files, "--model", "small"])
+    runpy.run_path(str(HOSPITALS / "train.py"))["main"]()
+    before, after = (load_file(f"{name}/model.safetensors") for name in ("small", "trained"))
+    first = "resnet.embedder.embedder.convolution.weight"
+    assert not before[first].equal(after[first])
+    assert len(after["classifier.1.bias"]) == 10
