@@ -6,6 +6,7 @@ cannot, uv installs the packages, since only uv can take a version of fastecdsa 
 
 from __future__ import annotations
 
+import ast
 import os
 import shutil
 import subprocess
@@ -32,15 +33,36 @@ def can_build_fastecdsa() -> bool:
         return subprocess.run(command, cwd=folder, capture_output=True).returncode == 0
 
 
-def uv_variables() -> dict[str, str]:
-    """Return variables with which uv uses pip's index and this system's certificates."""
-    variables = {"UV_SYSTEM_CERTS": "1"}
+def pip_settings() -> dict[str, str]:
+    """Return the options of ``pip install`` that pip's files and variables set."""
     configured = subprocess.run([*PIP, "config", "list"], capture_output=True, text=True).stdout
-    settings = dict(line.partition("=")[::2] for line in configured.splitlines())
-    for section in ("global", "install", ":env:"):  # the last one counts
-        if index := settings.get(f"{section}.index-url"):
-            variables["UV_DEFAULT_INDEX"] = index.strip("'")
-    return {**variables, **os.environ}
+    return {
+        key.removeprefix(section): ast.literal_eval(value).strip()
+        for section in ("global.", "install.", ":env:.")  # the last one counts
+        for key, _, value in (line.partition("=") for line in configured.splitlines())
+        if key.startswith(section)
+    }
+
+
+def uv_variables(settings: dict[str, str]) -> dict[str, str]:
+    """Return the environment in which uv follows pip's settings, unless it has its own."""
+    links = map(os.path.expanduser, settings.get("find-links", "").split())
+    usable = [link for link in links if "://" in link or os.path.exists(link)]  # pip skips others
+    translated = {
+        "UV_SYSTEM_CERTS": "1",
+        "UV_DEFAULT_INDEX": settings.get("index-url"),
+        "UV_INDEX": " ".join(settings.get("extra-index-url", "").split()),
+        "UV_FIND_LINKS": ",".join(usable),
+        "UV_INSECURE_HOST": " ".join(settings.get("trusted-host", "").split()),
+        "SSL_CERT_FILE": os.path.expanduser(settings.get("cert", "")),
+        "SSL_CLIENT_CERT": os.path.expanduser(settings.get("client-cert", "")),
+        "HTTP_PROXY": settings.get("proxy"),
+        "HTTPS_PROXY": settings.get("proxy"),
+    }
+    if translated["UV_INDEX"]:  # as pip does, look for a pinned version in every index
+        translated["UV_INDEX_STRATEGY"] = "unsafe-best-match"
+    own = {name: value for name, value in os.environ.items() if name.startswith("UV_")}
+    return {**os.environ, **{name: value for name, value in translated.items() if value}, **own}
 
 
 def install(arguments: list[str]) -> int:
@@ -51,7 +73,11 @@ def install(arguments: list[str]) -> int:
         return code
     command = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable]
     command += ["--override", str(ROOT / "scripts" / "overrides.txt"), "--only-binary=fastecdsa"]
-    return subprocess.run([*command, *CONSTRAINTS, *arguments], env=uv_variables()).returncode
+    settings = pip_settings()
+    if settings.get("no-index", "").lower() in ("1", "true", "yes", "on"):
+        command.append("--no-index")
+    variables = uv_variables(settings)
+    return subprocess.run([*command, *CONSTRAINTS, *arguments], env=variables).returncode
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from p2pfl_torrent import __version__
 from p2pfl_torrent.cli.argument_parser import CommandParser
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.quantities import RATE, SIZE, TIME, parse_quantity
-from p2pfl_torrent.core.user_input import parse_float, parse_int
+from p2pfl_torrent.core.user_input import parse_float, parse_int, restore_address
 from p2pfl_torrent.learning.recipes import RECIPES
 
 MODES = ("auto", "swarm", "reduce", "neighbour", "fragment")
@@ -43,9 +43,9 @@ exit codes:
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     """Parse the arguments of one command; SystemExit after help, or with 2 for a mistake."""
-    words = sys.argv[1:] if argv is None else argv
+    words = list(map(restore_address, sys.argv[1:] if argv is None else argv))
     typed = os.environ.get("COMP_LINE", "")  # what the user typed, if a shell asks for completions
-    return _parser(simulates="simulate" in (*words, *typed.split())).parse(argv)
+    return _parser(simulates="simulate" in (*words, *typed.split())).parse(words)
 
 
 def _parser(*, simulates: bool) -> CommandParser:

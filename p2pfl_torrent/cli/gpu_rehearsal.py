@@ -15,7 +15,7 @@ from exceptiongroup import BaseExceptionGroup
 from p2pfl_torrent.cli.machine_checks import CheckResult
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError, shorten
-from p2pfl_torrent.learning.rehearsal_site import RehearsalSite, find_device
+from p2pfl_torrent.learning.rehearsal_site import RehearsalSite, find_device, has_same_checksums
 from p2pfl_torrent.peer import AsyncPeer
 
 ROUNDS, PEERS = 2, 2
@@ -45,6 +45,7 @@ def rehearse(name: str) -> Iterator[CheckResult]:
     began = time.monotonic()
     try:
         records, reference = trio.run(_run_swarm, device), trio.run(_run_swarm, "cpu")
+        are_checksums_right = has_same_checksums(device)
     except Exception as error:  # noqa: BLE001 - a device that we have never seen can raise anything
         yield CheckResult("GPU rounds", "broken", f"{_describe(error)}. {_ADVICE}")
         return
@@ -59,6 +60,11 @@ def rehearse(name: str) -> Iterator[CheckResult]:
     yield _compare("GPU averages", merged - means, MEAN_TOLERANCE, "the mean of the updates")
     on_cpu = np.array([record.merged for record in reference])
     yield _compare("GPU training", merged - on_cpu, CPU_TOLERANCE, "the same run on the CPU")
+    if are_checksums_right:
+        yield CheckResult("GPU checksums", "works", "frozen tensors have the same as on the CPU")
+    else:
+        problem = "They differ from the CPU's, so other sites would refuse equal frozen tensors."
+        yield CheckResult("GPU checksums", "broken", f"{problem} {_ADVICE}")
 
 
 def _compare(name: str, differences: Any, tolerance: float, expected: str) -> CheckResult:

@@ -7,7 +7,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import tempfile
 import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -24,7 +23,8 @@ from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.config import PeerConfig, SiteNames, TaskSection
 from p2pfl_torrent.core.errors import ConfigError, JoinError
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.learning.torch_installation import find_torch
+from p2pfl_torrent.learning.torch_installation import find_torch, try_devices
+from p2pfl_torrent.system.files import temporary_root
 from p2pfl_torrent.system.processes import OPEN_FILES, RUNS_TESTNETS, allow_open_files
 from p2pfl_torrent.wording import counted
 
@@ -84,10 +84,8 @@ def _check_torch() -> Iterator[CheckResult]:
         yield CheckResult("torch", "broken", str(error))
         return
     yield CheckResult("torch", "works", f"{torch.version}, {counted(torch.threads, 'thread')}")
-    if torch.gpus:
-        yield CheckResult(
-            "GPU", "works", f"{', '.join(torch.gpus)}; task.device: auto trains on it"
-        )
+    if torch.accelerator:
+        yield _check_gpus(torch.accelerator)
     elif shutil.which("nvidia-smi") and not torch.cuda:
         yield CheckResult(
             "GPU", "missing", "there is a driver, but this torch was built for CPUs only: install "
@@ -95,6 +93,16 @@ def _check_torch() -> Iterator[CheckResult]:
         )  # fmt: skip
     else:
         yield CheckResult("GPU", "missing", "torch finds no GPU; peers train on the CPU.")
+
+
+def _check_gpus(kind: str) -> CheckResult:
+    errors = try_devices(kind)
+    for name, error in errors.items():
+        if error:
+            advice = "check that it is free, and that this build of torch supports it"
+            return CheckResult("GPU", "missing", f"{name} cannot compute ({error}): {advice}.")
+    use = "task.device: auto trains on it" if kind == "cuda" else "move your model there to use it"
+    return CheckResult("GPU", "works", f"{', '.join(errors)}; {use}")
 
 
 def _check_libp2p() -> CheckResult:
@@ -158,7 +166,7 @@ def _listen_error(host: str, port: int) -> str:
 
 
 def _check_disk() -> CheckResult:
-    folder = tempfile.gettempdir()
+    folder = temporary_root()
     free = shutil.disk_usage(folder).free
     found = f"{free / 1e9:.1f} GB free in {folder}"
     if free >= DISK:

@@ -18,7 +18,7 @@ from p2pfl_torrent.core.model.compression import MAX_ZSTD_LEVEL
 from p2pfl_torrent.core.model.importance import MAX_METHOD_NAME, importance_methods
 from p2pfl_torrent.core.quantities import MEGABITS, SHARE, SIZE, TIME, QuantityKind
 from p2pfl_torrent.core.shared_metrics import MAX_METRICS
-from p2pfl_torrent.core.user_input import match_word, normalize_name
+from p2pfl_torrent.core.user_input import match_word, normalize_name, restore_address
 
 GENESIS, LOCAL = "genesis", "local"
 
@@ -126,7 +126,9 @@ def _without_blanks(text: str) -> str:
 
 def _entries(text: str) -> list[str]:
     """Split addresses or PeerIds that are separated by commas, or stand on lines without dashes."""
-    parts = re.split(r"[,;]|(?<![/\s])\s+(?:-\s*)?(?=12D3KooW|/ip[46]/|/dns)", text)
+    parts = re.split(
+        r"[,;]|(?<![/\s])\s+(?:-\s*)?(?=12D3KooW|/ip[46]/|/dns)", restore_address(text)
+    )
     return [entry for entry in map(_without_blanks, parts) if entry] or [""]
 
 

@@ -7,6 +7,15 @@ import unicodedata
 from collections.abc import Iterable
 from typing import Any
 
+_BEFORE_ADDRESS = re.compile(
+    r"(^|=)[A-Za-z]:/[^=:]*?(?=/(?:ip[46]|dns[46]?)/[^/]+/(?:tcp/\d|(?:wss?|tls)/)|/dnsaddr/)"
+)
+
+
+def restore_address(text: str) -> str:
+    """Remove the ``C:/Program Files/Git`` that Git Bash puts before a multiaddress."""
+    return _BEFORE_ADDRESS.sub(r"\1", text)
+
 
 def match_word(text: str, known: Iterable[str]) -> str:
     """Return the known word that a text means, ``mesh`` for ``MESH``, or else the text itself.

@@ -9,6 +9,8 @@ from torch import nn
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.sgd import SGD
+from p2pfl_torrent.learning.tensor_bytes import ROW, checksum
+from p2pfl_torrent.learning.torch_installation import find_torch
 from p2pfl_torrent.learning.trainer import check_device
 
 STEPS = 10  # in a round
@@ -21,14 +23,19 @@ def find_device(name: str) -> str:
         ConfigError: there is no such device.
     """
     if name == "auto":
-        kinds = ("cuda", "mps", "xpu", torch._C._get_privateuse1_backend_name())
-        usable = (k for k in kinds if getattr(getattr(torch, k, None), "is_available", bool)())
-        if not (name := next(usable, "")):
+        if not (name := find_torch().accelerator):
             raise ConfigError(
                 f"torch {torch.__version__} finds no GPU here: check the driver, and install a "
                 "build of torch for it."
             )
     return str(check_device(name))
+
+
+def has_same_checksums(device: str) -> bool:
+    """Whether a device computes the CPU's checksums, by which sites compare frozen tensors."""
+    on_cpu = torch.from_numpy(np.random.default_rng(0).normal(size=65 * ROW)).float()
+    on_device = on_cpu.to(device)
+    return all(checksum(on_device[start:]) == checksum(on_cpu[start:]) for start in (0, 1))
 
 
 class RehearsalSite:

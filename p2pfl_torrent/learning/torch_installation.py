@@ -15,13 +15,13 @@ class TorchInstallation:
     Attributes:
         threads: number of threads that it uses by default.
         cuda: the CUDA release that it was built for; empty if none.
-        gpus: names of the GPUs that it finds.
+        accelerator: the type of device that it finds, such as "cuda" or "mps"; empty if none.
     """
 
     version: str
     threads: int
     cuda: str
-    gpus: tuple[str, ...]
+    accelerator: str
 
 
 def find_torch() -> TorchInstallation:
@@ -36,13 +36,32 @@ def find_torch() -> TorchInstallation:
         raise ConfigError(
             f"torch cannot be imported ({str(error).splitlines()[0]}): run 'pip install torch'."
         ) from error
-    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    kinds = ("cuda", "mps", "xpu", torch._C._get_privateuse1_backend_name())
+    modules = {kind: getattr(torch, kind, None) for kind in kinds} | {"mps": torch.backends.mps}
     return TorchInstallation(
         str(torch.__version__),
         torch.get_num_threads(),
         torch.version.cuda or "",
-        tuple(torch.cuda.get_device_name(index) for index in range(count)),
+        next((kind for kind in kinds if getattr(modules[kind], "is_available", bool)()), ""),
     )
+
+
+def try_devices(kind: str) -> dict[str, str]:
+    """Multiply two matrices on each device of a type. Returns each one's error; empty if none."""
+    import torch
+
+    errors = {}
+    count = torch.cuda.device_count() if kind == "cuda" else 0
+    for device in [f"cuda:{index}" for index in range(count)] or [kind]:
+        name = device
+        try:
+            if count:
+                name = f"{torch.cuda.get_device_name(device)} ({device})"
+            ones = torch.ones(8, 8, device=device)
+            errors[name] = "" if (ones @ ones).sum().item() == 8**3 else "a product is wrong"
+        except Exception as error:  # noqa: BLE001 - each backend has errors of its own
+            errors[name] = str(error).strip().partition("\n")[0] or type(error).__name__
+    return errors
 
 
 def reserved_gpu_memory() -> int | None:

@@ -86,11 +86,18 @@ def local_interfaces() -> frozenset[Interface]:
     with suppress(OSError):
         _entries[:] = list(chain.from_iterable(psutil.net_if_addrs().values()))
     found = {
-        ip_interface((entry.address.partition("%")[0], int(ip_address(entry.netmask)).bit_count()))
+        ip_interface((entry.address.partition("%")[0], _prefix_length(entry)))
         for entry in tuple(_entries)
-        if entry.family in (AF_INET, AF_INET6) and entry.netmask
+        if entry.family == AF_INET6 or (entry.family == AF_INET and entry.netmask)
     }
     return frozenset(interface for interface in found if not interface.is_link_local)
+
+
+def _prefix_length(entry: Any) -> int:
+    """On Windows, psutil gives IPv6 addresses no netmask; nearly all their subnets have 64 bits."""
+    if entry.netmask:
+        return int(ip_address(entry.netmask)).bit_count()
+    return 128 if entry.address == "::1" else 64
 
 
 def is_in_subnet(ip: IpAddress, interfaces: Iterable[Interface]) -> bool:

@@ -6,6 +6,7 @@ libp2p peer-id specification, with the 32-byte seed as its data (36 bytes in all
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 from functools import lru_cache
@@ -21,9 +22,13 @@ from p2pfl_torrent.system.files import (
     command_to_make_private,
     open_descriptor,
     remove,
+    rename_unless_taken,
+    revoke_volume_group,
     sync_directory,
     sync_file,
 )
+
+log = logging.getLogger(__name__)
 
 SEED_BYTES = 32
 _KEY_FILE_PREFIX = bytes.fromhex("08011220")  # PrivateKey{Type: Ed25519, Data: 32 bytes}
@@ -114,7 +119,7 @@ def _check_key_is_not_lost(file: Path) -> None:
 
 
 def _create(file: Path, seed: bytes) -> None:
-    """Write the key to a temporary file and link it to its final name.
+    """Write the key to a temporary file and give it its final name.
 
     So the file is never incomplete, and if two processes do this at once, the first key is used.
     """
@@ -126,10 +131,7 @@ def _create(file: Path, seed: bytes) -> None:
             out.write(key_file(Identity(seed)))
             out.flush()
             sync_file(out.fileno())
-        try:
-            os.link(temporary, file)
-        except FileExistsError:
-            return  # another process created the file first; use its key
+        rename_unless_taken(temporary, file)
     finally:
         remove(temporary)
     sync_directory(file.parent)
@@ -138,6 +140,8 @@ def _create(file: Path, seed: bytes) -> None:
 def _read_seed(file: Path) -> bytes:
     with open(file, "rb") as source:
         content = source.read(len(_KEY_FILE_PREFIX) + SEED_BYTES + 1)
+    if revoke_volume_group(file):
+        log.warning("The group of its directory could read the key %s; it is private again.", file)
     if command := command_to_make_private(file):
         raise IdentityError(
             f"The identity key {file} can be read by other users: run '{command}', or, if "

@@ -26,7 +26,7 @@ from p2pfl_torrent.peer.router_port import open_router_port
 from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
 from p2pfl_torrent.store import StoreError, check_format, locked
 from p2pfl_torrent.store.previous_run import inherit_account
-from p2pfl_torrent.system.files import temporary_directory
+from p2pfl_torrent.store.temporary_state import temporary_state_dir
 from p2pfl_torrent.system.processes import allow_open_files
 
 ALL_INTERFACES = "/ip4/0.0.0.0/tcp/0"
@@ -148,7 +148,7 @@ async def _open_router_port(
 def _open_state_dir(configured: str) -> Iterator[Path]:
     allow_open_files()
     if not configured:
-        with temporary_directory("p2pfl-torrent-") as temporary:
+        with temporary_state_dir() as temporary:
             yield temporary
         return
     state_dir = Path(configured)

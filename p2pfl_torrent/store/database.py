@@ -52,6 +52,7 @@ class Database:
         db.execute("PRAGMA locking_mode = EXCLUSIVE")
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
+        db.execute("PRAGMA fullfsync = ON")  # macOS's fsync leaves data in the drive's cache
         _check_integrity(db)
         version = _version(db)
         check_version(version, state_dir)

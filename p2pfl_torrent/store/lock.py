@@ -11,6 +11,8 @@ from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.system.files import open_descriptor, try_lock
 from p2pfl_torrent.system.processes import after_fork_in_child
 
+LOCK_FILE = "lock"
+
 _held: set[int] = set()
 
 
@@ -34,7 +36,7 @@ def locked(state_dir: Path) -> Iterator[None]:
         StoreError: another peer uses the directory, or it cannot be written.
     """
     try:
-        descriptor = open_descriptor(state_dir / "lock", os.O_RDWR | os.O_CREAT, 0o644)
+        descriptor = open_descriptor(state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as error:
         raise storage_error(state_dir, error) from error
     _held.add(descriptor)

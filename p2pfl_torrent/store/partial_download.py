@@ -18,7 +18,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import storage_error
-from p2pfl_torrent.system.files import open_descriptor, remove, replace
+from p2pfl_torrent.system.files import open_descriptor, remove, replace, resize
 
 Ranges = Sequence[tuple[int, int]]
 """(start, stop) of each range of bytes."""
@@ -46,7 +46,7 @@ class PartialDownload:
         if self.missing == [(0, size)]:
             self.record(self.missing)  # before bytes of other weights are overwritten
         if os.fstat(file.fileno()).st_size != size:  # Windows does not truncate a mapped file
-            file.truncate(size)
+            resize(file.fileno(), size)
 
     def _recorded_missing(self) -> Ranges:
         if self._record is not None and os.fstat(self._file.fileno()).st_size == self.size:

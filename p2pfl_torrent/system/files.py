@@ -7,10 +7,12 @@ that ends in ``.tmp``, and Windows deletes it when its last user closes it.
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import shlex
 import shutil
+import stat
 import sys
 import tempfile
 import time
@@ -40,6 +42,11 @@ PRIVATE = 0o600
 BUSY_SECONDS = 1.0
 """How long to wait on Windows for another program, such as a virus scanner, to close a file."""
 
+MAX_WRITE = 1 << 30
+"""Bytes in one write: macOS refuses 2 GiB or more."""
+
+_USUAL_TEMPORARY, _LARGE_TEMPORARY = "/tmp", "/var/tmp"
+_MOUNTS = Path("/proc/self/mounts")
 _DELETED = "deleted-"  # begins the name of a file that Windows deletes when it is closed
 
 
@@ -87,10 +94,20 @@ def read_into(descriptor: int, buffer: memoryview, offset: int) -> int:
 
 def write_at(descriptor: int, data: memoryview, offset: int) -> int:
     """Write bytes at ``offset``, and return how many. May move the file's own offset."""
+    data = data[:MAX_WRITE]
     if sys.platform == "win32":
         with _at_offset(descriptor, offset):
             return os.write(descriptor, data)
     return os.pwrite(descriptor, data, offset)
+
+
+def resize(descriptor: int, size: int) -> None:
+    """Shorten a file, or extend it without writing the zeros. May move the file's own offset."""
+    if sys.platform == "win32" and size > os.fstat(descriptor).st_size:
+        win32.make_sparse(descriptor)
+        write_at(descriptor, memoryview(b"\0"), size - 1)
+    else:
+        os.ftruncate(descriptor, size)
 
 
 def peek_at(descriptor: int, size: int, offset: int) -> bytes:
@@ -122,6 +139,9 @@ def sync_directory(path: AnyPath) -> None:
         descriptor = os.open(path, os.O_RDONLY)
         try:
             os.fsync(descriptor)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some shared folders cannot
+                raise
         finally:
             os.close(descriptor)
 
@@ -151,6 +171,19 @@ def replace(source: AnyPath, target: AnyPath) -> None:
         os.replace(source, target)
 
 
+def rename_unless_taken(source: AnyPath, target: AnyPath) -> None:
+    """Give a file another name, or delete it if that name exists.
+
+    On a drive without hard links, such as exFAT, the check and the renaming are two steps.
+    """
+    try:
+        os.link(source, target)
+    except OSError:
+        if not os.path.lexists(target):
+            replace(source, target)
+    remove(source)
+
+
 def remove(path: AnyPath) -> None:
     """Delete a file if it exists. It stays readable where it is open or mapped."""
     with suppress(FileNotFoundError):
@@ -158,6 +191,25 @@ def remove(path: AnyPath) -> None:
             _remove_in_use(Path(path), Path(path).parent)
         else:
             os.unlink(path)
+
+
+def temporary_root() -> str:
+    """Return the directory for large temporary files: on a disk, unless the user has chosen one."""
+    usual = tempfile.gettempdir()
+    if usual != _USUAL_TEMPORARY or os.environ.get("TMPDIR") or not _is_in_memory(usual):
+        return usual
+    is_usable = os.access(_LARGE_TEMPORARY, os.W_OK | os.X_OK)
+    return _LARGE_TEMPORARY if is_usable and not _is_in_memory(_LARGE_TEMPORARY) else usual
+
+
+def _is_in_memory(directory: str) -> bool:
+    """Whether Linux has mounted a file system in memory at a directory."""
+    try:
+        mounts = [line.split() for line in _MOUNTS.read_bytes().splitlines()]
+    except OSError:
+        return False
+    kinds = {fields[1]: fields[2] for fields in mounts if len(fields) > 2}
+    return kinds.get(os.fsencode(directory)) in (b"tmpfs", b"ramfs")
 
 
 @contextmanager
@@ -168,13 +220,16 @@ def temporary_directory(prefix: str) -> Iterator[Path]:
         try:
             yield directory
         finally:
-            for path in list(directory.rglob("*")):
-                with suppress(OSError):
-                    if path.is_file():
-                        _remove_in_use(path, directory.parent)
+            for folder, _, names in os.walk(directory):
+                for name in names:
+                    with suppress(OSError):
+                        _remove_in_use(Path(folder, name), directory.parent)
             shutil.rmtree(directory, ignore_errors=True)
     else:
-        with tempfile.TemporaryDirectory(prefix=prefix) as name:
+        # NFS keeps a mapped file under a hidden name, and deletes it when the process ends.
+        with tempfile.TemporaryDirectory(
+            prefix=prefix, dir=temporary_root(), ignore_cleanup_errors=True
+        ) as name:
             yield Path(name)
 
 
@@ -207,12 +262,41 @@ def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
 
 
 def command_to_make_private(path: Path) -> str | None:
-    """Return the command that keeps other users from reading a file; None if they cannot."""
+    """Return the command that keeps other users from reading a file.
+
+    Returns None if they cannot read it, or if its drive has no rights for single files.
+    """
     if sys.platform == "win32":
         if not win32.other_users_with_access(str(path)):
             return None
         return f'icacls "{path}" /reset; icacls "{path}" /inheritance:r /grant *{win32.user_id()}:F'
-    return f"chmod 600 {shlex.quote(str(path))}" if path.stat().st_mode & 0o077 else None
+    if not path.stat().st_mode & 0o077 or _ignores_modes(path.resolve().parent):
+        return None
+    return f"chmod 600 {shlex.quote(str(path))}"
+
+
+def _ignores_modes(directory: Path) -> bool:
+    """Whether even a new private file looks public, as on exFAT and WSL's Windows drives."""
+    with suppress(OSError), tempfile.NamedTemporaryFile(dir=directory) as probe:
+        with suppress(OSError):
+            os.chmod(probe.name, PRIVATE)
+        return bool(Path(probe.name).stat().st_mode & 0o077)
+    return False
+
+
+def revoke_volume_group(path: Path) -> bool:
+    """Make a file private again if it has the rights that Kubernetes' ``fsGroup`` gives a volume.
+
+    Returns whether it had them: the directory's group may read and write, and is inherited.
+    """
+    file, directory = path.stat(), path.parent.stat()
+    inherited = stat.S_ISGID | stat.S_IRWXG
+    is_group_volume = directory.st_mode & inherited == inherited and file.st_gid == directory.st_gid
+    if is_group_volume and stat.S_IMODE(file.st_mode) == 0o660:
+        with suppress(OSError):
+            path.chmod(PRIVATE)
+            return True
+    return False
 
 
 if sys.platform == "win32":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
@@ -12,6 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any
+
+from p2pfl_torrent.system.cpu_quota import cpu_quota
 
 if sys.platform == "win32":
     from p2pfl_torrent.system import win32
@@ -24,6 +27,7 @@ RUNS_TESTNETS = sys.platform == "linux"
 
 OPEN_FILES = 1024  # a peer with 50 neighbours has about 200 open: streams, chunks, its database
 NICENESS = 10
+FEW_THREADS = 4
 PIPE_POLL = 0.02  # seconds between two looks at a pipe on Windows
 
 
@@ -109,8 +113,21 @@ def lower_priority() -> None:
 
 
 def usable_cores() -> int:
-    """Return the number of CPU cores that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    """Return the number of CPU cores that this process may use, also in a container or a job."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return math.ceil(min(cores or 1, cpu_quota(), _limit_in("SLURM_CPUS_ON_NODE")))
+
+
+def worker_threads() -> int:
+    """Return how many threads may compute at a time."""
+    # Launchers such as torchrun set the variable to 1 unasked, so a few threads stay allowed.
+    return int(min(usable_cores(), max(FEW_THREADS, _limit_in("OMP_NUM_THREADS"))))
+
+
+def _limit_in(variable: str) -> float:
+    """Return the positive number in an environment variable; infinity if it has none."""
+    text = os.environ.get(variable, "")
+    return float(text) if text.isdecimal() and float(text) else math.inf
 
 
 def resident_memory() -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import sys
@@ -13,6 +14,7 @@ if sys.platform == "win32":
 
     from p2pfl_torrent.system import win32
 
+_LOCAL_NETWORK = "macOS may block it: allow this program in Privacy & Security > Local Network"
 _FIRST_WINSOCK_ERROR = 10_000
 _LINUX_TCP_NOTSENT_LOWAT = 25  # conda-forge's Python is built with headers that lack the name
 
@@ -95,4 +97,6 @@ def error_text(number: int) -> str:
     """Return the system's words for the ``errno`` of a socket's error."""
     if sys.platform == "win32" and number >= _FIRST_WINSOCK_ERROR:
         return ctypes.FormatError(number).rstrip(". ")
+    if sys.platform == "darwin" and number == errno.EHOSTUNREACH:
+        return f"{os.strerror(number)} ({_LOCAL_NETWORK})"
     return os.strerror(number)

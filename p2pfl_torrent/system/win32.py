@@ -22,6 +22,7 @@ _TOKEN_QUERY = 8
 _TOKEN_USER = 1
 _DACL_INFORMATION = 4
 _SDDL_REVISION = 1
+_FSCTL_SET_SPARSE = 0x9_00C4
 
 # In SDDL: everyone, authenticated users, users, interactive users, guests, and domain users.
 _OTHER_USERS = frozenset({"WD", "AU", "BU", "IU", "BG", "DU"})
@@ -108,6 +109,12 @@ def _descriptor(handle: int, flags: int) -> int:
     except OSError:
         _kernel.CloseHandle(wintypes.HANDLE(handle))
         raise
+
+
+def make_sparse(descriptor: int) -> None:
+    """Let a file have gaps that are not filled with zeros, if its drive supports that."""
+    file, returned = wintypes.HANDLE(msvcrt.get_osfhandle(descriptor)), wintypes.DWORD()
+    _kernel.DeviceIoControl(file, _FSCTL_SET_SPARSE, None, 0, None, 0, ctypes.byref(returned), None)
 
 
 def delete_when_closed(path: str) -> None:

@@ -6,7 +6,8 @@ import pytest
 import torch
 
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.learning import state
+from p2pfl_torrent.cli.machine_checks import _check_torch
+from p2pfl_torrent.learning import state, tensor_bytes
 from tests.gpu.processes import in_process, needs_the_device
 
 
@@ -26,6 +27,9 @@ def rehearsal(file, fault):
     elif fault == "computes":
         tanh = torch.tanh
         torch.tanh = lambda x: tanh(x) if x.is_cpu else 0.9 * tanh(x)
+    elif fault == "sums":
+        sums = tensor_bytes._row_sums
+        tensor_bytes._row_sums = lambda rows: sums(rows) if rows.is_cpu else sums(rows)[::-1]
     elif fault == "raises":
         pretended.missing_dtypes.add(torch.int64)
     return findings(file, "--gpu")
@@ -36,9 +40,10 @@ def rehearsal(file, fault):
 @pytest.mark.parametrize(
     ("fault", "states"),
     [
-        (None, ["works", "works", "works"]),
-        ("reads", ["works", "broken", "broken"]),
-        ("computes", ["works", "works", "broken"]),
+        (None, ["works", "works", "works", "works"]),
+        ("sums", ["works", "works", "works", "broken"]),
+        ("reads", ["works", "broken", "broken", "works"]),
+        ("computes", ["works", "works", "broken", "works"]),
         ("raises", ["broken"]),
     ],
 )
@@ -54,3 +59,14 @@ def test_a_missing_device_is_named(tmp_path):
     code, found = findings(tmp_path / "found.json", "--gpu", "cuda:3")
     assert code == 1
     assert "'cuda:3' cannot be used here" in found["GPU rounds"][1]
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
+@pytest.mark.parametrize("has_kernels", [True, False])
+def test_a_gpu_is_said_to_work_only_if_it_computes(monkeypatch, has_kernels):
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
+    if has_kernels:
+        monkeypatch.setattr(torch, "ones", lambda *shape, device: torch.full(shape, 1.0))
+    _, gpu = _check_torch()
+    assert gpu.state == ("works" if has_kernels else "missing")
+    assert gpu.text.startswith("mps; " if has_kernels else "mps cannot compute")

@@ -106,3 +106,11 @@ def test_a_file_that_all_users_can_read_needs_a_command(tmp_path: Path) -> None:
     (tmp_path / "key").touch()
     subprocess.run(["icacls", tmp_path / "key", "/grant", "*S-1-1-0:R"], check=True)
     assert "icacls" in files.command_to_make_private(tmp_path / "key")
+
+
+def test_a_file_is_extended_and_shortened(path: Path) -> None:
+    with files.open_file(path, "r+") as file:
+        files.resize(file.fileno(), 100)
+        assert files.read_at(file.fileno(), 200, 0) == DATA.ljust(100, b"\0")
+        files.resize(file.fileno(), 2)
+    assert path.read_bytes() == DATA[:2]

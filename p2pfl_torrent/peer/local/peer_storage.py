@@ -30,7 +30,7 @@ from p2pfl_torrent.peer.local.base_models import BaseModels
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays
 from p2pfl_torrent.store.old_remainder import delete_remainder
-from p2pfl_torrent.system.processes import usable_cores
+from p2pfl_torrent.system.processes import worker_threads
 
 _T = TypeVar("_T")
 _Item = TypeVar("_Item")
@@ -75,7 +75,7 @@ class PeerStorage:
 
     def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
         largest = max(chunk.payload_bytes for chunk in self._plan.layout.chunks)
-        threads = min(usable_cores(), len(chunks), MAX_PARALLEL_BYTES // max(1, largest))
+        threads = min(worker_threads(), len(chunks), MAX_PARALLEL_BYTES // max(1, largest))
         if threads < 2 or largest < MIN_PARALLEL_BYTES:
             return map(function, chunks)
         return map_in_threads(function, chunks, threads)
