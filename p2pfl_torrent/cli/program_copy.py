@@ -16,6 +16,7 @@ from typing import Any
 
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.system.processes import usable_cores
 
 SHOWN_LINES = 20  # of a program's output
 SHOWN_BYTES = 1 << 14
@@ -75,7 +76,7 @@ def own_keys(
 
 def threads_per_copy(copies: int) -> int:
     """Return each copy's share of the cores: by default, torch would take all in each copy."""
-    return max(1, (os.cpu_count() or 1) // copies)
+    return max(1, usable_cores() // copies)
 
 
 def last_lines(output: Path) -> list[str]:

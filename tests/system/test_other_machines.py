@@ -16,6 +16,7 @@ import pytest
 
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli.arguments import parse_arguments
+from p2pfl_torrent.cli.program_copy import threads_per_copy
 from p2pfl_torrent.overlay import addresses
 from p2pfl_torrent.overlay.identity import Identity, IdentityError
 from p2pfl_torrent.store.database import Database
@@ -126,6 +127,12 @@ def test_threads_follow_the_limits_of_a_job(monkeypatch, quota, slurm, omp, thre
     monkeypatch.setenv("SLURM_CPUS_ON_NODE", slurm)
     monkeypatch.setenv("OMP_NUM_THREADS", omp)
     assert processes.worker_threads() == threads
+
+
+def test_the_copies_of_run_share_only_the_cores_of_their_job(monkeypatch):
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(2))
+    assert threads_per_copy(2) == 1
 
 
 def test_no_write_is_too_large_for_macos(monkeypatch):
