@@ -29,6 +29,7 @@ def test_two_peers_end_with_the_same_model(name: str, tmp_path: Path) -> None:
     models = [re.findall(r"^round (\d+): .*model (\w{16})$", out, re.MULTILINE) for out in shown]
     assert models[0] == models[1]
     assert [int(number) for number, _ in models[0]] == [1, 2, 3]
+    assert not any("P2PFLWarning" in path.read_text() for path in tmp_path.glob("err-*"))
     if name == "study":
         assert shown[0].splitlines()[-1] == shown[1].splitlines()[-1]
         assert main(["export", str(tmp_path / "study-1"), str(tmp_path / "model")]) == 0

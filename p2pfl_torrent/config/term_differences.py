@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import shorten
 from p2pfl_torrent.core.genesis import EVEN_CUT, Terms, difference
+from p2pfl_torrent.core.meanings import adopt_meanings, is_meaning
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, ModelSpec, TensorSpec
@@ -275,6 +276,12 @@ def advise(ours: Terms, theirs: Terms, other: str) -> str:
         return f"Upgrade p2pfl-torrent at {other}, and begin a new run."
     if (ours.mode, theirs.mode) == ("swarm", "reduce"):
         return "Set federate.mode: auto here, which follows the swarm."
+    unequal = set(adopt_meanings(ours.compared, theirs.compared)) ^ set(theirs.compared)
+    if any(is_meaning(subject) for subject, _ in unequal):
+        return (
+            "The sites would mean different things by the same weights: agree on these values and "
+            f"their order, and correct the program here or at {other}."
+        )
     return (
         "Use the same configuration and model as its members, or another swarm.name for a swarm of "
         "your own."

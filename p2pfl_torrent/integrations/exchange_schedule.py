@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import math
 import os
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -20,7 +21,10 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
-PEER_OPTIONS = ("evaluate", "calibration", "on_address", "show_progress")
+PEER_OPTIONS = ("evaluate", "calibration", "on_address", "show_progress", "same")
+
+_joined: dict[ExchangeSchedule, tuple[int, threading.Thread]] = {}
+"""The schedules that run a peer of their own, each with its trainer's process and thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +204,7 @@ class ExchangeSchedule:
         if self._peer is not None and self._peer.model is self._training.model:
             return  # the trainer begins again after an error, for instance with a smaller batch
         self.close()
+        _close_abandoned()
         config = self.config
         if config.chunk.frozen == "auto":
             config = config.with_values(chunk__frozen="compare")
@@ -207,6 +212,7 @@ class ExchangeSchedule:
             config, self._training.model, optimizer=self._training.optimizer, **self._options
         )
         self._peer = peer.__enter__()
+        _joined[self] = os.getpid(), threading.current_thread()
         atexit.register(self.close)  # not every trainer tells its callbacks of an error
 
     def _restore_start(self) -> None:
@@ -319,8 +325,17 @@ class ExchangeSchedule:
     def close(self) -> None:
         """Leave the swarm at once, if this schedule has joined it and not left."""
         atexit.unregister(self.close)
+        _joined.pop(self, None)
         if self._peer is not None:
             self._peer._origins.trainer = TrainerPhase.ENDED
         if self._joins and self._peer is not None:
             peer, self._peer = self._peer, None
             peer.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
+
+
+def _close_abandoned() -> None:
+    """Close the peers of trainers that an error has ended, as in a notebook's interrupted cell."""
+    for schedule, (process, thread) in list(_joined.items()):
+        has_ended = thread is threading.current_thread() or not thread.is_alive()
+        if has_ended and process == os.getpid():  # a forked child has only a copy of the peer
+            schedule.close()

@@ -11,6 +11,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from p2pfl_torrent.config import ConfigSource
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.logged_losses import LoggedLosses
 from p2pfl_torrent.integrations.sample_counts import count_samples
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.peer import DistributedPeer, Peer
@@ -31,7 +32,7 @@ class HuggingFaceCallback(TrainerCallback):
             peer that has joined.
         steps_per_round: optimizer steps per round; None for an epoch.
         num_samples: the update's weight in the average; None for the size of the training set.
-        options: with a configuration: ``on_address``, ``show_progress``, ``evaluate`` and
+        options: with a configuration: ``on_address``, ``show_progress``, ``evaluate``, ``same`` and
             ``calibration`` of ``Peer``.
 
     Attributes:
@@ -51,7 +52,7 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples, options)
         self.reports = self._schedule.reports
-        self._losses = _LoggedLosses(0)
+        self._losses = LoggedLosses(TrainerState())
         self._awaits_loss = False  # whether a round's last step is done, and not counted yet
 
     @property
@@ -60,7 +61,10 @@ class HuggingFaceCallback(TrainerCallback):
         return self._schedule.peer
 
     def close(self) -> None:
-        """Leave the swarm after ``train`` has raised an error. The program's end does so, too."""
+        """Leave the swarm after ``train`` has raised an error.
+
+        Otherwise the peer leaves when another callback joins in this thread, or the program ends.
+        """
         self._schedule.close()
 
     def on_train_begin(
@@ -81,6 +85,7 @@ class HuggingFaceCallback(TrainerCallback):
             epoch: float = math.ceil(len(loader) / args.gradient_accumulation_steps)
         except TypeError:  # a stream
             epoch = math.inf
+        self._losses, self._awaits_loss = LoggedLosses(state), False
         training = Training(
             kwargs["model"],
             partial(count_samples, loader),
@@ -88,11 +93,10 @@ class HuggingFaceCallback(TrainerCallback):
             total=state.max_steps,
             processes=args.world_size,
             step=state.global_step,
-            skip=partial(_skip, state, kwargs["lr_scheduler"]),
+            skip=partial(_skip, state, kwargs["lr_scheduler"], self._losses),
             optimizer=kwargs["optimizer"],
             uses_deepspeed=bool(args.deepspeed or getattr(args, "deepspeed_plugin", None)),
         )
-        self._losses, self._awaits_loss = _LoggedLosses(state.global_step), False
         self._schedule.begin(training)
         control.should_training_stop |= self._schedule.is_over
 
@@ -170,28 +174,7 @@ class HuggingFaceCallback(TrainerCallback):
         self._schedule.end()
 
 
-class _LoggedLosses:
-    """The mean loss of a round's steps, from the means that the trainer logs."""
-
-    def __init__(self, step: int) -> None:
-        self._logged_at = step
-        self._unlogged = self._steps = 0
-        self._sum = 0.0
-
-    def count_step(self) -> None:
-        self._unlogged += 1
-
-    def add(self, mean: float, step: int) -> None:
-        self._sum += mean * (step - self._logged_at)  # the trainer also divides by skipped steps
-        self._steps += self._unlogged
-        self._logged_at, self._unlogged = step, 0
-
-    def take_mean(self) -> float | None:
-        mean = self._sum / self._steps if self._steps else None
-        self._sum, self._steps = 0.0, 0
-        return mean
-
-
-def _skip(state: TrainerState, scheduler: Any, steps: int) -> None:
+def _skip(state: TrainerState, scheduler: Any, losses: LoggedLosses, steps: int) -> None:
     state.global_step += steps
+    losses.skip(steps)
     advance_scheduler(scheduler, steps)

@@ -13,8 +13,8 @@ from p2pfl_torrent.config import ConfigSource
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.integrations.forked_reports import ForkedReports
+from p2pfl_torrent.integrations.lightning_progress import LightningProgress
 from p2pfl_torrent.integrations.sample_counts import SampleCount, count_samples
-from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
@@ -47,6 +47,8 @@ class LightningCallback(Callback):
         self._forked = ForkedReports()
         self._loss = RunningLoss()
         self._loaded_batches: int | None = None
+        self._loaded_skips = 0
+        self._progress: LightningProgress | None = None
         self._is_training = False
 
     @property
@@ -62,11 +64,13 @@ class LightningCallback(Callback):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the number of batches so far, for the trainer's checkpoints."""
-        return {"batches": self._schedule.step_count}
+        skipped = 0 if self._progress is None else self._progress.skipped
+        return {"batches": self._schedule.step_count, "skipped": skipped}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Take the number of batches from a checkpoint."""
         self._loaded_batches = state_dict["batches"]
+        self._loaded_skips = state_dict.get("skipped", 0)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Check the trainer's settings, and bring it to the swarm's current round."""
@@ -75,6 +79,8 @@ class LightningCallback(Callback):
         steps = math.inf if trainer.max_steps == -1 else trainer.max_steps
         batches, self._loaded_batches = self._loaded_batches, None
         done = trainer.fit_loop.epoch_loop.batch_progress.total.ready
+        skipped = self._loaded_skips if trainer.ckpt_path else 0
+        progress = self._progress = LightningProgress(trainer, skipped)
         training = Training(
             pl_module,
             partial(_count_samples, trainer),
@@ -82,7 +88,7 @@ class LightningCallback(Callback):
             total=min(epochs * epoch, _batches_in(trainer, steps)),
             processes=trainer.world_size,
             step=batches if trainer.ckpt_path and batches else done,
-            skip=partial(_skip, trainer),
+            skip=partial(self._skip, progress),
             optimizer=list(trainer.optimizers) or None,
             uses_deepspeed=isinstance(trainer.strategy, DeepSpeedStrategy),
         )
@@ -98,6 +104,9 @@ class LightningCallback(Callback):
         if self._schedule.is_over:
             _stop(trainer)
 
+    def _skip(self, progress: LightningProgress, batches: int) -> None:
+        progress.skip(self._schedule.step_count, batches)
+
     def on_train_batch_end(
         self,
         trainer: Trainer,
@@ -110,6 +119,8 @@ class LightningCallback(Callback):
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if loss is not None:
             self._loss.add(trainer.accumulate_grad_batches * loss)  # Lightning has divided it
+        if self._progress is not None:
+            self._progress.count_batch(self._schedule.step_count)
         sum_ranks = partial(trainer.strategy.reduce, reduce_op="sum")
         if self._schedule.step(
             partial(self._loss.take_mean, trainer.strategy.root_device, sum_ranks)
@@ -172,21 +183,3 @@ def _batches_in(trainer: Trainer, steps: float) -> float:
 def _stop(trainer: Trainer) -> None:
     trainer.should_stop = True
     trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = 0  # or it trains on
-
-
-def _skip(trainer: Trainer, batches: int) -> None:
-    """Advance the trainer's step, epoch and schedulers, for which Lightning has no method."""
-    epoch, parts = trainer.num_training_batches, trainer.accumulate_grad_batches
-    epochs, rest = (0, batches) if epoch == math.inf else divmod(batches, int(epoch))
-    steps = rest // parts + (epochs and epochs * math.ceil(epoch / parts))
-    loop = trainer.fit_loop.epoch_loop
-    loop.automatic_optimization.optim_progress.optimizer.step.total.completed += steps
-    loop.manual_optimization.optim_step_progress.total.completed += steps * len(trainer.optimizers)
-    loop._batches_that_stepped += steps  # the step in logs
-    progress, total = trainer.fit_loop.epoch_progress.current, loop.batch_progress.total
-    for counter in ("ready", "started", "processed", "completed"):
-        setattr(progress, counter, getattr(progress, counter) + epochs)
-        setattr(total, counter, getattr(total, counter) + batches)
-    for config in trainer.lr_scheduler_configs:
-        count = steps if config.interval == "step" else epochs
-        advance_scheduler(config.scheduler, count // config.frequency)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import inspect
 import warnings
+from collections.abc import Callable
 from typing import Any
 
 
-def advance_scheduler(scheduler: Any, steps: int) -> None:
-    """Call a scheduler's ``step`` so many times, unless it follows a metric instead."""
+def advance_scheduler(scheduler: Any, steps: int, step: Callable[[], object] | None = None) -> None:
+    """Step a scheduler so many times, by ``step`` if given, unless it follows a metric instead."""
     if scheduler is None or "metrics" in inspect.signature(scheduler.step).parameters:
         return
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
         for _ in range(steps):
-            scheduler.step()
+            (step or scheduler.step)()

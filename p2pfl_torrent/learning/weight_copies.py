@@ -24,13 +24,23 @@ def not_optimized(optimizers: Sequence[Any], model: nn.Module, spec: ModelSpec) 
 
 
 def has_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
-    """Whether an optimizer trains tensors that are not the model's."""
+    """Whether an optimizer has tensors that are not the model's."""
     return bool(_optimized(optimizers) - set(map(_memory, model.parameters())))
 
 
+def trains_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
+    """Whether an optimizer has tensors that are not the model's, and that need a gradient."""
+    trained = {_memory(each) for each in _parameters(optimizers) if each.requires_grad}
+    return bool(trained - set(map(_memory, (*model.parameters(), *model.buffers()))))
+
+
 def _optimized(optimizers: Sequence[Any]) -> set[int]:
+    return set(map(_memory, _parameters(optimizers)))
+
+
+def _parameters(optimizers: Sequence[Any]) -> list[torch.Tensor]:
     groups = (group for each in optimizers for group in getattr(each, "param_groups", ()))
-    return {_memory(parameter) for group in groups for parameter in group["params"]}
+    return [parameter for group in groups for parameter in group["params"]]
 
 
 def copy_in_state(optimizer: optim.Optimizer) -> str | None:

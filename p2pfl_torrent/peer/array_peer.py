@@ -86,6 +86,7 @@ class ArrayPeer:
         self._local: LocalPeer | None = None
         self._member: SwarmMember | None = None
         self._exchanges = 0  # calls so far
+        self._is_drawn: bool | None = None  # in the round that `rounds` has yielded
         self.failure: BaseException | None = None
 
     @property
@@ -191,8 +192,8 @@ class ArrayPeer:
 
     @property
     def is_drawn(self) -> bool:
-        """Whether this peer trains in the current round."""
-        return self.member.life.is_drawn
+        """Whether this peer trains in the loop's current round, also after its exchange."""
+        return self.member.life.is_drawn if self._is_drawn is None else self._is_drawn
 
     @property
     def final_weights(self) -> FinalWeights | None:
@@ -253,7 +254,11 @@ class ArrayPeer:
         while self.member.has_next_round():
             before = self._exchanges
             self.member.value_sums.places.enter(self.round, Stage.TRAINING)
-            yield self.round
+            self._is_drawn = self.member.life.is_drawn
+            try:
+                yield self.round
+            finally:
+                self._is_drawn = None
             if self._exchanges == before:
                 also = "" if self.is_drawn else ", also if this peer is not drawn"
                 self.feed.emit(WarningIssued("no exchange", NO_EXCHANGE.format(self.round, also)))

@@ -65,6 +65,7 @@ class AsyncPeer:
         controls: Scaffold | None = None,
         on_address: Callable[[str], object] | None = None,
         show_progress: bool = False,
+        same: Mapping[str, Any] | None = None,
     ) -> None:
         config = read_config(config, show_progress=show_progress)
         self._origins = CallOrigins()
@@ -75,6 +76,7 @@ class AsyncPeer:
             evaluate=evaluate,
             optimizer=optimizer,
             calibration=calibration,
+            same=same,
             controls=controls,
             emit=feed.emit,
         )
@@ -155,7 +157,8 @@ class AsyncPeer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = await trio.to_thread.run_sync(self._model.score)
         arrays = await trio.to_thread.run_sync(self._model.arrays)
-        if samples:
+        if samples and self.is_drawn:
+            self._model.check_update(arrays)
             self._output.check_training(partial(self._model.is_as_loaded, arrays))
         self._inner.feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.

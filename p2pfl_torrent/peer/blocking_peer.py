@@ -52,9 +52,11 @@ class Peer:
             ``chunk.include``, ``exclude`` and ``norm_policy`` leave out.
         evaluate: returns the model's scores, which the report shows for before and after each
             merge. It is called in the thread that calls ``exchange``, which also raises its errors.
-            An error after the merge does not undo the round.
+            An error after the merge does not undo the round. The model's mode and running
+            statistics, and torch's random state, are restored after each call.
         optimizer: one, or a list of all; required by ``federate.on_merge: reset``. The peer also
-            warns if one has copies of the weights, with which it would undo each average.
+            warns if one has copies of the weights, with which it would undo each average, or trains
+            tensors outside the model.
         calibration: batches, required by ``chunk.norm_policy: recalibrate``.
         gradients: `GradientStats` of the model and optimizer. Required by the importance methods
             ``magnitude``, ``snip`` and ``fisher``, and by ``adaptive`` if it uses one of them. With
@@ -66,6 +68,9 @@ class Peer:
         show_progress: show what the peer waits for, a bar for downloads, and a line for each round,
             on standard error or in the notebook. A file or pipe gets plain lines. A `P2PFLError`
             that ends the program is printed as one line; ``python -X dev`` keeps its traceback.
+        same: what must be equal at all sites, such as ``{"classes": names, "columns": columns}``. A
+            site with other values than the swarm's cannot join. Labels in the model, such as
+            ``config.id2label``, are compared too; ``{"id2label": None}`` turns that off.
 
     Raises:
         ConfigError: the configuration does not fit the arguments.
@@ -83,6 +88,7 @@ class Peer:
         controls: Scaffold | None = None,
         on_address: Callable[[str], object] | None = None,
         show_progress: bool = False,
+        same: Mapping[str, Any] | None = None,
     ) -> None:
         config = read_config(config, show_progress=show_progress)
         self._origins = CallOrigins()
@@ -93,6 +99,7 @@ class Peer:
             evaluate=evaluate,
             optimizer=optimizer,
             calibration=calibration,
+            same=same,
             controls=controls,
             emit=feed.emit,
         )
@@ -317,7 +324,8 @@ class Peer:
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = self._model.score()
         arrays = self._model.arrays()
-        if samples:
+        if samples and self.is_drawn:
+            self._model.check_update(arrays)
             self._output.check_training(partial(self._model.is_as_loaded, arrays))
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):

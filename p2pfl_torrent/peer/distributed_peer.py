@@ -57,6 +57,7 @@ class DistributedPeer:
         calibration: Iterable[Any] | None = None,
         on_address: Callable[[str], object] | None = None,
         show_progress: bool = False,
+        same: Mapping[str, Any] | None = None,
     ) -> None:
         config = read_config(config, show_progress=show_progress)
         self._origins = CallOrigins()
@@ -76,6 +77,7 @@ class DistributedPeer:
                 evaluate=evaluate,
                 optimizer=optimizer,
                 calibration=calibration,
+                same=same,
                 on_address=on_address,
                 show_progress=show_progress,
             )

@@ -14,6 +14,7 @@ from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
+from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.norm_layers import recalibrate
 from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
 from p2pfl_torrent.learning.sharding import SpreadModel
@@ -61,7 +62,7 @@ def rank_tasks(
         "differing": spread.differing,
         "gather": spread.gather,
         "scatter": spread.scatter,
-        "evaluate": lambda _: None if evaluate is None else spread.run(evaluate),
+        "evaluate": lambda _: None if evaluate is None else spread.run(partial(measure, evaluate)),
         "reset": lambda _: reset_optimizers(optimizer),
         "recalibrate": lambda _: spread.run(partial(recalibrate, batches=batches)),
     }

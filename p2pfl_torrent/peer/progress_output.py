@@ -26,7 +26,7 @@ SUMMING = "waits for the other members' values"
 LEAVING = "uploads what the other members still need"
 UNTRAINED = (
     "round {}: the model has not changed since the round began, so this site contributes nothing. "
-    "Check that your loop trains the same model object that the peer was given."
+    "Check that your loop trains in every round, and the same model object that the peer was given."
 )
 
 
@@ -45,7 +45,7 @@ class ProgressOutput:
         self._names = SiteNames(inner.config).by_id
         self._reported: set[str] = set()
         self._snapshot: PeerStatistics | None = None
-        self._has_checked_training = False
+        self._has_reported_idling = False
 
     @contextmanager
     def shown(self, activity: str) -> Iterator[None]:
@@ -80,11 +80,9 @@ class ProgressOutput:
                     thread.join()
 
     def check_training(self, is_untrained: Callable[[], bool]) -> None:
-        """Print a line if the first update that this peer shares has no training in it."""
-        if self._events is None or self._has_checked_training or not self._inner.is_drawn:
-            return
-        self._has_checked_training = True
-        if is_untrained():
+        """Print a line the first time that this peer shares an update without training in it."""
+        if self._events is not None and not self._has_reported_idling and is_untrained():
+            self._has_reported_idling = True
             with open_status_line() as line:
                 line.print(UNTRAINED.format(self._inner.round))
 

@@ -51,6 +51,7 @@ from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.local.base_models import BaseModels
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource
 from p2pfl_torrent.peer.local.joint_decisions import JointDecisions
+from p2pfl_torrent.peer.local.outlier_check import OutlierCheck
 from p2pfl_torrent.peer.local.peer_storage import PeerStorage
 from p2pfl_torrent.peer.local.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.local.secure_sums import SecureSums
@@ -160,6 +161,7 @@ class SwarmMember:
         )
         self._accountant = PrivacyAccountant(local, plan, exchange.disk_writer)
         self._reviews = [self._accountant.review]  # each adds what it knows to a round's report
+        self._outliers = OutlierCheck(local, plan, self.checkpoints)
         sums = None
         if genesis.terms.secure_sums is not None:
             secure_sums = SecureSums(local, genesis, layout, self.connection)
@@ -281,6 +283,7 @@ class SwarmMember:
             await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
             await connection.uplink_meter.measure()
         self._resumed = self._with_old_remainder(await self.rounds.resume())
+        self._outliers.begin(self._resumed)
         await self.keeper.confirm()
         if self._earlier is not None:
             await self._earlier.begin()
@@ -394,6 +397,8 @@ class SwarmMember:
         if self._decisions is not None:
             shared = metrics if self.life.is_drawn else {}
             arrays = {**arrays, **self._decisions.tensors(self.round, shared, num_samples)}
+        if num_samples and self.life.is_drawn:
+            self._outliers.record_update(self.round, arrays)
         self._is_exchanging = True
         try:
             self._warn_of_departures()
@@ -402,6 +407,7 @@ class SwarmMember:
             self._is_exchanging = False
         with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
             await self.keeper.confirm()
+            await self._outliers.review(result)
         return replace(result, report=self._review(result.report))
 
     def _note_member_change(self, event: MemberChanged) -> None:

@@ -6,6 +6,7 @@ must find each other although none of them is in a swarm yet.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, PreviousRun, Terms, decode_genesis, encode_terms
+from p2pfl_torrent.core.meanings import not_compared
 from p2pfl_torrent.core.membership.member_messages import (
     Join,
     MemberRequest,
@@ -62,6 +64,7 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
 from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis
+from p2pfl_torrent.wording import some_of
 
 OLD_RULES_WARNING = (
     "An earlier version of p2pfl-torrent has begun this swarm, and it keeps that version's rules. "
@@ -85,6 +88,7 @@ class SwarmSearch:
         self.setup = setup
         self.known_members: Mapping[PeerId, Sequence[str]] = {}
         self._config = config
+        self._compared = setup.terms.compared  # before any swarm's terms are adopted
         self._stored: Genesis | None = None  # in the state directory
         self._has_rounds = False  # whether this peer has finished a round of that swarm
         self._previous_run: PreviousRun | None = None
@@ -138,6 +142,12 @@ class SwarmSearch:
             local.feed.emit(StorageChanged("damaged", detail))
         if self.setup.uses_old_rules and self.setup.model.float_buffers:
             local.feed.emit(WarningIssued("old rules", OLD_RULES_WARNING))
+        if names := not_compared(self._compared, found.genesis.terms.compared):
+            message = (
+                f"This run began without {some_of(names)} in same=, so the sites' values are not "
+                "compared. Pass the same names at every site, from the start of a run."
+            )
+            local.feed.emit(WarningIssued("not compared", message))
         return found
 
     async def _wait_for_swarm(
@@ -251,7 +261,8 @@ class SwarmSearch:
     def _adapt_to(self, theirs: Terms) -> bool:
         """Adopt the terms of an existing swarm; return False if they are incompatible."""
         theirs = theirs.with_schedule(self.setup.terms.rounds)
-        adapted = adapt_setup(self._config, self.setup, theirs)
+        model = replace(self.setup.model, compared=self._compared)
+        adapted = adapt_setup(self._config, dataclasses.replace(self.setup, model=model), theirs)
         if adapted is None:
             return False
         self.setup = adapted

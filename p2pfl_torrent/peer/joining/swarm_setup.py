@@ -10,6 +10,7 @@ import msgspec
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.core.genesis import EVEN_CUT, Terms
+from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
@@ -88,7 +89,7 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
 
     They are compatible if they differ only in the order of the tensors, in the Unicode form of the
     name, in what ``federate.mode: auto`` has chosen, or in being an old swarm with other rules for
-    buffers, ``int8``, chunk sizes, layers and the best round.
+    buffers, ``int8``, chunk sizes, layers and the best round. For labels, see ``adopt_meanings``.
     """
     config = adopt_choice(config, theirs)
     for model in (ours.model, without_scorers(ours.model)):
@@ -97,6 +98,7 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     else:
         return None
     model, architecture = reorder_spec(model, order), ours.architecture
+    model = msgspec.structs.replace(model, compared=adopt_meanings(model.compared, theirs.compared))
     if architecture is not None:
         architecture = reorder_architecture(architecture, order)
     is_even = theirs.architecture == EVEN_CUT

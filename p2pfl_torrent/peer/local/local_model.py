@@ -20,7 +20,9 @@ from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
+from p2pfl_torrent.learning.class_labels import class_labels
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
+from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
 from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
@@ -36,7 +38,13 @@ from p2pfl_torrent.learning.state import (
 )
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
 from p2pfl_torrent.peer.inputs import check_evaluate, scores
-from p2pfl_torrent.peer.local.optimizer_checks import optimizer_warnings, state_warnings
+from p2pfl_torrent.peer.local.optimizer_checks import (
+    optimizer_warnings,
+    outside_warnings,
+    state_warnings,
+)
+from p2pfl_torrent.peer.local.replaced_buffers import constant_warnings, replaced_buffers
+from p2pfl_torrent.peer.local.same_values import meanings
 from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
@@ -71,6 +79,7 @@ class LocalModel:
         calibration: batches, required by ``chunk.norm_policy: recalibrate``: tensors, or tuples
             that begin with the input.
         controls: corrects the gradients, for ``federate.aggregator: scaffold``.
+        same: values that must be equal at all sites.
         emit: takes warnings, in any thread.
 
     Raises:
@@ -86,6 +95,7 @@ class LocalModel:
         optimizer: Optimizers | None,
         calibration: Iterable[Any] | None,
         controls: Scaffold | None = None,
+        same: Mapping[str, Any] | None = None,
         emit: Callable[[WarningIssued], object] = log_event,
     ) -> None:
         aggregator = config.federate.aggregator
@@ -112,7 +122,8 @@ class LocalModel:
         with _explained(self._exchanged):
             self._unshared = UnsharedPart(config, self._trained, self._exchanged, self._run)
             spec, self.architecture = self._describe(config.chunk)
-            self.spec = msgspec.structs.replace(spec, compared=self._unshared.watch())
+            compared = self._unshared.watch() + meanings(same, class_labels(self._trained, spec))
+            self.spec = msgspec.structs.replace(spec, compared=compared)
         self._check_left_out(config.chunk)
         if optimizer is not None:
             for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
@@ -127,6 +138,7 @@ class LocalModel:
         self._controls = controls
         self._given = b""  # hash of the weights that the user last got from the peer
         self._loaded: tuple[Arrays, Arrays | None] | None = None  # the arguments of that `load`
+        self._replaced: list[str] = []  # buffers that joining has changed, until the first update
 
     @property
     def _trained(self) -> Module:
@@ -186,12 +198,25 @@ class LocalModel:
             self._emit(WarningIssued("scaffold", problem))
         return {**arrays, **self._controls.controls()}
 
+    def check_update(self, trained: Arrays) -> None:
+        """Warn of trained tensors that an update lacks, and of constants that joining replaced."""
+        if self._optimizer is not None:
+            for warning in outside_warnings(self._optimizer, self._trained, self.spec):
+                self._emit(warning)
+        replaced, self._replaced = self._replaced, []
+        if self._loaded is not None:
+            for warning in constant_warnings(replaced, self._loaded[0], trained):
+                self._emit(warning)
+
     def is_as_loaded(self, arrays: Arrays) -> bool:
         """Whether a result of ``arrays`` has the weights that this peer last put into the model."""
-        if self._loaded is None:
-            return False
-        loaded = self._loaded[0]
-        return all(np.array_equal(arrays[t.name], loaded[t.name]) for t in self.spec.tensors)
+        if self._loaded is None:  # the last round had no average
+            return model_hash(self.spec, arrays) == self._given
+        loaded, spec = self._loaded[0], self.spec
+        # Running statistics change even without an optimizer's step.
+        tensors = [each for each in spec.tensors if each.name not in spec.buffers] or spec.tensors
+        by_size = sorted(tensors, key=lambda each: (each.name in spec.frozen, each.nbytes))
+        return all(np.array_equal(arrays[each.name], loaded[each.name]) for each in by_size)
 
     def copy(self) -> dict[str, Array]:
         """Return a copy of the exchanged tensors."""
@@ -204,6 +229,9 @@ class LocalModel:
             arrays: the weights, and the swarm's control variates if it has any.
             own_controls: this peer's control variates; None for zeros.
         """
+        buffers = tuple(each for each in self.spec.tensors if each.name in self.spec.buffers)
+        own = to_arrays(self._exchanged, ModelSpec(buffers))
+        self._replaced = replaced_buffers(self.spec, own, arrays)
         self.load(arrays, own_controls)
         self._unshared.record(self.spec)
         if round == 1:
@@ -289,7 +317,7 @@ class LocalModel:
 
     def score(self) -> dict[str, float]:
         """Return the results of the user's ``evaluate``."""
-        return {} if self._evaluate is None else scores(self._evaluate(self.model))
+        return {} if self._evaluate is None else scores(measure(self._evaluate, self.model))
 
     def apply_result(
         self,

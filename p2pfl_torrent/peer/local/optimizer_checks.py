@@ -11,7 +11,12 @@ from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
 from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.learning.weight_copies import copy_in_state, has_foreign_tensors, not_optimized
+from p2pfl_torrent.learning.weight_copies import (
+    copy_in_state,
+    has_foreign_tensors,
+    not_optimized,
+    trains_foreign_tensors,
+)
 from p2pfl_torrent.wording import some_of
 
 COPY_BACK = (
@@ -49,6 +54,18 @@ def optimizer_warnings(
             "steps there. If that is a moving average, set requires_grad=False and chunk.frozen: "
             "send. If the model has several optimizers, pass all of them as a list."
         )
+
+
+def outside_warnings(given: object, model: Module, spec: ModelSpec) -> Iterator[WarningIssued]:
+    """Yield a warning if the optimizers train the model, and further tensors beside it."""
+    optimizers = all_optimizers(given)
+    if trains_foreign_tensors(optimizers, model) and not not_optimized(optimizers, model, spec):
+        message = (
+            "The optimizer also trains tensors outside the model, such as a head in the loss. "
+            "They are not exchanged, so they will differ between the sites. Give the peer a "
+            "module that contains them, and list those that are private in chunk.exclude."
+        )
+        yield WarningIssued("trained outside", message)
 
 
 def state_warnings(given: object) -> Iterator[WarningIssued]:

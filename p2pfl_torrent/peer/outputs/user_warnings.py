@@ -13,23 +13,24 @@ from p2pfl_torrent.core.errors import P2PFLWarning
 from p2pfl_torrent.core.user_events import WarningIssued
 
 _PACKAGE = __name__.partition(".")[0]
+_SKIPPED = (_PACKAGE, "lightning", "transformers")  # Lightning hides the category of its warnings
 
 
 def warn_user(message: str) -> None:
-    """Issue a `P2PFLWarning`, attributed to the first caller outside this package."""
+    """Issue a `P2PFLWarning`, attributed to the first caller in the user's program."""
     warnings.warn(message, P2PFLWarning, stacklevel=_first_caller()[1])
 
 
 def _first_caller() -> tuple[FrameType | None, int]:
-    """Return the first frame outside this package, and its ``stacklevel`` for the caller."""
+    """Return the first frame of the user's program, and its ``stacklevel`` for the caller."""
     frame, level = inspect.currentframe(), 0
-    while frame is not None and _is_ours(frame):
+    while frame is not None and _is_skipped(frame):
         frame, level = frame.f_back, level + 1
     return frame, level
 
 
-def _is_ours(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] == _PACKAGE
+def _is_skipped(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in _SKIPPED
 
 
 class UserWarnings:

@@ -44,6 +44,7 @@ async def test_a_site_that_is_not_drawn_is_not_warned_of_its_metrics(tmp_path):
             async for _ in rounds:
                 report = await site.peer.exchange(10 * site.peer.is_drawn, {"k": site.number})
                 numbers = [sites.ids.index(peer) for peer in report.counted]
+                assert site.peer.is_drawn == (site.number in numbers)  # still of this round
                 assert report.shared_metrics == pytest.approx({"k": sum(numbers) / 2}, abs=1e-3)
 
     await sites.run(torch.nn.Linear(8, 8), program=program)

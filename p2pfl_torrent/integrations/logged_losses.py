@@ -1,0 +1,71 @@
+"""Reads the losses that Hugging Face's trainer logs, and keeps skipped steps out of them."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+
+class LoggedLosses:
+    """The mean loss of a round's steps, from the means that the trainer logs.
+
+    The trainer divides its losses by how far ``global_step`` has advanced, skipped steps included.
+    Its loggers run before this library's callback, so its own counters are corrected.
+
+    Args:
+        state: the ``TrainerState`` of the trainer that is calling.
+    """
+
+    def __init__(self, state: Any) -> None:
+        self._trainer = _calling_trainer(state)
+        self._logged_at = state.global_step
+        self._unlogged = self._round_steps = self._all_steps = self._skipped = 0
+        self._round_sum = self._all_sum = self._padding = 0.0
+
+    def count_step(self) -> None:
+        """Count a step that was trained."""
+        self._unlogged += 1
+
+    def skip(self, steps: int) -> None:
+        """Count steps that were skipped."""
+        if self._trainer is not None:
+            self._trainer._globalstep_last_logged += steps
+            self._logged_at += steps
+            self._skipped += steps
+            self._pad_total()
+
+    def add(self, mean: float, step: int) -> None:
+        """Add the mean that the trainer has logged at a step."""
+        total = mean * (step - self._logged_at)
+        self._round_sum += total
+        self._all_sum += total
+        self._round_steps += self._unlogged
+        self._all_steps += self._unlogged
+        self._logged_at, self._unlogged = step, 0
+        self._pad_total()
+
+    def take_mean(self) -> float | None:
+        """Return the mean since the last call; None if nothing was logged."""
+        mean = self._round_sum / self._round_steps if self._round_steps else None
+        self._round_sum, self._round_steps = 0.0, 0
+        return mean
+
+    def _pad_total(self) -> None:
+        """Let each skipped step count with the mean loss, so that ``train_loss`` is that mean."""
+        if self._skipped and self._all_steps:
+            padding = self._skipped * self._all_sum / self._all_steps
+            self._trainer._total_loss_scalar += padding - self._padding
+            self._padding = padding
+
+
+def _calling_trainer(state: object) -> Any:
+    """Return the trainer with this state, which no callback is given; None if it is not found."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        caller = frame.f_locals.get("self")
+        known = getattr(caller, "__dict__", {})
+        has_counters = "_globalstep_last_logged" in known and "_total_loss_scalar" in known
+        if has_counters and known.get("state") is state:
+            return caller
+        frame = frame.f_back
+    return None

@@ -1,0 +1,81 @@
+"""Turns the argument ``same``, and a model's own labels, into entries of the swarm's terms."""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import json
+import unicodedata
+from collections.abc import KeysView, Mapping, Sequence, ValuesView
+from contextlib import suppress
+from typing import Any
+
+from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.meanings import DECLARED, FROM_MODEL, Compared
+
+MAX_ENTRIES, MAX_NAME = 16, 48
+MAX_TEXT = 72  # characters; a longer value is replaced by its hash
+
+
+def meanings(same: object, labels: Mapping[str, Any]) -> Compared:
+    """Return the entries for ``ModelSpec.compared``.
+
+    Args:
+        labels: what the model states. An entry of ``same`` with the same name replaces it.
+
+    Raises:
+        ConfigError: ``same`` is not a mapping from names to plain values.
+    """
+    same = {} if same is None else same
+    if not isinstance(same, Mapping) or len(same) > MAX_ENTRIES or not all(map(_is_name, same)):
+        raise ConfigError(
+            f"same is {quoted(same)}: it must be at most {MAX_ENTRIES} values under names of up to "
+            f"{MAX_NAME} characters, such as {{'classes': ['benign', 'malignant']}}."
+        )
+    entries = {}
+    for name in labels.keys() - same.keys():
+        with suppress(TypeError, RecursionError):
+            entries[FROM_MODEL + name] = _abridged(_as_text(labels[name]))
+    for name, value in same.items():
+        try:
+            if value is not None:
+                entries[DECLARED + name] = _abridged(_as_text(value))
+        except (TypeError, RecursionError):
+            raise ConfigError(
+                f"same[{name!r}] is {quoted(value)}, which cannot be compared between sites: pass "
+                "texts, numbers, lists, dictionaries or arrays, such as tokenizer.get_vocab(). "
+                "Sort a set first, since its order differs between sites."
+            ) from None
+    return tuple(sorted(entries.items()))
+
+
+def _is_name(name: object) -> bool:
+    return isinstance(name, str) and 0 < len(name) <= MAX_NAME and name.isprintable()
+
+
+def _as_text(value: Any) -> str:
+    """Return a text that is the same for equal values of any type; TypeError if there is none."""
+    if isinstance(value, enum.Enum):
+        return _as_text([value.name, value.value])
+    if hasattr(value, "to_dict") and hasattr(value, "axes"):  # pandas: labels and order both count
+        return _as_text([*value.axes, value.to_numpy()])
+    if hasattr(value, "tolist"):
+        value = value.tolist()
+    if isinstance(value, str):
+        return json.dumps(unicodedata.normalize("NFC", value), ensure_ascii=False)
+    if value is None or isinstance(value, (int, float, bytes)):
+        return repr(value).removesuffix(".0")
+    if isinstance(value, Mapping):
+        # JSON turns the key 0 into "0", so keys are compared without their quotes.
+        pairs = (_as_text(key).strip('"') + ": " + _as_text(each) for key, each in value.items())
+        return "{" + ", ".join(sorted(pairs)) + "}"
+    if isinstance(value, (Sequence, KeysView, ValuesView)):
+        return "[" + ", ".join(map(_as_text, value)) + "]"
+    raise TypeError(type(value).__name__)
+
+
+def _abridged(text: str) -> str:
+    if len(text) <= MAX_TEXT and text.isprintable():
+        return text
+    digest = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
+    return f"a value with the hash {digest[:32]}"
