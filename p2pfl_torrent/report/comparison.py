@@ -129,7 +129,8 @@ def _read_curve(directory: Path, name: str) -> RunCurve:
             rounds[number][f"score {what}" if what in (SECONDS, BYTES) else what] = value
     peers = run.peers.values()
     settings = {**next((peer.settings for peer in peers if peer.joined), {}), **fleet.settings}
-    settings.pop("swarm.seed", None)
+    for key in ("swarm.seed", "topology.members"):  # these differ among the runs of a variant
+        settings.pop(key, None)
     is_complete = any(peer.stopped and peer.stopped[1] == "finished" for peer in peers)
     return RunCurve(name, fleet.seed, settings, rounds, is_complete)
 

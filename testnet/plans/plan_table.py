@@ -36,9 +36,9 @@ def show(plan: Plan, fleet: Fleet, console: Console) -> None:
         f"{plan.run}: {len(plan.peers)} peers on {plan.backend}, {config.topology_type()}, "
         f"{f'{rounds} rounds, ' if rounds else ''}seed {plan.seed}; links: {SHAPINGS[plan.shaping]}"
         f"{f'; TCP by {plan.congestion}' if plan.congestion else ''}",
-        markup=False,
+        markup=False, soft_wrap=True,
     )  # fmt: skip
-    print_line(_describe_workload(fleet, config), markup=False)
+    print_line(_describe_workload(fleet, config), markup=False, soft_wrap=True)
     table = FittedTable(["memory", "cores"])
     for name in COLUMNS:
         table.add_column(name, no_wrap=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shlex
 from dataclasses import asdict
 from pathlib import Path
@@ -21,11 +22,14 @@ def describe_settings(fleet: Fleet, plan: Plan) -> dict[str, str]:
     """Return the given keys, the program, the devices and the faults as text, without the seed."""
     workload = fleet.workload
     keys = {**workload.fleet_keys, **workload.file_keys(0), **workload.settings}
-    found = {key: value for key, value in without_replaced(keys).items() if "swarm." not in key}
+    found = {
+        key: value for key, value in without_replaced(keys).items() if not key.startswith("swarm.")
+    }
     found.update(backend=plan.backend, network_simulation=fleet.network_simulation)
     found["congestion"] = fleet.congestion
     if workload.program:
         found["program"] = shlex.join([Path(workload.program).name, *workload.arguments])
+        found["program hash"] = hashlib.sha256(Path(workload.program).read_bytes()).hexdigest()[:6]
     for device, count in fleet.devices:
         found[f"devices.{device}"] = count
         for key, value in asdict(fleet.profiles[device]).items():

@@ -229,11 +229,16 @@ def test_a_user_finds_a_run_that_was_started_with_sudo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl_torrent.fleetlog.SUDO_RUNS", tmp_path / "sudo")
-    for name in (RUNS_VARIABLE, "SUDO_UID"):
-        monkeypatch.delenv(name, raising=False)
+    monkeypatch.delenv(RUNS_VARIABLE, raising=False)
+    for name in ("SUDO_UID", "SUDO_GID"):
+        monkeypatch.setenv(name, "1234")
     monkeypatch.setenv("USER", "root")
     monkeypatch.setenv("SUDO_USER", "someone")
     with run_directory.created("mine", lambda _: None) as run:
         monkeypatch.setenv("USER", "someone")
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
         assert run_directory.find("mine") == run
+        (run.path / "link").symlink_to(tmp_path)
+        run_directory.give_to_caller(run)
+    assert run.lock.stat().st_uid == (os.geteuid() or 1234)
+    assert tmp_path.stat().st_uid == os.geteuid()
