@@ -68,7 +68,10 @@ def main():
     ).to("cuda" if torch.cuda.is_available() else "cpu")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.005, momentum=0.9)
     with p2pfl_torrent.join(
-        model, config=config, optimizer=optimizer, evaluate=lambda model: evaluate(model, test_data)
+        model,
+        config=arguments.config,
+        optimizer=optimizer,
+        evaluate=lambda model: evaluate(model, test_data),
     ) as peer:
         for _ in peer.rounds():
             train(model, optimizer, data, peer.progress)
