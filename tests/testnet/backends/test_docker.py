@@ -248,7 +248,7 @@ def test_the_engines_error_about_a_missing_gpu_is_shown(
     fleet = plan("test-gpu-x", 204, [LinkShape()], "none")
     share = GpuShare("GPU-none", 250, 0.2, "cooperative")
     backend = DockerBackend(replace(fleet, peers=(replace(fleet.peers[0], gpu=share),)), tmp_path)
-    monkeypatch.setattr("testnet.backends.docker.find", lambda client, cuda: find(client))
+    monkeypatch.setattr("testnet.backends.docker.find", lambda client, cuda, packages: find(client))
     try:
         with pytest.raises(BackendError, match=r"peer-1 cannot be started: .*device"):
             backend.build()
