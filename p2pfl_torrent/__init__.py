@@ -58,6 +58,7 @@ if TYPE_CHECKING:
         TrainingProgress,
         UpdateRefused,
         WaitingForMembers,
+        WaitingForWork,
         WarningIssued,
     )
     from p2pfl_torrent.integrations.huggingface import HuggingFaceCallback
@@ -125,6 +126,7 @@ __all__ = [
     "UpdateRefused",
     "AverageRejected",
     "WaitingForMembers",
+    "WaitingForWork",
     "WarningIssued",
     # errors and warnings
     "ConfigError",

@@ -35,6 +35,7 @@ from p2pfl_torrent.core.user_events import (
     TrainingProgress,
     UpdateRefused,
     WaitingForMembers,
+    WaitingForWork,
     WarningIssued,
 )
 
@@ -69,5 +70,6 @@ __all__ = [
     "UpdateRefused",
     "AverageRejected",
     "WaitingForMembers",
+    "WaitingForWork",
     "WarningIssued",
 ]

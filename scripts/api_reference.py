@@ -63,6 +63,7 @@ ON_THE_PAGE_OF_LOGS = {
     "Events": (
         "Joined",
         "WaitingForMembers",
+        "WaitingForWork",
         "JoinRefused",
         "MemberChanged",
         "EdgeChanged",

@@ -38,6 +38,7 @@ from p2pfl_torrent.core.user_events import (
     TrainingProgress,
     UpdateRefused,
     WaitingForMembers,
+    WaitingForWork,
     WarningIssued,
 )
 from p2pfl_torrent.runlog import (
@@ -86,6 +87,7 @@ def report(round: int = 1) -> RoundReport:
 EVERY_KIND: tuple[PeerEvent, ...] = (
     Joined("swarm", A, 1, 2),
     WaitingForMembers(1, 2, 60.0),
+    WaitingForWork(3, {PeerId("b"): 7140}, "bittorrent.timeout"),
     JoinRefused(PeerId("b"), "it needs the swarm's current file"),
     MemberChanged(B, "dead", (A,)),
     EdgeChanged(B, "open", seconds=0.25),

@@ -329,21 +329,24 @@ class FederateSection:
     wait_timeout: float = local_key(
         120.0,
         "seconds that `exchange` waits for other members when too few are left; after that its "
-        "report says `solo`",
+        "report says `solo`. If it is not set, members that have vanished get at least three "
+        "trainings",
         "enough for a restart; training alone gains nothing",
         Bounds(0, WEEK),
         unit=TIME,
     )
     train_timeout: float = shared_key(
         3600.0,
-        "seconds of training after which the exchange begins, however few have published",
-        "an hour is a long round; set it to a little more than yours takes",
+        "seconds of training after which the exchange begins, however few have published. If it is "
+        "not set, time in which members work does not count",
+        "not set, so that rounds take as long as the training does",
         Bounds(above=0, most=WEEK),
         unit=TIME,
     )
     quorum: float = shared_key(
         0.5,
-        "share of live members that must publish before a round's time-out starts",
+        "share of live members that must publish before a round's time-out starts. If neither "
+        "this nor `bittorrent.timeout` is set, a round waits for all that work",
         "one early or dishonest peer cannot start it",
         Bounds(0, 1),
         unit=SHARE,
@@ -479,9 +482,9 @@ class BittorrentSection:
     )
     timeout: float = shared_key(
         600.0,
-        "seconds for the exchange, once half of the members have published; it ends sooner if all "
-        "updates are here",
-        "enough for most links; `p2pfl-torrent topology` computes what yours needs",
+        "a deadline: seconds for the exchange, once half of the members have published. If it is "
+        "not set, time in which members train or transfer does not count",
+        "not set, so that every site counts in every round",
         Bounds(above=0, most=WEEK),
         unit=TIME,
     )

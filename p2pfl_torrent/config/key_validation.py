@@ -9,6 +9,7 @@ from dataclasses import fields, is_dataclass
 from typing import Any, cast, get_args
 
 from p2pfl_torrent.config.config_schema import iterate_keys, key_types
+from p2pfl_torrent.config.open_keys import without_unset
 from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
 from p2pfl_torrent.core.quantities import QuantityKind, parse_quantity
@@ -59,7 +60,7 @@ def check_keys(root: type[Any], data: object) -> dict[str, Any]:
     Raises:
         ConfigError: a key is unknown; the text suggests the most similar one.
     """
-    return _check_section(root, root, data, "")
+    return _check_section(root, root, without_unset(data), "")
 
 
 def _check_section(root: type[Any], kind: type[Any], data: object, prefix: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Keys that get a value from other settings, unless the user has given one.
+"""Keys that follow other settings or the pace of a run, unless the user has given a value.
 
 A configuration remembers which of them were given. So a value that equals the default is kept, and
 a copy with other settings gets new values for the rest.
@@ -12,12 +12,20 @@ from operator import attrgetter
 from typing import Any
 
 from p2pfl_torrent.config.sections import Config, Origin, Sections
+from p2pfl_torrent.core.genesis import TIMING_DEFAULTS, Timing
 from p2pfl_torrent.core.model.aggregators import defaults_of
 
 MODE, AUTO = "federate.mode", "auto"
+TIMING_KEYS: dict[Timing, str] = {
+    "train_timeout": "federate.train_timeout",
+    "exchange_timeout": "bittorrent.timeout",
+    "quorum": "federate.quorum",
+}
+PACE_KEYS = (*TIMING_KEYS.values(), "federate.wait_timeout")
+UNSET = "_unset"  # in the section federate of ``to_mapping``: the PACE_KEYS that were not given
 OPEN_KEYS = (
     "federate.server_lr", "federate.server_beta1", "topology.type", "chunk.compression",
-    "chunk.frozen",
+    "chunk.frozen", *PACE_KEYS,
 )  # fmt: skip
 
 Settings = Mapping[str, Any]
@@ -29,6 +37,46 @@ def given_in(data: Mapping[str, Any]) -> Origin:
     parts = (key.split(".") for key in OPEN_KEYS)
     given = (f"{name}.{key}" for name, key in parts if data.get(name, {}).get(key, AUTO) != AUTO)
     return Origin(frozenset(given))
+
+
+def is_given(config: Sections, path: str) -> bool:
+    """Whether the user has set one of ``PACE_KEYS``, if only to its default."""
+    return path in config._origin.given or attrgetter(path)(config) != attrgetter(path)(Sections())
+
+
+def written_defaults(config: Sections) -> tuple[Timing, ...]:
+    """Return ``RoundTerms.written``."""
+    given = [term for term, path in TIMING_KEYS.items() if is_given(config, path)]
+    if "exchange_timeout" in given and "quorum" in given:
+        given.remove("quorum")  # it applies in any case
+    return tuple(
+        term for term in given if attrgetter(TIMING_KEYS[term])(config) == TIMING_DEFAULTS[term]
+    )
+
+
+def with_unset(config: Sections, data: dict[str, Any]) -> dict[str, Any]:
+    """Return nested dictionaries with all ``PACE_KEYS``, and a list of those that were not given."""
+    for path in PACE_KEYS:
+        name, key = path.split(".")
+        data[name][key] = attrgetter(path)(config)
+        if not is_given(config, path):
+            data["federate"].setdefault(UNSET, []).append(path)
+    return data
+
+
+def without_unset(data: object) -> object:
+    """Undo ``with_unset`` in a copy. A listed key stays if its value was changed since."""
+    if not (isinstance(data, Mapping) and isinstance(data.get("federate"), Mapping)):
+        return data
+    if not isinstance(unset := data["federate"].get(UNSET), (list, tuple)):
+        return data
+    copy = {name: dict(keys) if isinstance(keys, Mapping) else keys for name, keys in data.items()}
+    del copy["federate"][UNSET]
+    for path in filter(unset.__contains__, PACE_KEYS):
+        name, key = path.split(".")
+        if isinstance(copy.get(name), dict) and copy[name].get(key) == attrgetter(path)(Sections()):
+            del copy[name][key]
+    return copy
 
 
 def is_auto(config: Sections) -> bool:

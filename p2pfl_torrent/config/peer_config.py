@@ -25,6 +25,9 @@ from p2pfl_torrent.config.open_keys import (
     fill,
     given_in,
     is_auto,
+    with_unset,
+    without_unset,
+    written_defaults,
 )
 from p2pfl_torrent.config.privacy_settings import privacy_terms, privacy_warnings, secure_sum_terms
 from p2pfl_torrent.config.sections import Sections, aggregation_terms
@@ -122,14 +125,15 @@ class PeerConfig(Sections):
         """Return nested dictionaries, which ``from_mapping`` reads.
 
         With ``federate.mode: auto`` they have that value, and lack the keys that it has chosen.
+        ``federate._unset`` lists the time-outs that were not set, and so are no deadlines.
         """
         data = cast("dict[str, Any]", msgspec.to_builtins(self, str_keys=False))
         data.pop("_origin", None)
-        return as_given(self, data) if is_auto(self) else data
+        return with_unset(self, as_given(self, data) if is_auto(self) else data)
 
     def to_yaml(self) -> str:
         """Return YAML text, which ``load`` reads."""
-        return yaml.safe_dump(self.to_mapping(), sort_keys=False)
+        return yaml.safe_dump(without_unset(self.to_mapping()), sort_keys=False)
 
     def validated(self) -> PeerConfig:
         """Return this configuration if it is valid, else raise ConfigError.
@@ -274,6 +278,7 @@ class PeerConfig(Sections):
                 fill_decay=self.bittorrent.fill_decay,
                 critical_share=self.bittorrent.critical_share,
                 sample=0.0 if federate.sample == 1 else federate.sample,
+                written=written_defaults(self),
             ),
             compression=layout.compression.name + CODECS[layout.compression.codec].genesis_suffix,
             fragment_share=1.0

@@ -8,9 +8,10 @@ import re
 import msgspec
 from msgspec.structs import replace
 
+from p2pfl_torrent.config.open_keys import TIMING_KEYS
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import shorten
-from p2pfl_torrent.core.genesis import EVEN_CUT, Terms, difference
+from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms, difference
 from p2pfl_torrent.core.meanings import adopt_meanings, is_meaning
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
@@ -117,7 +118,7 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     Its possible causes are listed if model and ``chunk.architecture`` are the same, as a difference
     in these explains it.
     """
-    found = _switched_features(ours, theirs)
+    found = _switched_features(ours, theirs) + _written_differences(ours.rounds, theirs.rounds)
     theirs = _without_consequences(ours, theirs)
     is_even = EVEN_CUT in (ours.architecture, theirs.architecture)  # no key chooses that
     alike = replace(
@@ -126,6 +127,7 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
         layout=ours.layout,
         architecture=ours.architecture if is_even else theirs.architecture,
         compared=ours.compared,
+        rounds=replace(theirs.rounds, written=ours.rounds.written),
         admission=replace(theirs.admission, allowed=ours.admission.allowed),
         compression=_as_configured(theirs.compression),
     )
@@ -160,6 +162,16 @@ def _switched_features(ours: Terms, theirs: Terms) -> list[str]:
     if _have_other_lists(ours, theirs):
         found.append("security.allow differs")
     return found
+
+
+def _written_differences(ours: RoundTerms, theirs: RoundTerms) -> list[str]:
+    """Describe the time-outs that have the same value, but are a deadline at only one side."""
+    return [
+        f"{key} is set {'here and not there' if term in ours.written else 'there and not here'}"
+        for term, key in TIMING_KEYS.items()
+        if getattr(ours, term) == getattr(theirs, term)
+        and ours.is_written(term) != theirs.is_written(term)
+    ]
 
 
 def _have_other_lists(ours: Terms, theirs: Terms) -> bool:

@@ -28,6 +28,14 @@ _FOUNDING_BYTES = 256  # of a genesis without its terms: run id, creator and has
 MAX_RUNS = 100_000  # in a chain; each earlier run is a file in the state directory
 CRITICAL_SHARE = 0.3  # config.schema explains this default
 
+Timing = Literal["train_timeout", "exchange_timeout", "quorum"]
+TIMING_DEFAULTS: dict[Timing, float] = {
+    "train_timeout": 3600.0,
+    "exchange_timeout": 600.0,
+    "quorum": 0.5,
+}
+"""The terms that leave working members out only if the user has written them."""
+
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
 
@@ -97,6 +105,8 @@ class RoundTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
             update viable; ``CRITICAL_SHARE`` is not encoded.
         sample: how many members train in a round or, below 1, which share of them; 0, for all, is
             not encoded.
+        written: the terms of ``TIMING_DEFAULTS`` that the user has set to their defaults; not
+            encoded if there are none.
     """
 
     total: Count
@@ -114,6 +124,21 @@ class RoundTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     fill_decay: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
     critical_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = CRITICAL_SHARE
     sample: Annotated[float, msgspec.Meta(ge=0, le=1 << 31)] = 0.0
+    written: Annotated[tuple[Timing, ...], msgspec.Meta(max_length=len(TIMING_DEFAULTS))] = ()
+
+    def is_written(self, term: Timing) -> bool:
+        """Whether the user has set a term."""
+        return getattr(self, term) != TIMING_DEFAULTS[term] or term in self.written
+
+    @property
+    def has_countdown(self) -> bool:
+        """Whether the time-out runs from a quorum on, even while other members still train."""
+        return self.is_written("exchange_timeout") or self.is_written("quorum")
+
+    @property
+    def has_deadline(self) -> bool:
+        """Whether rounds go on without members that are too slow."""
+        return self.has_countdown or self.is_written("train_timeout")
 
 
 class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -178,6 +203,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
             join_timeout=rounds.join_timeout,
             train_timeout=rounds.train_timeout,
             exchange_timeout=rounds.exchange_timeout,
+            written=rounds.written,
         )
         return msgspec.structs.replace(self, rounds=changed)
 

@@ -62,6 +62,22 @@ class WaitingForMembers:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitingForWork:
+    """This peer waits for members that still train, in a round of more than a minute.
+
+    Attributes:
+        round: the round.
+        usual_seconds: for each of these members, the longest of its recent trainings; 0 during its
+            first one.
+        key: the configuration key with which this peer would go on without them.
+    """
+
+    round: int
+    usual_seconds: dict[PeerId, int]
+    key: str
+
+
+@dataclass(frozen=True, slots=True)
 class JoinRefused:
     """Another peer has tried to join through this one, and could not.
 
@@ -321,7 +337,8 @@ class DeadlineSet:
     Attributes:
         round: the round.
         in_seconds: from now to the deadline.
-        why: "quorum", "train_timeout" or "extension".
+        why: "quorum", "train_timeout", "extension", or "resumed" after members have worked. Unless
+            ``bittorrent.timeout`` is set, the deadline is put off while they do.
     """
 
     round: int
@@ -411,6 +428,7 @@ class Left:
 PeerEvent = (
     Joined
     | WaitingForMembers
+    | WaitingForWork
     | JoinRefused
     | MemberChanged
     | EdgeChanged

@@ -21,6 +21,7 @@ from p2pfl_torrent.core.value_sums.exact import NamedArrays
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.core.value_sums.places import Stage
+from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.start_weights import continue_previous_run
@@ -135,6 +136,7 @@ class ArrayPeer:
         self._member = SwarmMember(
             self.local, swarm, self._search, self._method, self._gradients, nursery
         )
+        self._member.life.activity.sensor = ForwardSensor()
         try:
             other = await self._member.join()
         except JoinError as error:
@@ -268,6 +270,7 @@ class ArrayPeer:
 
     def progress(self, done: int, total: int, loss: float | None) -> None:
         """Report the progress of training."""
+        self.member.life.activity.note_work()
         self.feed.emit(TrainingProgress(self.round, done, total, loss))
 
     def statistics(self) -> PeerStatistics:

@@ -12,6 +12,7 @@ from functools import partial
 import msgspec
 import trio
 
+from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
@@ -200,6 +201,7 @@ def make_lifecycle(
             edges=config.topology.timeout,
             members=config.federate.wait_timeout,
             linger=config.bittorrent.linger,
+            is_members_written=is_given(config, "federate.wait_timeout"),
         ),
         is_networked=config.bittorrent.enable,
         recent_members=partial(recent_members, store),

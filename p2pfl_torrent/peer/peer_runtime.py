@@ -13,6 +13,7 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.state_votes import Claim, Derivation
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
+from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import TAKEN
@@ -84,6 +85,9 @@ class PeerRuntime:
 
     def set_ready(self, round: int) -> None:
         self._connection.membership.set_ready(round)
+
+    def set_activity(self, activity: Activity | None) -> None:
+        self._connection.membership.set_activity(activity)
 
     async def open_edges(self, until: float) -> None:
         # Members that have just joined must be included.

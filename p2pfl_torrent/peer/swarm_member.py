@@ -17,6 +17,8 @@ from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
+from p2pfl_torrent.core.lifecycle.own_activity import STUCK
+from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.membership.member_messages import Welcome
 from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.model.tensors import Array, Arrays
@@ -32,6 +34,7 @@ from p2pfl_torrent.core.user_events import (
     Joined,
     MemberChanged,
     PeerDropped,
+    PeerEvent,
     RoundFinished,
     WarningIssued,
 )
@@ -113,6 +116,7 @@ class SwarmMember:
         self.final_weights: FinalWeights | None = None
         self._local = local
         self._swarm = swarm
+        self._nursery = nursery
         self._has_bootstrap = bool(config.network.bootstrap or local.lan or search.known_members)
         warn_of_start_weights(local, genesis)
         self._resources = local.resources.enter_context(ExitStack())
@@ -156,7 +160,7 @@ class SwarmMember:
             checkpoints=self.checkpoints,
             connection=self.connection,
             state_fetcher=state_fetcher,
-            emit=lambda event: local.feed.emit(self.refusals.with_absent(event)),
+            emit=self._emit,
             bytes_sent=self._bytes_sent,
         )
         self._accountant = PrivacyAccountant(local, plan, exchange.disk_writer)
@@ -229,6 +233,10 @@ class SwarmMember:
         self._last_report: RoundReport | None = None
         self._has_adopted = False  # whether most members had other final weights
 
+    def _emit(self, event: PeerEvent) -> None:
+        is_urgent = isinstance(event, WarningIssued) and event.topic == STUCK
+        self._local.feed.emit(self.refusals.with_absent(event), is_urgent=is_urgent)
+
     async def _do_jobs(self, nursery: trio.Nursery) -> None:
         """Carry out the machine's jobs. Sums, which others wait for, never wait for averages."""
         async for job in self.connection.exchange.jobs:
@@ -282,6 +290,7 @@ class SwarmMember:
         if self.life.is_networked:
             await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
             await connection.uplink_meter.measure()
+            self._nursery.start_soon(self.life.activity.run)
         self._resumed = self._with_old_remainder(await self.rounds.resume())
         self._outliers.begin(self._resumed)
         await self.keeper.confirm()
@@ -461,10 +470,12 @@ class SwarmMember:
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
         self.value_sums.places.leave()
-        await self._user_rounds.drain()
+        with self.life.activity.call(Task.WAITING):
+            await self._user_rounds.drain()
         self.life.end_training()
         if self.life.is_networked and (self.was_finished or self._last_report is not None):
-            await self._hand_over()
+            with self.life.activity.call(Task.LEAVING):
+                await self._hand_over()
             await self.keeper.complete()
         await self.leave()
 

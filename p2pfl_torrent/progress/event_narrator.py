@@ -63,6 +63,7 @@ class EventNarrator:
             case (
                 events.BlockRefused()
                 | events.JoinRefused()
+                | events.WaitingForWork()
                 | events.PeerDiscovered()
                 | events.PeerDropped()
                 | events.ReachabilityChanged()

@@ -31,6 +31,7 @@ DEADLINE_REASONS = {
     "quorum": "enough members have published their updates",
     "train_timeout": "the time for training is over",
     "extension": "too little had arrived, so it was given more time",
+    "resumed": "no member is at work any more",
 }
 CLOSE_REASONS = {
     "complete": "everything arrived", "settled": "no neighbour had more",
@@ -51,6 +52,8 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return "waits for the current model from the other members"
         case events.WaitingForMembers():
             return _describe_wait(event, name_of)
+        case events.WaitingForWork():
+            return _describe_work(event, name_of)
         case events.JoinRefused():
             return f"refused {name_of(event.peer)}: {event.reason}"
         case events.MemberChanged(is_revoked=True):
@@ -118,6 +121,18 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {event.reason}"
     return None
+
+
+def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
+    slowest_first = sorted(event.usual_seconds.items(), key=lambda item: -item[1])
+    members = [
+        f"{name_of(member)} ({f'usually {duration(seconds)}' if seconds else 'its first training'})"
+        for member, seconds in slowest_first
+    ]
+    advice = f"{event.key} sets a deadline"
+    if event.key == "bittorrent.linger":
+        advice = f"with {event.key}: 0, it would leave them without the final model"
+    return f"round {event.round}: waits for {some_of(members)}; {advice}"
 
 
 def _describe_wait(event: events.WaitingForMembers, name_of: NameOf) -> str:

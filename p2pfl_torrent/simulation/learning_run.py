@@ -14,6 +14,7 @@ from random import Random
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
+from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.membership.membership_effects import Member
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
@@ -106,6 +107,7 @@ class LearningRun:
         self._awaited_from = dict.fromkeys(self.learners, 1)
         self._edges: set[frozenset[PeerId]] = set()
         self._overlay_round = 1
+        self._activities: dict[PeerId, Activity | None] = {}
         self._peers: dict[PeerId, _LearningPeer] = {}
         first = first_state(plan.state, start)
         initial = model_hash(plan.state, first), first
@@ -159,18 +161,24 @@ class LearningRun:
             self.world.feed(peer, event)
         self._peers[peer] = _LearningPeer(self, node, self._start)
         self._edges = {edge for edge in self._edges if peer not in edge}
+        self.set_activity(peer, None)
+        for member, activity in self._activities.items():
+            self.world.feed(peer, ev.ActivityChanged(member, activity))
         self._update_members()
         self._peers[peer].run()
 
     def _update_members(self) -> None:
         live = (peer for peer, node in self.world.nodes.items() if not node.killed)
-        self.roster = tuple(Member(peer, (), self._awaited_from[peer]) for peer in live)
+        self.roster = tuple(
+            Member(peer, (), self._awaited_from[peer]) for peer in live if not self._is_stuck(peer)
+        )
         self._announce_roster()
         self._draw_overlay()
 
     def _announce_roster(self) -> None:
         live = {member.peer: member.joined_round for member in self.roster}
-        event = ev.RosterUpdated(live, frozenset(self.learners.keys() - live.keys()))
+        dead = (peer for peer in self.learners if peer not in live and not self._is_stuck(peer))
+        event = ev.RosterUpdated(live, frozenset(dead))
         for peer, node in self.world.nodes.items():
             if not node.killed:
                 self.world.feed(peer, event)
@@ -195,6 +203,20 @@ class LearningRun:
         self._awaited_from[peer] = round
         self.roster = tuple(Member(m.peer, (), self._awaited_from[m.peer]) for m in self.roster)
         self._announce_roster()
+
+    def set_activity(self, member: PeerId, activity: Activity | None) -> None:
+        """Announce to all peers what a member is doing."""
+        was_stuck, self._activities[member] = self._is_stuck(member), activity
+        for peer, node in self.world.nodes.items():
+            if not node.killed:
+                self.world.feed(peer, ev.ActivityChanged(member, activity))
+        if self._is_stuck(member) != was_stuck:
+            self._update_members()
+
+    def _is_stuck(self, member: PeerId) -> bool:
+        return (
+            activity := self._activities.get(member)
+        ) is not None and activity.task is Task.STUCK
 
     def round_begins(self, round: int) -> None:
         """Draw the overlay of a round when the first peer begins it."""
@@ -297,6 +319,9 @@ class _LearningPeer(TrainingPeer):
 
     def set_ready(self, round: int) -> None:
         self._run.set_ready(self.node.name, round)
+
+    def set_activity(self, activity: Activity | None) -> None:
+        self._run.set_activity(self.node.name, activity)
 
     def _round_begins(self, round: int) -> None:
         self._run.round_begins(round)

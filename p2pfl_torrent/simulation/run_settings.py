@@ -58,19 +58,23 @@ _CHOICES: Sequence[Sequence[Settings]] = (
 _ID_PREFIX = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSU"  # four digits make it a PeerId
 
 
+def _defaults(settings: Settings) -> PeerConfig:
+    """Return the default values, with the keys of these settings marked as given."""
+    return replace(PeerConfig(), _origin=Origin(frozenset(OPEN_KEYS).intersection(settings)))
+
+
 def resolve_auto(settings: Settings, peers: int) -> Settings:
     """Return the settings with what real peers choose for ``federate.mode: auto``.
 
     Raises:
         ConfigError: no mode fits the other settings.
     """
-    unset = replace(PeerConfig(), _origin=Origin(frozenset(OPEN_KEYS).intersection(settings)))
     swarm: dict[str, object] = {"federate.client_num": peers}
     if settings.get("federate.secure_sums"):  # they need an allowlist with well-formed ids
         endings = islice(product("123456789", repeat=4), peers)
         swarm["security.allow"] = [_ID_PREFIX + "".join(ending) for ending in endings]
         swarm["security.admission"] = "allowlist"
-    chosen = choose(with_settings(unset, {**swarm, **settings}))
+    chosen = choose(with_settings(_defaults(settings), {**swarm, **settings}))
     return {
         **settings,
         MODE: chosen.federate.mode,
@@ -85,7 +89,7 @@ def configure(settings: Settings) -> PeerConfig:
     Other checks are left out, because simulated peers have no real ids or addresses.
     """
     defaults = aggregator_defaults(settings.get("federate.aggregator", ""))
-    config = with_settings(PeerConfig(), {**defaults, **settings})
+    config = with_settings(_defaults(settings), {**defaults, **settings})
     if MODES[config.federate.mode].needs_direct_links and config.topology.type != "groups":
         config = replace(config, topology=replace(config.topology, type="full"))
     check_stages(config, make_aggregator(config.federate.aggregator))

@@ -16,6 +16,7 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Claim, Derivation
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
+from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
@@ -28,7 +29,7 @@ from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.core.value_sums.places import Stage
-from p2pfl_torrent.simulation.coroutines import start_task, suspend
+from p2pfl_torrent.simulation.coroutines import run_task, start_task, suspend
 from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 from p2pfl_torrent.simulation.simulated_storage import FunctionRanker, SimulatedStorage
@@ -88,6 +89,7 @@ class TrainingPeer(ABC):
     async def _train_all_rounds(self) -> None:
         """Train and exchange, from the round that has begun to the end of the run."""
         rounds = choose_rounds(self._rounds, start_task, lambda report: None)
+        run_task(self.life.activity.run())
         model: Arrays = await self._rounds.resume()
         self._model_given(model)
         await self._reach(0, Stage.BEFORE)
@@ -145,6 +147,10 @@ class TrainingPeer(ABC):
     @abstractmethod
     def set_ready(self, round: int) -> None:
         """See ``Runtime.set_ready``."""
+
+    @abstractmethod
+    def set_activity(self, activity: Activity | None) -> None:
+        """See ``Runtime.set_activity``."""
 
     @abstractmethod
     async def open_edges(self, until: float) -> None:

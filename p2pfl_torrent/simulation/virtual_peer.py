@@ -20,6 +20,7 @@ from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
+from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context, LastDelivered
@@ -106,7 +107,8 @@ class VirtualPeer(TrainingPeer):
             except JoinError:
                 pass  # the user starts the program again
         await self._train_all_rounds()
-        await FinalHandover(life).run(is_restart=was_finished)
+        with life.activity.call(Task.LEAVING):
+            await FinalHandover(life).run(is_restart=was_finished)
         await self._study.keeper.complete()
         self._process.has_finished = True
         self._checker.finished(self._process)
@@ -188,6 +190,11 @@ class VirtualPeer(TrainingPeer):
     def set_ready(self, round: int) -> None:
         """See ``Runtime.set_ready``."""
         self._process.apply_effects(self._process.membership.set_ready(round))
+
+    def set_activity(self, activity: Activity | None) -> None:
+        """See ``Runtime.set_activity``."""
+        if not self._process.killed:  # Python closes a killed coroutine, which runs its `finally`
+            self._process.apply_effects(self._process.membership.set_activity(activity))
 
     async def open_edges(self, until: float) -> None:
         """See ``Runtime.open_edges``."""

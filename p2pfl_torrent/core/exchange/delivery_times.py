@@ -7,6 +7,7 @@ from collections import deque
 
 from p2pfl_torrent.core.exchange.depths import DeliverySeconds, depth_for_links, spare_seconds
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.pace import planning_seconds
 from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
@@ -84,7 +85,7 @@ class DeliveryTimes:
         if exchange.local in self._underway:  # it needs at least this long
             self._end(exchange.local, now)
         own = self._seconds.get(exchange.local)
-        limit = WINDOW_SHARE * exchange.round_terms.exchange_timeout
+        limit = WINDOW_SHARE * planning_seconds(exchange.round_terms, now - exchange.opened_at)
         if own is not None:
             self._recent.append(own)
         is_possible = min(self._recent, default=0.0) <= limit

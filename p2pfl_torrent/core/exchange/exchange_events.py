@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from p2pfl_torrent.core.exchange.attendance import Absentees
+from p2pfl_torrent.core.membership.membership_effects import ActivityChanged
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
@@ -32,7 +33,7 @@ __all__ = [
     "HolderOpened", "HolderClosed", "FetcherOpened", "FetcherClosed", "FromHolder", "FromFetcher",
     "ManifestGossip", "AvailabilityGossip", "RosterUpdated", "RoundOpened", "Restored",
     "UpdateReady", "NoUpdate", "DiskSpaceChanged", "FetchingState", "CloseMissedRound", "Tick",
-    "ChunksAveraged", "ChunksSummed", "ExchangeEvent",
+    "ChunksAveraged", "ChunksSummed", "ActivityChanged", "ExchangeEvent",
     # effects of the chunk transfer
     "ToHolder", "ToFetcher", "PublishManifest", "PublishAvailability", "StoreManifest",
     "StoreBlocks", "StoreComplete", "Drop", "ReportEvent",
@@ -246,6 +247,7 @@ ExchangeEvent = (
     | ManifestGossip
     | AvailabilityGossip
     | RosterUpdated
+    | ActivityChanged
     | RoundOpened
     | Restarted
     | Restored

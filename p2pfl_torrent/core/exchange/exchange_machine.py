@@ -99,6 +99,7 @@ class ExchangeMachine:
         self._handlers: Handlers = {
             **self.inbox.handlers,
             ev.RosterUpdated: self._members_now,
+            ev.ActivityChanged: self._activity_changed,
             ev.RoundOpened: self._round_opened,
             ev.Restarted: self._restarted,
             ev.Restored: self._restored,
@@ -132,6 +133,7 @@ class ExchangeMachine:
             effects.extend(self.inbox.ban_for_violation(error, getattr(event, "peer", None), now))
         for banned in [effect.peer for effect in effects if isinstance(effect, ev.Drop)]:
             effects.extend(self.inbox.stop_exchanging_with(banned, now))
+        effects.extend(self._advance_clock(now))
         effects.extend(self.route.advance(now))
         effects.extend(self.announcer.announce(now))
         effects.extend(self._check_close(now))
@@ -146,9 +148,14 @@ class ExchangeMachine:
             event = replace(event, live=state.draw.awaited_from(event.live))
         state.live, state.dead = MappingProxyType(dict(event.live)), event.dead
         state.members.update(event.live)
+        state.pace.set_members(state.live, event.dead - event.revoked, now)
         effects = self.route.members_changed(event)
         state.may_close, state.settling_since = True, now
         return effects + self.inbox.retry_parked(now)
+
+    def _activity_changed(self, event: ev.ActivityChanged, now: float) -> list[TransferEffect]:
+        self.state.pace.set_activity(event.member, event.activity, now)
+        return []
 
     def _round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
         """Begin a round, and stop downloading updates that have expired or were merged."""
@@ -159,6 +166,7 @@ class ExchangeMachine:
         state.round, self._was_left_behind = event.round, False
         state.phase, state.opened_at, self._leaves_out_late = "training", now, False
         state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
+        state.pace.begin_round(state.round, now)
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
         self.registry.add_contained(dict.fromkeys(event.contained, state.round - 1))
@@ -240,6 +248,12 @@ class ExchangeMachine:
         state.settling_since = now
         return effects + self._begin_exchange(now, missed=missed)
 
+    def is_too_late(self, now: float) -> bool:
+        """Whether an update that this peer publishes now would miss the current round."""
+        assert self.state.clock is not None
+        is_over = self.state.clock.is_over(now) or self.inbox.is_left_behind()
+        return is_over or self.route.has_collected(now) or self._have_others_closed()
+
     def _have_others_closed(self) -> bool:
         """Whether most neighbours already have the round's common model."""
         return self.route.has_common_model and self.downloader.have_most_closed(
@@ -293,6 +307,16 @@ class ExchangeMachine:
         )
         return expired + requests + gossip
 
+    def _advance_clock(self, now: float) -> list[ExchangeEffect]:
+        """Set the round's deadline if it is time, or put it off while members work."""
+        state, pace = self.state, self.state.pace
+        if state.clock is None or state.phase in ("missed", "closed"):
+            return []
+        pace.advance(now)
+        members = state.training(self.route.group.keys())
+        change = state.clock.advance(members, now, pace.holds(now), pace.early)
+        return [] if change is None else [self._report_deadline(change, now)]
+
     def _predicted_miss(self, now: float) -> float:
         """Share of the missing bytes that will not arrive by the deadline."""
         state = self.state
@@ -325,6 +349,7 @@ class ExchangeMachine:
             self.announcer.next_wakeup(),
             state.gossip.next_wakeup(),
             self.route.next_wakeup(now),
+            state.pace.next_wakeup(now),
         )
         # A deadline that passed during training needs no timer: the round is missed in any case.
         if state.clock is not None and not state.clock.is_over(now):
@@ -338,7 +363,7 @@ class ExchangeMachine:
     # --- closing a round ---------------------------------------------------------------------
 
     def _check_close(self, now: float) -> list[ExchangeEffect]:
-        """Set or extend the round's deadline, or end the round, if it is time.
+        """Extend the round's deadline, or end the round, if it is time.
 
         This runs after every event, and ``close_decision`` needs the state of all updates. So that
         is called only if the decision may have changed: after an event that set ``may_close``, if
@@ -347,25 +372,22 @@ class ExchangeMachine:
         """
         state = self.state
         clock = state.clock
-        if clock is None or state.phase in ("missed", "closed"):
+        if clock is None or state.phase != "exchanging":
             return []
-        effects: list[ExchangeEffect] = []
-        change = clock.advance(state.training(self.route.group.keys()), now)
-        if change is not None:
-            effects.append(self._report_deadline(change, now))
-        if state.phase != "exchanging":
-            return effects
-        if not (state.may_close or state.has_settled(now) or clock.is_over(now)):
-            return effects
+        if not clock.is_over(now):
+            if state.pace.awaits_lost_members(now):
+                return []
+            if not (state.may_close or state.has_settled(now)):
+                return []
         state.may_close = False
         if self.inbox.is_left_behind():
-            return [*effects, self._miss_round(now)]
+            return [self._miss_round(now)]
         decision = self.route.close_decision(now)
         if decision is None:
-            return effects
+            return []
         if decision == "extend":
-            return [*effects, self._report_deadline(clock.extend(now), now)]
-        return [*effects, *self._close_round(decision)]
+            return [self._report_deadline(clock.extend(now), now)]
+        return self._close_round(decision)
 
     def _report_deadline(self, change: DeadlineChange, now: float) -> ev.ReportEvent:
         return ev.ReportEvent(DeadlineSet(self.state.round, change.deadline - now, change.why))

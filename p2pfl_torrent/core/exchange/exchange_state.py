@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Literal
 
+from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
 from p2pfl_torrent.core.exchange.sampling import Draw
@@ -59,6 +60,7 @@ class ExchangeState:
         round: number of the current round; 0 before the first.
         opened_at: when it began here.
         clock: sets the deadline of the current round; None before the first.
+        pace: says when that clock stands still.
         joined: the live members, each with the round from which it takes part.
         draw: the members that train in this round; None if all do.
         live: as ``joined``, but a member that is not drawn takes part from the next round on.
@@ -73,6 +75,7 @@ class ExchangeState:
         restored_blocks: verified blocks from before a restart, of updates that are not wanted yet.
         may_close: whether something has changed since it was last decided to keep the round open.
         settling_since: when a missing chunk may last have become available.
+        piece_arrived_at: when the last new block of this round or an earlier one arrived.
     """
 
     announcer: Announcer  # set by the machine, since it asks the route
@@ -99,6 +102,7 @@ class ExchangeState:
         self.clock: RoundClock | None = None
         self.live: Mapping[PeerId, int] = MappingProxyType({local: 1})
         self.joined = self.live
+        self.pace = Pace(local, terms.rounds)
         self.draw: Draw | None = None
         self.dead: frozenset[PeerId] = frozenset()
         self.members: set[PeerId] = {local}
@@ -119,7 +123,7 @@ class ExchangeState:
         self.restored_blocks: dict[UpdateId, Mapping[int, Bitfield]] = {}
         self.restart_round = 0  # the first round that was not finished before a restart
         self.may_close = True
-        self.settling_since = 0.0
+        self.settling_since = self.piece_arrived_at = 0.0
         self._largest_chunk = max(layout.file_bounds(chunk.index)[1] for chunk in layout.chunks)
 
     @property

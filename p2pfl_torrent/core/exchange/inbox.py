@@ -146,7 +146,7 @@ class Inbox:
         # Pieces of the next round's updates arrive all the time. They do not delay this round.
         stored = (effect.update for effect in effects if isinstance(effect, ev.StoreBlocks))
         if any(map(self._is_due, stored)):
-            self.state.settling_since = now
+            self.state.settling_since = self.state.piece_arrived_at = now
         if completed:
             for effect in list(effects):
                 if isinstance(effect, ev.StoreComplete):

@@ -2,7 +2,7 @@
 
 The peers' clocks need not be synchronised. A peer sets the deadline when it has received the
 manifests of a quorum of the live members, or when its own training deadline passes. So no single
-peer can start the countdown by publishing early.
+peer can start the countdown by publishing early. ``pace`` says when the clock stands still.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ import math
 from collections.abc import Collection, Set
 from dataclasses import dataclass
 
+from p2pfl_torrent.core.exchange.pace import Hold, planning_seconds
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.peers import PeerId
 
 EXTENSION_SHARE = 0.5  # of the exchange timeout: enough for updates that are nearly complete
 # without doubling the wait
-MAX_RETRIES = 2  # further exchange timeouts for which a round waits until it can have an average
+MAX_PAUSES = 256  # in a round; further ones prolong the last
 MIN_QUORUM = 2  # members; a single manifest, even this peer's own, never sets the deadline
 
 
@@ -25,7 +26,7 @@ class DeadlineChange:
     """The exchange deadline was set or extended.
 
     Attributes:
-        why: "quorum", "train_timeout" or "extension".
+        why: "quorum", "train_timeout", "extension" or "resumed".
     """
 
     deadline: float
@@ -66,23 +67,29 @@ class RoundClock:
     """The deadlines of one round at one peer, in seconds of the caller's monotonic clock.
 
     Args:
-        least: with fewer updates, nothing can be averaged. The deadline is then put off, by
-            ``MAX_RETRIES`` timeouts at most.
+        least: with fewer updates, nothing can be averaged, so a quorum is at least so many.
 
     Attributes:
-        deadline: when the exchange ends; None until it is set.
+        opened_at: when the exchange window opened; infinite until then.
+        deadline: when the exchange ends; None until it is set, and while the clock stands still.
         extended: whether the deadline was extended.
+        changes: how often the window has opened, and the clock has stopped or gone on.
     """
 
     def __init__(self, round_terms: RoundTerms, round: int, now: float, least: int = 1) -> None:
         self.round = round
-        self._least = least
-        self._put_off_until = math.inf
-        self._terms = round_terms
-        self._train_deadline = now + round_terms.train_timeout
-        self._published: set[PeerId] = set()
+        self.opened_at = math.inf
         self.deadline: float | None = None
         self.extended = False
+        self.changes = 0
+        self._least = least
+        self._terms = round_terms
+        self._began_at = now
+        self._train_deadline = now + round_terms.train_timeout
+        self._window = math.inf, round_terms.exchange_timeout  # its start and its length
+        self._published: set[PeerId] = set()
+        self._pauses: list[tuple[float, float]] = []  # the end of a current one is infinite
+        self._is_paused = False
 
     def add_publisher(self, owner: PeerId) -> None:
         """Record that a verified header by this owner is known for the round."""
@@ -92,26 +99,65 @@ class RoundClock:
         """How many of ``live`` members must have published before the deadline is set."""
         return quorum(self._terms, live)
 
-    def advance(self, live: Set[PeerId], now: float) -> DeadlineChange | None:
-        """Set the deadline if it is time. Returns the change, or None if there is none."""
-        if self.deadline is not None:
+    def after(self, time: float, seconds: float) -> float:
+        """Return when the clock has run for some seconds since a time; infinite if that is open."""
+        for start, end in self._pauses:
+            if time < end and start < time + seconds:
+                time, seconds = end, seconds - max(0.0, start - time)
+        return time + seconds
+
+    def advance(
+        self,
+        live: Set[PeerId],
+        now: float,
+        holds: Collection[Hold] = (),
+        early: Set[PeerId] = frozenset(),
+    ) -> DeadlineChange | None:
+        """Set the deadline if it is time, or stop the clock. Returns a new deadline, or None.
+
+        Args:
+            holds, early: as in ``Pace``.
+        """
+        before, why = self.changes, "resumed"
+        if self.opened_at == math.inf:
+            has_quorum = self._has_quorum(live, early)
+            if has_quorum or now >= self._train_deadline:
+                why = "quorum" if has_quorum else "train_timeout"
+                self.opened_at, self._window = now, (now, self._terms.exchange_timeout)
+                self.changes += 1
+        self._set_paused(any(map(self._stops_for, holds)) and not self.is_over(now), now)
+        if self.changes == before:
             return None
+        self._train_deadline = self.after(self._began_at, self._terms.train_timeout)
+        deadline = self.after(*self._window)
+        self.deadline = None if deadline == math.inf else deadline
+        return None if self.deadline is None else DeadlineChange(deadline, why)
+
+    def _has_quorum(self, live: Set[PeerId], early: Set[PeerId]) -> bool:
+        """Whether enough members have published. An early update must not hurry the others."""
         needed = self.quorum(len(live))
-        has_quorum = len(self._published) >= needed and len(self._published & live) >= needed
-        if has_quorum and len(self._published) < self._least <= len(live):
-            retries = MAX_RETRIES * self._terms.exchange_timeout
-            self._put_off_until = min(self._put_off_until, now + retries)
-            has_quorum = now >= self._put_off_until
-        else:
-            self._put_off_until = math.inf
-        if has_quorum:
-            why = "quorum"
-        elif now >= self._train_deadline:
-            why = "train_timeout"
-        else:
-            return None
-        self.deadline = now + self._terms.exchange_timeout
-        return DeadlineChange(self.deadline, why)
+        if len(self._published) < needed or len(self._published) < self._least <= len(live):
+            return False
+        published = self._published & live
+        is_enough_on_time = len(published - early) >= min(needed, len(live - early))
+        return len(published) >= needed and is_enough_on_time
+
+    def _stops_for(self, hold: Hold) -> bool:
+        """Whether the clock stands still for a reason: a written time-out never does."""
+        if self.opened_at == math.inf:
+            return not self._terms.is_written("train_timeout")
+        if hold is Hold.TRAINING:
+            return not self._terms.has_countdown
+        return not self._terms.is_written("exchange_timeout")
+
+    def _set_paused(self, is_paused: bool, now: float) -> None:
+        if is_paused == self._is_paused:
+            return
+        is_new = is_paused and len(self._pauses) < MAX_PAUSES
+        start = now if is_new else self._pauses.pop()[0]
+        self._pauses.append((start, math.inf if is_paused else now))
+        self._is_paused = is_paused
+        self.changes += 1
 
     def extension(self) -> float:
         """Seconds by which the deadline can be extended, once."""
@@ -121,9 +167,15 @@ class RoundClock:
         """Extend the deadline, counted from now."""
         if self.extended or self.deadline is None:
             raise AssertionError("a deadline can be extended once, after it was set")
-        self.extended = True
+        self.extended, self._window = True, (now, self.extension())
         self.deadline = now + self.extension()
         return DeadlineChange(self.deadline, "extension")
+
+    def seconds_to_plan_for(self, now: float) -> float:
+        """Return the time that is left for transfers which the round could do without."""
+        if self.deadline is not None and self._terms.is_written("exchange_timeout"):
+            return self.deadline - now
+        return planning_seconds(self._terms, now - self._began_at)
 
     def is_over(self, now: float) -> bool:
         """Whether the exchange deadline has passed."""
@@ -131,5 +183,6 @@ class RoundClock:
 
     def next_wakeup(self) -> float:
         """When to call ``advance`` and ``is_over`` again, because a deadline passes."""
-        opens_at = min(self._train_deadline, self._put_off_until)
-        return opens_at if self.deadline is None else self.deadline
+        if self.opened_at == math.inf:
+            return self._train_deadline
+        return math.inf if self.deadline is None else self.deadline

@@ -192,6 +192,15 @@ class Route(ABC):
 
     # --- closing a round ---------------------------------------------------------------------
 
+    @property
+    def is_averaging(self) -> bool:
+        """Whether this peer is computing averages for other members."""
+        return False
+
+    def has_collected(self, now: float) -> bool:
+        """Whether the members that average for others have stopped waiting for updates."""
+        return False
+
     def begin_exchange(self, now: float) -> bool:
         """Note that training is over. Returns whether the round's result is here already."""
         return False

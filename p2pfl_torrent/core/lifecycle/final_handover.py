@@ -63,6 +63,8 @@ class FinalHandover:
             await self._update_final_hashes(others)
             if self._has_progressed(others):
                 progress_at, pause = self._runtime.now(), FIRST_PAUSE
+            elif self._life.pace.delays_leaving(self._runtime.now()):
+                progress_at = self._runtime.now()
             idle = self._runtime.now() - progress_at
             # Do not wait until `linger` is over for members that are still downloading: the others
             # leave then, and could no longer provide their weights.

@@ -19,6 +19,7 @@ from p2pfl_torrent.core.exchange.state_votes import (
 )
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
+from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.membership.membership_machine import Membership
@@ -40,11 +41,13 @@ class Patience:
         edges: for the connections to its neighbours, before the first round.
         members: for members to return, if too few are left in the middle of a run.
         linger: after the last round, while no other member comes closer to the final model.
+        is_members_written: whether the user has set ``members``; if not, it grows with the training.
     """
 
     edges: float
     members: float
     linger: float
+    is_members_written: bool = False
 
 
 class Lifecycle:
@@ -65,6 +68,7 @@ class Lifecycle:
         last_members: the live members when the current round began.
         most_members: the most that this peer had in the rounds before it waited for members.
         sums: masks updates and opens their sums; None without secure sums.
+        activity: must be told what the user's program does.
     """
 
     def __init__(
@@ -87,6 +91,10 @@ class Lifecycle:
         self.total = machine.round_terms.total
         self.sums = sums
         self.is_networked = is_networked
+        self.activity = OwnActivity(runtime, machine, membership)
+        self.pace = machine.state.pace
+        self.pace.wait_timeout = patience.members
+        self.pace.is_wait_written = patience.is_members_written
         self.round = 0
         self.base_hash = bytes.fromhex(genesis.initial_hash)
         self.is_waiting = False
@@ -98,7 +106,6 @@ class Lifecycle:
         self._recent_members = recent_members
         self._is_published = False
         self._final: TakenState | None = None  # the result of a run that ended without this peer
-        self._postponing_record = b""  # this peer's member record after `join_after`
 
     # --- the phase ---------------------------------------------------------------------------
 
@@ -207,16 +214,27 @@ class Lifecycle:
             has_data: whether this peer has an update for the round. If not, it announces that the
                 others need not wait for one.
         """
-        if self._needs_members:
-            self._advance(PhaseEvent.WAIT_BEGINS)
-            try:
-                await self._wait_for_members()
-            finally:
-                self._advance(PhaseEvent.WAIT_ENDS)
+        with self.activity.waiting():
+            await self._wait_for_partners(has_data=has_data)
+            if self._needs_members:
+                self._advance(PhaseEvent.WAIT_BEGINS)
+                try:
+                    await self._wait_for_members()
+                finally:
+                    self._advance(PhaseEvent.WAIT_ENDS)
+                await self._wait_for_partners(has_data=has_data)
         if not self._has_begun and await self._has_missed_the_end():
             await self._take_final_model()
         if not has_data:
             self._announce_no_update()
+
+    async def _wait_for_partners(self, *, has_data: bool) -> None:
+        """With secure sums, wait until all awaited members have trained."""
+        if self.sums is None or not has_data or not self.needs_update:
+            return
+        runtime, pace, began_at = self.runtime, self.pace, self.runtime.now()
+        while pace.delays_dealing(now := runtime.now()):
+            await runtime.sleep(min(MAX_PAUSE, (1 + now - began_at) / 50))
 
     async def _wait_for_members(self) -> None:
         """Wait for members to return, as all peers do when a stopped run is started again.
@@ -226,7 +244,7 @@ class Lifecycle:
         """
         self.is_waiting = True
         try:
-            gatherer = self.gatherer(self.patience.members)
+            gatherer = self.gatherer(self.pace.alone_seconds(self.activity.training_seconds))
             step = await gatherer.wait(self.round)
             await gatherer.until_ready(self.runtime.now() + self.patience.edges)
         finally:
@@ -377,16 +395,17 @@ class Lifecycle:
             self.closed_at = self.runtime.now()
             await self.take_over(final)
             return final
-        outcome = await self.runtime.outcome()
+        with self.activity.waiting():
+            outcome = await self.runtime.outcome()
         if self.phase == "exchanging":
             self.closed_at = self.runtime.now()
         self._advance(PhaseEvent.EXCHANGE_ENDS)
         if isinstance(outcome, ev.MissedRound):
-            missed = self.round
+            missed, opened_at = self.round, self.machine.state.opened_at
             taken = await self.take(missed + 1, self.round_terms.exchange_timeout)
             if taken is not None:
                 await self.take_over(taken)
-                self._rejoin_after(missed)
+                self._rejoin(opened_at)
                 return taken
             # No member has weights of a later round. What has arrived can still be averaged.
             self.runtime.feed(ev.CloseMissedRound())
@@ -401,19 +420,19 @@ class Lifecycle:
             del self.derivations[min(self.derivations)]
         self.begin(self.round + 1, derivation.model_hash)
 
-    def _rejoin_after(self, missed: int) -> None:
+    def _rejoin(self, missed_since: float) -> None:
         """After a missed round, announce from which round on others should wait for this peer.
 
-        A peer that was only slow has kept its roster position, and the others wait for it as
-        before. A peer that was declared dead has rejoined at the end of the roster. It begins the
-        current round late, so the others should not wait for its update before the next one, but
-        merge it if it arrives in time. So a peer that is suspended again and again delays nobody.
+        Without a deadline they wait for it at once, and so they do for a peer that was only slow.
+        A peer that was away begins the current round late. With a deadline, the others should not
+        wait for its update before the next one, but merge it if it arrives in time. So a peer that
+        is suspended again and again delays nobody.
 
         This happens once for each return. If the others never waited, a peer that trains no faster
         than they do would be late in every round.
         """
-        has_rejoined = self.membership.record() != self._postponing_record
-        if has_rejoined and missed < self._awaited_from < float("inf"):
+        was_away = self.activity.was_away_since(missed_since)
+        if was_away and self.round_terms.has_deadline and self._awaited_from < float("inf"):
             self.join_after(self.round)
 
     def join_after(self, round: int) -> None:
@@ -425,4 +444,3 @@ class Lifecycle:
         num_ready = sum(each.joined_round <= round for each in others)
         is_needed = self.sums is not None and num_ready < self.round_terms.min_members
         self.runtime.set_ready(round if is_needed else round + 1)
-        self._postponing_record = self.membership.record()

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.exchange.exchange_events import (
     RoundOpened,
 )
 from p2pfl_torrent.core.exchange.state_votes import Claim, Derivation
+from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
@@ -78,6 +79,10 @@ class Runtime(Protocol):
 
     def set_ready(self, round: int) -> None:
         """Announce that this peer takes part, and from which round on others should wait for it."""
+        ...
+
+    def set_activity(self, activity: Activity | None) -> None:
+        """Announce what this peer is doing; None to withdraw that."""
         ...
 
     async def open_edges(self, until: float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import MemberChanged
 
@@ -63,6 +64,14 @@ class RosterChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class ActivityChanged:
+    """A member announces another activity, or none any more: pass this to the exchange machine."""
+
+    member: PeerId
+    activity: Activity | None
+
+
+@dataclass(frozen=True, slots=True)
 class ReportMemberChange:
     """Report a change of a member's status to the user."""
 
@@ -85,6 +94,7 @@ MembershipEffect = (
     | ProbeMember
     | SyncWith
     | RosterChanged
+    | ActivityChanged
     | ReportMemberChange
     | DuplicateIdentity
 )

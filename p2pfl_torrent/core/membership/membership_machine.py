@@ -14,6 +14,7 @@ another peer changes like this:
     suspected --> dead       two members suspect it, and it did not refute in ``confirm_grace``
     joining   --> dead       likewise
     dead      --> live       it came back, with a record with a higher incarnation
+    live      --> joining    its record says that its program is stuck
     any       --> left       its record says that it has LEFT
 
 One witness is enough if no other member is left that could confirm the suspicion. If anything is
@@ -30,12 +31,14 @@ import random
 from collections.abc import Iterable, Sequence
 
 from p2pfl_torrent.core.errors import LocalProtocolError
+from p2pfl_torrent.core.membership.activity import Activity, Task, read_activity
 from p2pfl_torrent.core.membership.admission import Admission
 from p2pfl_torrent.core.membership.failure_detector import FailureDetector, FailureDetectorPolicy
 from p2pfl_torrent.core.membership.failure_votes import NUM_CONFIRMERS, FailureVotes, SuspicionState
 from p2pfl_torrent.core.membership.local_health import OVERLOADED
 from p2pfl_torrent.core.membership.member_table import MemberDelta, MemberTable
 from p2pfl_torrent.core.membership.membership_effects import (
+    ActivityChanged,
     DuplicateIdentity,
     GossipStatements,
     Member,
@@ -51,7 +54,6 @@ from p2pfl_torrent.core.membership.statements import (
     JOINING,
     LEFT,
     MAX_INCARNATION,
-    RESULT,
     VERSION,
     Farewell,
     MemberRecord,
@@ -79,6 +81,7 @@ class Membership:
         member_table: the newest statements about all members.
         result: the last round and the hash of its model, once this peer has finished the run.
         farewell: why this peer leaves, if it has no result.
+        away_at: when the others last took this peer for dead, as far as it can tell.
     """
 
     def __init__(
@@ -108,6 +111,9 @@ class Membership:
         self.policy = policy or FailureDetectorPolicy()
         self.result: tuple[int, bytes] | None = None
         self.farewell: Farewell | None = None
+        self.away_at = float("-inf")
+        self._activity: Activity | None = None
+        self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
         self._admission = admission
         self.member_table = MemberTable(
             swarm, verify, admission.verify_member if admission else None
@@ -165,12 +171,17 @@ class Membership:
 
     def joining(self) -> frozenset[PeerId]:
         """Peers that have joined but are not ready yet."""
-        return self._roster.with_status("joining")
+        return self._roster.with_status("joining") - self.stuck()
+
+    def stuck(self) -> frozenset[PeerId]:
+        """Peers that have left the roster because their programs are stuck."""
+        found = ((peer, self._activities.get(peer)) for peer in self._roster.with_status("joining"))
+        return frozenset(peer for peer, each in found if each and each.task is Task.STUCK)
 
     def addrs(self, peer: PeerId) -> tuple[str, ...]:
         """The addresses at which a peer can be dialled; empty if they are unknown."""
         record = self.member_table.get(peer)
-        return tuple(a for a in record.addrs if not a.startswith(RESULT)) if record else ()
+        return record.multiaddrs if record else ()
 
     def record(self) -> bytes:
         """This peer's own signed record, for a Hello message; ``receive_statements`` reads it."""
@@ -202,6 +213,15 @@ class Membership:
         self._send_to_random(self.record())
         return self._take_effects()
 
+    def set_activity(self, activity: Activity | None) -> list[MembershipEffect]:
+        """Announce what this peer does. If it is stuck, it is no member until ``set_ready``."""
+        if self._own_record.status != LEFT:
+            self._activity = activity
+            is_stuck = activity is not None and activity.task is Task.STUCK
+            self._publish_record(status=JOINING if is_stuck else None)
+            self._send_to_random(self.record())
+        return self._take_effects()
+
     def moved(self, addrs: Sequence[str]) -> list[MembershipEffect]:
         """Announce this peer's addresses if they have changed, also to the entry points."""
         if tuple(addrs) != self._addrs and self._own_record.status != LEFT:
@@ -219,6 +239,7 @@ class Membership:
         Afterwards it suspects no other member, and does not refute suspicions.
         """
         if self._own_record.status != LEFT:
+            self._activity = None
             if self.result is not None:
                 self._addrs = (result_entry(*self.result), *self._addrs)
             elif self.farewell is not None:
@@ -309,7 +330,7 @@ class Membership:
         if self._votes.lost_majority():
             self._disconnected_at = now
         if self._votes.declared_majority_dead():
-            self._presumed_dead_at = now
+            self._presumed_dead_at = self.away_at = now
         if self._must_refute:
             self._refute(now)
         if self._sync_scheduler.due(
@@ -334,7 +355,7 @@ class Membership:
             incarnation,
             own.status if status is None else status,
             own.joined_round if joined_round is None else joined_round,
-            self._addrs,
+            self._addrs if self._activity is None else (self._activity.entry, *self._addrs),
             self._sign,
             None if self._admission is None else self._admission.credential(self.local),
         )
@@ -364,7 +385,8 @@ class Membership:
     def _refute(self, now: float) -> None:
         """Refute a suspicion of this peer.
 
-        If it was declared dead while it was disconnected, it rejoins at the end of the roster.
+        If it was declared dead while it was disconnected, it rejoins at the end of the roster. It
+        has kept its training, so the others wait for it in its current round.
         """
         interval = self._failure_detector.scaled_timeout(self.policy.refute_interval)
         if now < self._refuted_at + interval:
@@ -376,7 +398,10 @@ class Membership:
             and was_declared_dead
             and self._disconnected_at >= recent
         )
-        self._publish_record(joined_round=self._round + 1 if moves_to_end else None)
+        joined_round = self._own_record.joined_round
+        if moves_to_end:
+            joined_round, self.away_at = max(joined_round, self._round), now
+        self._publish_record(joined_round=joined_round)
         self._refuted_at = now
         self._send_to_random(self.record())
 
@@ -546,7 +571,7 @@ class Membership:
         if gap >= self.policy.suspect_after:
             self._disconnected_at = now
         if gap >= self.policy.presumed_dead_after:
-            self._presumed_dead_at = now
+            self._presumed_dead_at = self.away_at = now
         self._sync_scheduler.sync_now(now)
 
     # --- dissemination -------------------------------------------------------------------------
@@ -587,6 +612,11 @@ class Membership:
 
     def _update_status(self, peer: PeerId) -> None:
         """Update the status of a peer and report a change to the user."""
+        record = self.member_table.get(peer)
+        activity = None if record is None else read_activity(record.addrs)
+        if activity != self._activities.get(peer):
+            self._activities[peer] = activity
+            self._effects.append(ActivityChanged(peer, activity))
         for change in self._roster.update(peer):
             witnesses = self.member_table.witnesses(peer) if change in {"suspected", "dead"} else ()
             is_revoked = change == "dead" and peer in self.revoked()

@@ -81,6 +81,6 @@ class Roster:
             del self._row_of[peer]
         if record is not None:
             sort_key = record.joined_round, seeded_hash(self._seed, peer)
-            row = sort_key, Member(peer, record.addrs, record.joined_round)
+            row = sort_key, Member(peer, record.multiaddrs, record.joined_round)
             insort(self._rows, row, key=_SORT_KEY)
             self._row_of[peer] = record, row

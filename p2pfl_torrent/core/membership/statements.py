@@ -47,7 +47,8 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True, tag=1):
         joined_round: the first round in which other members wait for this peer. While the peer is
             JOINING, the round that it can resume after a restart, or 0 if it has finished none.
         addrs: multiaddrs at which the peer can be dialled, best first. The record with which a peer
-            leaves after the last round has a ``result_entry`` before them.
+            leaves after the last round has a ``result_entry`` before them, and that of a member in a
+            long round its ``Activity``.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
@@ -60,6 +61,11 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True, tag=1):
         tuple[Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_ADDR, pattern=r"^/")], ...],
         msgspec.Meta(max_length=MAX_ADDRS),
     ]
+
+    @property
+    def multiaddrs(self) -> tuple[str, ...]:
+        """The entries of ``addrs`` that are addresses."""
+        return tuple(addr for addr in self.addrs if not addr.startswith(RESULT))
 
 
 class AdmittedRecord(MemberRecord, frozen=True, array_like=True, tag=3):

@@ -77,7 +77,7 @@ class OverlappedRounds:
             UpdateError: as ``RoundRunner.run``. Nothing was shared, and the call may be
                 repeated.
         """
-        with self._rounds.exclusive_call():
+        with self._rounds.exclusive_call(num_samples):
             previous = await self._previous_result()
             if previous is not None and self._rounds.round > self._rounds.life.total:
                 self._background = None  # all others have finished, and would not merge an update

@@ -132,7 +132,7 @@ class RoundRunner:
             ConfigError: importance needs gradients, and none were seen.
             ModelMismatchError: this peer keeps computing another model than the others.
         """
-        with self.exclusive_call():
+        with self.exclusive_call(num_samples):
             solo = await self.publish(arrays, num_samples, metrics, began)
             return await self.close(metrics) if solo is None else solo
 
@@ -188,8 +188,8 @@ class RoundRunner:
         """Wait for exchanges in the background, of which there are none without overlap."""
 
     @contextmanager
-    def exclusive_call(self) -> Iterator[None]:
-        """Raise UpdateError if another call of ``exchange`` is running."""
+    def exclusive_call(self, num_samples: int) -> Iterator[None]:
+        """Mark a call of ``exchange``; UpdateError if another one is running."""
         if self._is_called:
             raise UpdateError(
                 f"exchange was called while the exchange of round {self.round} is under way: await "
@@ -197,7 +197,8 @@ class RoundRunner:
             )
         self._is_called = True
         try:
-            yield
+            with self.life.activity.exchange(has_trained=num_samples != 0 and self.life.is_drawn):
+                yield
         finally:
             self._is_called = False
 

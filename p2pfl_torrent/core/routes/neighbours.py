@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
@@ -44,6 +44,13 @@ class PartialRoute(EverybodyRoute):
 
     def waits_for(self, owner: PeerId, round: int) -> bool:
         return owner == self.local or owner in self._neighbours_of(self.local, round)
+
+    def observed_members(self) -> Iterable[Collection[PeerId]]:
+        """Without a deadline only the neighbours, since distant members can be rounds ahead."""
+        exchange = self.exchange
+        if exchange.round_terms.has_deadline:
+            return super().observed_members()
+        return (exchange.live.keys() & self._neighbours_of(self.local, exchange.round),)
 
     def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         is_fetched = peer == owner or owner in self._neighbours_of(peer, round)

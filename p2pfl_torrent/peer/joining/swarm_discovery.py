@@ -377,9 +377,9 @@ def _some_members(host: Host, swarm: SwarmInfo) -> list[_BootstrapNode]:
     table = MemberTable(swarm.genesis.swarm_id, verify)
     table.merge(swarm.statements)
     nodes = [
-        (PeerId(record.peer), record.addrs)
+        (PeerId(record.peer), record.multiaddrs)
         for record in table
-        if record.status != LEFT and record.addrs and record.peer != host.peer_id
+        if record.status != LEFT and record.multiaddrs and record.peer != host.peer_id
     ]
     return sorted(nodes, key=lambda node: node[0] != swarm.via)[:MAX_ASKED]
 

@@ -86,9 +86,9 @@ class Neighbourhood:
             return
         records = self._membership.machine.member_table
         addresses = {
-            record.peer: record.addrs
+            record.peer: record.multiaddrs
             for record in records
-            if record.addrs and record.peer != self._local.id
+            if record.multiaddrs and record.peer != self._local.id
         }
         try:
             await trio.to_thread.run_sync(save_addresses, self._local.state_dir, addresses)

@@ -20,6 +20,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.average_manifest import max_average_bytes
 from p2pfl_torrent.core.transfer.messages import (
     MAX_CONTROL_FRAME,
+    PACE_REVISION,
     REFUSE_MEMBER,
     REFUSE_SWARM,
     REVISION,
@@ -90,6 +91,7 @@ class SwarmConnection:
             on_other_swarm=on_other_swarm,
             on_shared_identity=on_shared_identity,
         )
+        self.membership.on_activity = self.exchange.feed
         self.neighbourhood = Neighbourhood(
             local, genesis.terms.seed, self.exchange, self.membership, self._topics
         )
@@ -200,6 +202,12 @@ class SwarmConnection:
             )
             self._local.feed.emit(WarningIssued("older layers", message))
             return Refuse(REFUSE_MEMBER, message)
+        if hello.revision < PACE_REVISION and not self.exchange.machine.round_terms.has_countdown:
+            message = (
+                f"{peer} has a version of p2pfl-torrent that does not wait for slow sites, so "
+                "rounds of more than a few minutes can lose updates: upgrade it."
+            )
+            self._local.feed.emit(WarningIssued("older pace", message))
         self.membership.record_received(hello.record, peer)
         return None
 

@@ -22,6 +22,7 @@ from p2pfl_torrent.core.user_events import (
     StateProgress,
     UpdateRefused,
     WaitingForMembers,
+    WaitingForWork,
     WarningIssued,
 )
 from p2pfl_torrent.runlog import exchange_line
@@ -39,6 +40,7 @@ LEVELS: Mapping[type[PeerEvent], int] = {
         (
             Joined,
             WaitingForMembers,
+            WaitingForWork,
             MemberChanged,
             ReachabilityChanged,
             StateProgress,

@@ -9,6 +9,8 @@ exact files in two cases:
 - Layers would lose what no later round brings back: in the last round, after a jump, and if members
   have trained from different weights. It fetches the exact files of the members that offer all
   layers, for a quarter of the time until the deadline at most.
+
+In both cases it also uses the time in which it waits for a member that is late.
 """
 
 from __future__ import annotations
@@ -103,11 +105,13 @@ class LayerCollector(Collector):
                 self._first[update] = now
             if update not in self._ended and state.holds(update, chunk, layers[update]):
                 self._ended[update] = now
-        if not has_all or not updates:
+        if not updates:
             return layers, has_all
         published_at = max(self._began[update] for update in updates)
         self._spare = spare_seconds(published_at - state.opened_at)
         self._exact_seconds = state.exact_seconds(published_at)
+        if not has_all:
+            return layers | dict.fromkeys(self._exact_while_waiting(updates, now), EXACT), False
         has_layers = self._has_enough_layers(updates, now)
         if self._exact_until is None:
             self._plan_exact(updates, now, has_layers=has_layers)
@@ -164,6 +168,28 @@ class LayerCollector(Collector):
 
     # --- exact files -------------------------------------------------------------------------
 
+    def _exact_while_waiting(self, updates: Collection[UpdateId], now: float) -> list[UpdateId]:
+        """Return the updates whose exact files to fetch while the links would be idle."""
+        if any(update not in self._ended for update in updates):
+            return []
+        longest = max(self._ended[update] - self._began[update] for update in updates)
+        idle_at = max(self._ended.values()) + max(self._spare, longest)  # other leads may be slower
+        if not self._state.has_passed(idle_at, now):
+            return []
+        full = self._with_exact_files(updates)
+        is_cheap = self._asked_depth is None and self._are_links_fast(full)
+        is_needed = self._asked_depth == EXACT or self._would_layers_lose_work(updates)
+        return full if is_cheap or is_needed else []
+
+    def _with_exact_files(self, updates: Collection[UpdateId]) -> list[UpdateId]:
+        """Return the updates of other members that offer all layers, and an exact file."""
+        return [
+            update
+            for update in self._of_others(updates)
+            if self._offered_layers(update) >= self._layout.num_layers
+            and self._state.offers(update, self._chunk, EXACT)
+        ]
+
     def _plan_exact(self, updates: Collection[UpdateId], now: float, *, has_layers: bool) -> None:
         """Choose the updates whose exact files to fetch, and until when.
 
@@ -171,13 +197,8 @@ class LayerCollector(Collector):
         nothing then, since they share the links with the exact files for other leads.
         """
         state, others = self._state, self._of_others(updates)
-        full = [
-            update
-            for update in others
-            if self._offered_layers(update) >= self._layout.num_layers
-            and state.offers(update, self._chunk, EXACT)
-        ]
-        seconds = EXACT_SHARE * (state.collect_end + state.spread_seconds - now)
+        full = self._with_exact_files(updates)
+        seconds = EXACT_SHARE * state.clock.seconds_to_plan_for(now)
         is_possible = (
             2 * len(full) >= len(others) and self._download_seconds(updates, 1) < 2 * seconds
         )

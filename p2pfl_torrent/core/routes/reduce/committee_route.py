@@ -16,6 +16,7 @@ from p2pfl_torrent.core.exchange.chunk_sources import importance_factor
 from p2pfl_torrent.core.exchange.depths import Offer
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress, should_extend
 from p2pfl_torrent.core.exchange.route import Receipt, Route
 from p2pfl_torrent.core.model.depths import EXACT
@@ -127,6 +128,7 @@ class CommitteeRoute(Route):
             local=self.local,
             round=exchange.round,
             opened_at=exchange.opened_at,
+            clock=exchange.clock or RoundClock(exchange.round_terms, 0, 0.0),
             registry=self.registry,
             downloader=exchange.downloader,
             live=self.group,
@@ -150,6 +152,7 @@ class CommitteeRoute(Route):
         self._wanted: dict[int, set[tuple[UpdateId, int]]] = {}  # files, by chunk
         self._to_review: set[int] = set()
         self._are_committees_stale = False
+        self._clock_changes = 0
         self._published_at = exchange.opened_at  # of the latest update of this round
 
     def _weight(self, update: Manifest, chunk: int) -> float:
@@ -208,16 +211,20 @@ class CommitteeRoute(Route):
             or exchange.round > exchange.round_terms.total
         ):
             return []
+        if clock.changes != self._clock_changes:
+            self._clock_changes = clock.changes
+            for state in self.levels:
+                state.follow_clock(exchange.round_terms.exchange_timeout)
+            self._review_all()
         if exchange.phase == "training" and exchange.has_too_few_members:
             return []  # this peer will wait for the others, and must not sign what they lack
+        if exchange.pace.awaits_lost_members(now) and now < self.state.collect_end:
+            return []
         if self._are_committees_stale:
             self._are_committees_stale = False
             self._update_committees(now)
             self._review_all()
         for state in self.levels:
-            if state.collect_end == math.inf and clock.deadline is not None:
-                state.collect_end = clock.deadline - state.spread_seconds
-                self._review_all()
             if now >= state.review_at:
                 state.review_at = math.inf
                 self._review_all()
@@ -299,7 +306,11 @@ class CommitteeRoute(Route):
         return effects
 
     def next_wakeup(self, now: float) -> float:
-        times = [self._pass_on_at, *[state.review_at for state in self.levels]]
+        times = [
+            self._pass_on_at,
+            self.state.collect_end,
+            *[state.review_at for state in self.levels],
+        ]
         times += [duties.next_wakeup() for duties in self._duties.values()]
         return min([time for time in times if time > now], default=math.inf)
 
@@ -566,6 +577,15 @@ class CommitteeRoute(Route):
 
     # --- closing a round ---------------------------------------------------------------------
 
+    @property
+    def is_averaging(self) -> bool:
+        return any(duties.has_job for duties in self._duties.values())
+
+    def has_collected(self, now: float) -> bool:
+        chunks = range(self.exchange.num_chunks)
+        has_averages = any(state.tally.averages(k) for state in self.levels for k in chunks)
+        return has_averages or now >= self.state.collect_end
+
     def begin_exchange(self, now: float) -> bool:
         self._published_at = now
         for state in self.levels if self._restored_round < self.exchange.round else ():
@@ -577,9 +597,7 @@ class CommitteeRoute(Route):
         if self._result.is_complete:
             if self._result.lacks_nothing():
                 return "complete"
-            return (
-                "deadline" if now >= self.state.collect_end - self.state.grace_period else "settled"
-            )
+            return "deadline" if now >= self.state.early_until else "settled"
         window = self.exchange.window(now)
         if not window.is_over:
             return None

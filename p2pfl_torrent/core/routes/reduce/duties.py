@@ -141,6 +141,11 @@ class Duties:
         self._began_at = math.inf
         self._job_due = self._asking_due = math.inf
 
+    @property
+    def has_job(self) -> bool:
+        """Whether a job is running."""
+        return bool(self._running)
+
     def needs(self, chunk: int) -> list[tuple[UpdateId, int]]:
         """The files of updates and of averages that this peer needs for its work on a chunk."""
         duty, registry = self._duties.get(chunk), self._state.registry
@@ -263,7 +268,8 @@ class Duties:
         if len(known) < len(average.sources):
             return True  # the other manifests are probably on the way
         lacking = set(state.awaited()) - contributors
-        if state.is_premature(average, chunk, lacking):
+        # A masked chunk can be opened only once, so no better average could replace this one.
+        if not self._is_masked and state.is_premature(average, chunk, lacking):
             return False
         if state.is_robust and known and len(lacking) >= len(known):
             return False  # the lead may have chosen them so that dishonest owners are most
@@ -283,7 +289,7 @@ class Duties:
         check = duty.check
         if not check.seed:
             return
-        if check.unanswered and state.has_passed(check.asked_at + state.grace_period, now):
+        if check.unanswered and state.has_passed(state.after(check.asked_at, 1), now):
             check.unanswered.clear()
         check.unanswered = {update for update in check.unanswered if self._can_ask(update)}
         # In place of an owner that does not answer, this peer sums its chunk itself.
@@ -327,7 +333,7 @@ class Duties:
         duty.depths = {
             u: state.registry[u].manifest.offered_depths(chunk)[0] for u in others
         } | depths
-        ends_at = max(state.collect_end, duty.collecting_since + state.grace_period)
+        ends_at = max(state.collect_end, state.after(duty.collecting_since, 1))
         if is_enough or state.has_passed(ends_at, now):
             here, file_depth = duty.collector.choose_depths(duty.needs)
             depths = {update: depth for update, depth in here.items() if depth != EXACT}

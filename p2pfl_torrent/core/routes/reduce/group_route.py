@@ -84,6 +84,7 @@ class GroupRoute(CommitteeRoute):
             local=self.local,
             round=exchange.round,
             opened_at=exchange.opened_at,
+            clock=self.state.clock,
             registry=self.registry,
             downloader=exchange.downloader,
             live=exchange.live,

@@ -57,7 +57,7 @@ class RoundResult:
             return []
         self._missing.add(chunk)
         # A signer may be alive and still not send its copy.
-        if state.has_passed(self._progress_at + STALLED_AFTER * state.grace_period, now):
+        if state.has_passed(state.after(self._progress_at, STALLED_AFTER), now):
             self._stalled.add(chunk)
         return list(average.signatures.values()) if chunk in self._stalled else [copy]
 

@@ -11,7 +11,8 @@ The exchange window of a round is divided like this::
     3 grace periods later  averages with one signature are fetched, to have at the deadline
     5 grace periods later  the deadline
 
-If all members are on time, nobody waits for any of these times.
+If all members are on time, nobody waits for any of these times. They count only while the round's
+clock runs.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 
 from p2pfl_torrent.core.exchange.depths import spare_seconds
+from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
@@ -48,6 +50,7 @@ class RoundState:
         coding_seconds: how long this peer took to make its last update with layers; 0 if unknown.
         spread_seconds: the part of the exchange window after collecting.
         collect_end: when leads stop waiting for updates; infinite until the window has opened.
+        early_until: an average that lacks a member is premature if it is signed before this.
         grace_period: seconds for which a member that is alive but silent is waited for.
         review_at: the next time at which ``has_passed`` will give another answer.
     """
@@ -58,6 +61,7 @@ class RoundState:
         local: PeerId,
         round: int,
         opened_at: float,
+        clock: RoundClock,
         registry: UpdateRegistry,
         downloader: Downloader,
         live: Mapping[PeerId, int],
@@ -75,12 +79,13 @@ class RoundState:
         self.spread_seconds = spread_seconds
         self.round = round
         self.opened_at = opened_at
+        self.clock = clock
         self.registry = registry
         self.downloader = downloader
         self.live = live
         self.committees = committees
         self.tally = Tally()
-        self.collect_end = math.inf
+        self.collect_end = self.early_until = math.inf
         self.grace_period = grace_period
         self.review_at = math.inf
         self._watched_since = math.inf
@@ -96,6 +101,16 @@ class RoundState:
         """Note from now on which members are present, to tell whom leads have to wait for."""
         self._watched_since, self._present = now, set(self.awaited_members())
 
+    def follow_clock(self, window_seconds: float) -> None:
+        """Work out the end of collecting again, after the clock has changed."""
+        clock, seconds = self.clock, window_seconds - self.spread_seconds
+        self.collect_end = clock.after(clock.opened_at, seconds)
+        self.early_until = clock.after(clock.opened_at, seconds - self.grace_period)
+
+    def after(self, time: float, periods: float) -> float:
+        """Return when the round's clock has run for some grace periods since a time."""
+        return self.clock.after(time, periods * self.grace_period)
+
     def has_passed(self, time: float, now: float) -> bool:
         """Whether a time has come. If not, ``review_at`` makes sure that this is asked again."""
         if now < time:
@@ -107,7 +122,7 @@ class RoundState:
 
         Like ``has_passed``, it plans a review.
         """
-        return self.has_passed(max(since, self.collect_end) + periods * self.grace_period, now)
+        return self.has_passed(self.after(max(since, self.collect_end), periods), now)
 
     def exact_seconds(self, published_at: float) -> float:
         """Return how long exact files may take one way, for layers not to be worth their coding.
@@ -182,7 +197,7 @@ class RoundState:
 
         Clocks differ a little, so the last grace period of collecting does not count.
         """
-        return bool(lacking) and average.seen_at < self.collect_end - self.grace_period
+        return bool(lacking) and average.seen_at < self.early_until
 
     def outvoted(self, chunk: int, confirmed: Average) -> Iterator[tuple[PeerId, str]]:
         """Yield the members that have signed a worse average than the confirmed one, and why."""
@@ -193,7 +208,7 @@ class RoundState:
 
         An honest lead does not wait for a member that is away, nor beyond the end of collecting.
         """
-        is_early = self._watched_since <= average.seen_at < self.collect_end - self.grace_period
+        is_early = self._watched_since <= average.seen_at < self.early_until
         involved = {self.registry.owner_of(update), *average.signatures} - {None}
         return is_early and involved <= self._present
 

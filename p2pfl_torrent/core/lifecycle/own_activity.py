@@ -1,0 +1,242 @@
+"""Follows what this peer's program does, and announces it in long rounds.
+
+``exchange.pace`` says why, and has the limits.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+from p2pfl_torrent.core.exchange import pace
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.lifecycle.runtime import Runtime
+from p2pfl_torrent.core.membership.activity import Activity, Task
+from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import WaitingForWork, WarningIssued
+
+INTERVAL = 5.0  # seconds between two looks at the program
+NOTICE_SECONDS = pace.LONG_ROUND + 4 * INTERVAL  # until a wait is announced, and acted on here
+STUCK = "stuck"  # the topic of the warning
+
+
+class WorkSensor(Protocol):
+    """Notices signs of work that the program does not report itself."""
+
+    def has_noticed_work(self) -> bool:
+        """Whether there was a sign since the last call. It watches until the next sign."""
+        ...
+
+    def stop(self) -> None:
+        """Stop watching."""
+        ...
+
+
+class OwnActivity:
+    """This peer's ``Activity``. Call ``run`` when the peer has joined.
+
+    Attributes:
+        sensor: is asked only when the program has been silent for long.
+        is_early: as in ``Activity``.
+        training_seconds: that the program has spent outside the library before its last exchange.
+        was_regular: whether that training had a usual length, and this peer was a member all along.
+    """
+
+    def __init__(self, runtime: Runtime, machine: ExchangeMachine, membership: Membership) -> None:
+        self.sensor: WorkSensor | None = None
+        self.is_early = False
+        self.training_seconds, self.was_regular = 0.0, True
+        self._runtime = runtime
+        self._machine = machine
+        self._membership = membership
+        self._state = machine.state
+        self._pace = machine.state.pace
+        self._terms = machine.round_terms
+        # Secure sums deal when the last member has trained, so all must learn of that at once.
+        self._is_prompt = machine.layout.is_masked and not self._terms.has_countdown
+        self._task = Task.TRAINING
+        self._waits = 0  # with overlap, an exchange also waits while the program trains
+        self._announced: Activity | None = None
+        self._recent: deque[float] = deque(maxlen=pace.RECENT_TRAININGS)
+        self._spent = 0.0  # outside the library, since the last exchange
+        self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
+        self._stuck_at = -math.inf
+        self._fetching_since = math.inf
+        self._long_round = -1  # the last one
+        self._reported: tuple[int, frozenset[PeerId]] = 0, frozenset()
+
+    @property
+    def usual_seconds(self) -> float:
+        """The longest of the recent trainings; 0 until one was finished."""
+        return max(self._recent, default=0.0)
+
+    def was_away_since(self, time: float) -> bool:
+        """Whether the others have taken this peer for dead or stuck since a time."""
+        return max(self._membership.away_at, self._stuck_at) >= time
+
+    # --- what the program does ---------------------------------------------------------------
+
+    def note_work(self) -> None:
+        """Record a sign that the program works."""
+        self._worked_at = self._runtime.now()
+
+    @contextmanager
+    def call(self, task: Task) -> Iterator[None]:
+        """Record that the program is in a call of the library. A stuck peer is a member again."""
+        was_stuck, self._task = self._task is Task.STUCK, task
+        self._spent += self._runtime.now() - self._returned_at
+        if self.sensor is not None:
+            self.sensor.stop()
+        if was_stuck:
+            self._stuck_at = self._runtime.now()
+            self.announce()
+            self._runtime.set_ready(self._state.round)
+        self._announce_if_prompt()
+        try:
+            yield
+        finally:
+            if task is not Task.LEAVING:
+                self._task = Task.TRAINING
+                self._returned_at = self._worked_at = self._runtime.now()
+                self._announce_if_prompt()
+
+    @contextmanager
+    def exchange(self, *, has_trained: bool) -> Iterator[None]:
+        """Record that the program is in a call of ``exchange``."""
+        with self.call(Task.COMPUTING):
+            seconds = self.training_seconds = max(self._spent, 1e-3)
+            is_usual = not self._recent or seconds <= pace.TRAININGS * self.usual_seconds
+            self.was_regular = is_usual and not self.was_away_since(self._exchanged_at)
+            yield  # a call that fails may be repeated
+            self._recent.extend([seconds] * has_trained)
+            self._spent, self._exchanged_at = 0.0, self._runtime.now()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Record that an exchange waits for other members."""
+        self._waits += 1
+        try:
+            yield
+        finally:
+            self._waits -= 1
+
+    # --- announcing it -----------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Announce each change of the activity, until cancelled."""
+        runtime = self._runtime
+        now = self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
+        try:
+            while True:
+                before, now = now, runtime.now()
+                if now - before > pace.LONG_ROUND:  # the whole process was suspended
+                    self.note_work()
+                if self._task is Task.TRAINING:
+                    self._excuse_if_too_late(now)
+                    self._check_if_stuck(now)
+                self.announce()
+                self._report_wait(now)
+                await runtime.sleep(INTERVAL)
+        finally:
+            if self.sensor is not None:
+                self.sensor.stop()
+
+    def _announce_if_prompt(self) -> None:
+        if self._is_prompt:
+            self.announce()
+
+    def announce(self) -> None:
+        """Announce the activity if it has changed."""
+        if (activity := self._activity(self._runtime.now())) != self._announced:
+            self._announced = activity
+            self._runtime.set_activity(activity)
+
+    def _activity(self, now: float) -> Activity | None:
+        """Return the current activity; None if no other member needs to know it."""
+        state, usual = self._state, self.usual_seconds
+        if now >= state.opened_at + pace.LONG_ROUND:
+            self._long_round = state.round
+        is_long = self._long_round >= state.round - 1 or usual >= self._terms.exchange_timeout
+        if not (is_long or self._is_prompt or self.is_early):
+            return None
+        return Activity(
+            state.round,
+            Task.WAITING if self._task is Task.COMPUTING and self._waits else self._task,
+            math.ceil(usual),
+            has_published=state.phase != "training",
+            is_transferring=self._is_transferring(now),
+            is_early=self.is_early,
+        )
+
+    def _is_transferring(self, now: float) -> bool:
+        """Whether chunks arrive or are averaged here, in an exchange that may run out of time."""
+        state = self._state
+        if not state.picker.bytes_missing:
+            self._fetching_since = math.inf
+            is_busy = self._machine.route.is_averaging
+        else:
+            self._fetching_since = min(self._fetching_since, now)
+            silence = now - max(self._fetching_since, state.piece_arrived_at)
+            is_busy = silence < pace.MAX_BLOCK_SECONDS or self._machine.route.is_averaging
+        if not is_busy or state.clock is None or state.phase in ("closed", "missed"):
+            return False
+        return now >= state.clock.after(state.opened_at, 2 * pace.LONG_ROUND)
+
+    # --- when the others should not wait -----------------------------------------------------
+
+    def _excuse_if_too_late(self, now: float) -> None:
+        """Let the others go on, if this peer is back from an outage after collecting has ended."""
+        state = self._state
+        if state.phase == "training" and self.was_away_since(state.opened_at):
+            is_awaited = state.joined.get(state.local, math.inf) <= state.round
+            if is_awaited and self._machine.route.has_collected(now):
+                self._runtime.set_ready(state.round + 1)
+
+    def _check_if_stuck(self, now: float) -> None:
+        """Leave the roster if others wait, and the program gives no sign of work."""
+        waited = now - self._pace.waited_since + NOTICE_SECONDS
+        allowed = pace.stuck_after(self._terms, self.usual_seconds)
+        is_suspicious = min(waited, now - self._worked_at) >= allowed / 4
+        if is_suspicious and self.sensor is not None and self.sensor.has_noticed_work():
+            self.note_work()
+        if min(waited, now - self._worked_at + INTERVAL) >= allowed:
+            cause = f"has given no sign of work for {allowed / 60:.0f} minutes"
+            advice = "If it does work, call peer.progress now and then, or set"
+        elif allowed < math.inf and waited >= pace.MAX_WAIT:
+            cause, advice = "has kept them waiting for a day", "To wait longer, set"
+        else:
+            return
+        self._task, self._stuck_at = Task.STUCK, now
+        message = (
+            f"In round {self._state.round}, the others go on without this site, because its "
+            f"program {cause}. It takes part again at its next exchange. {advice} "
+            "federate.train_timeout at every peer."
+        )
+        self._runtime.emit(WarningIssued(STUCK, message))
+
+    # --- what the user sees ------------------------------------------------------------------
+
+    def _report_wait(self, now: float) -> None:
+        """Report for whose training the program waits, whenever these members change."""
+        own, state, activities = self._announced, self._state, self._pace.activities
+        if own is None or own.task not in (Task.WAITING, Task.LEAVING):
+            self._reported = 0, frozenset()
+            return
+        if own.task is Task.LEAVING:
+            awaited = {member for member, each in activities.items() if each.round < own.round}
+        else:  # a sum waits for all members
+            awaited = set(activities if self._task is Task.WAITING else self._pace.owing)
+        members = frozenset(
+            member
+            for member in awaited & state.live.keys()
+            if activities[member].task is Task.TRAINING
+        )
+        if members and (own.round, members) != self._reported and self._long_round == own.round:
+            self._reported = own.round, members
+            usual = {member: activities[member].usual_seconds for member in sorted(members)}
+            key = "bittorrent.linger" if own.task is Task.LEAVING else "bittorrent.timeout"
+            self._runtime.emit(WaitingForWork(min(own.round, self._terms.total), usual, key))

@@ -1,0 +1,70 @@
+"""What a member is doing in a long round, as its record announces it (docs/specs/membership.md)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from p2pfl_torrent.core.membership.statements import RESULT
+
+ACTIVITY = f"{RESULT}activity/"  # begins an entry among a record's addresses that is none
+
+
+class Task(Enum):
+    """What a member's program is occupied with."""
+
+    TRAINING = "training"  # any code of the user
+    COMPUTING = "computing"  # the library encodes, merges or catches up
+    WAITING = "waiting"  # for other members, in an exchange or a sum
+    LEAVING = "leaving"  # it stays only until the others have its last model
+    STUCK = "stuck"  # it has given no sign of work for too long
+
+
+_TASKS = "|".join(task.value for task in Task)
+_ENTRY = re.compile(rf"{ACTIVITY}([0-9]{{1,10}})/({_TASKS})/([0-9]{{1,10}})/([a-z]*)")
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """What a member announces about its work.
+
+    Attributes:
+        round: the round that it is in.
+        usual_seconds: the longest of its recent trainings; 0 until it has finished one.
+        has_published: whether it has published its update of that round, or has none.
+        is_transferring: whether it is downloading or averaging chunks, and makes progress.
+        is_early: whether it hands in weights that it has trained before this round began.
+    """
+
+    round: int
+    task: Task
+    usual_seconds: int = 0
+    has_published: bool = False
+    is_transferring: bool = False
+    is_early: bool = False
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the member does anything else than wait."""
+        return self.is_transferring or self.task in (Task.TRAINING, Task.COMPUTING)
+
+    def owes_update(self, round: int) -> bool:
+        """Whether the member is on its way to an update of a round."""
+        is_active = self.task not in (Task.LEAVING, Task.STUCK)
+        return is_active and self.round + self.has_published <= round
+
+    @property
+    def entry(self) -> str:
+        """What stands before the addresses in the member's record."""
+        flags = "p" * self.has_published + "t" * self.is_transferring + "e" * self.is_early
+        return f"{ACTIVITY}{self.round}/{self.task.value}/{self.usual_seconds}/{flags}"
+
+
+def read_activity(addrs: Sequence[str]) -> Activity | None:
+    """Return the activity in a record's addresses; None if it has no valid one."""
+    if not addrs or (found := _ENTRY.fullmatch(addrs[0])) is None:
+        return None
+    round, task, seconds, flags = found.groups()
+    return Activity(int(round), Task(task), int(seconds), *(flag in flags for flag in "pte"))
