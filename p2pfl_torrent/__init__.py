@@ -45,6 +45,7 @@ if TYPE_CHECKING:
         Left,
         ManifestSeen,
         MemberChanged,
+        Participation,
         PeerDiscovered,
         PeerDropped,
         PeerEvent,
@@ -126,6 +127,7 @@ __all__ = [
     "UpdateRefused",
     "AverageRejected",
     "WaitingForMembers",
+    "Participation",
     "WaitingForWork",
     "WarningIssued",
     # errors and warnings

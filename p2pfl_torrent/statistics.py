@@ -22,6 +22,7 @@ from p2pfl_torrent.core.user_events import (
     Left,
     ManifestSeen,
     MemberChanged,
+    Participation,
     PeerDiscovered,
     PeerDropped,
     PeerEvent,
@@ -70,6 +71,7 @@ __all__ = [
     "UpdateRefused",
     "AverageRejected",
     "WaitingForMembers",
+    "Participation",
     "WaitingForWork",
     "WarningIssued",
 ]

@@ -85,6 +85,7 @@ ON_THE_PAGE_OF_LOGS = {
         "ScoresShown",
         "StorageChanged",
         "WarningIssued",
+        "Participation",
         "Left",
     ),
 }

@@ -55,7 +55,7 @@ def written_defaults(config: Sections) -> tuple[Timing, ...]:
 
 
 def with_unset(config: Sections, data: dict[str, Any]) -> dict[str, Any]:
-    """Return nested dictionaries with all ``PACE_KEYS``, and a list of those that were not given."""
+    """Return nested dictionaries with all ``PACE_KEYS``, and a list of the unset ones."""
     for path in PACE_KEYS:
         name, key = path.split(".")
         data[name][key] = attrgetter(path)(config)

@@ -415,6 +415,19 @@ class WarningIssued:
 
 
 @dataclass(frozen=True, slots=True)
+class Participation:
+    """This peer is about to leave, and has counted whose updates the run's rounds contain.
+
+    Attributes:
+        rounds: in the run's record, those before a restart included.
+        counted: for each member, the number of these rounds in which it has counted.
+    """
+
+    rounds: int
+    counted: dict[PeerId, int]
+
+
+@dataclass(frozen=True, slots=True)
 class Left:
     """This peer has stopped.
 
@@ -450,6 +463,7 @@ PeerEvent = (
     | ScoresShown
     | StorageChanged
     | WarningIssued
+    | Participation
     | Left
 )
 """All events that a peer reports. ``events.jsonl`` has one per line, with its type as ``event``."""

@@ -165,14 +165,7 @@ class ArrayPeer:
         """Say what the user can do about a wait for members; empty if only patience helps."""
         if self._member is None or wait.members >= wait.wanted:
             return ""
-        if not self._exchanges:
-            return self._how_others_join() if wait.members == 1 else ""
-        if self.round <= self._member.life.total:
-            return ""
-        return (
-            f"The run has ended after round {self._member.life.total}, but exchange was called "
-            "again: loop over peer.rounds(), or raise federate.total_round_num at every peer."
-        )
+        return self._how_others_join() if wait.members == 1 and not self._exchanges else ""
 
     async def leave(self, error: BaseException) -> None:
         """Announce that this peer leaves after an error. Takes two seconds at most."""

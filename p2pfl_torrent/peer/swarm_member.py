@@ -13,6 +13,7 @@ from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.pace import transfer_seconds
 from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
@@ -63,6 +64,7 @@ from p2pfl_torrent.peer.local.stored_sums import start_value_sums
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.outputs.departures import Departures, farewell_after
+from p2pfl_torrent.peer.outputs.participation import participation
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
@@ -174,13 +176,9 @@ class SwarmMember:
             sums = secure_sums.rounds
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
         self.value_sums = start_value_sums(local, genesis, self.life, self.connection, nursery)
-        initial, timeout = (
-            bytes.fromhex(genesis.initial_hash),
-            self.life.round_terms.exchange_timeout,
-        )
-        bases = BaseModels(
-            self.store, self.checkpoints, state_fetcher, initial, FETCH_SHARE * timeout
-        )
+        initial = bytes.fromhex(genesis.initial_hash)
+        timeout = transfer_seconds(self.life.round_terms, plan.state.nbytes, FETCH_SHARE)
+        bases = BaseModels(self.store, self.checkpoints, state_fetcher, initial, timeout)
         storage = PeerStorage(
             plan, local.state_dir, self.store, self.checkpoints, exchange, bases, local.feed.emit
         )
@@ -222,6 +220,7 @@ class SwarmMember:
                 is_masked=sums is not None,
             )
             self._reviews.append(self._decisions.review)
+            self.rounds.round_tensors = self._decisions.late_tensors
         self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints, bases)
         self._resumed: dict[str, Array] | None = None  # the weights to begin with, until taken
         self._joining = trio.CancelScope()
@@ -297,6 +296,8 @@ class SwarmMember:
         if self._earlier is not None:
             await self._earlier.begin()
         self._has_joined = True
+        for member in self.life.membership.left_at_start:
+            self._note_member_change(MemberChanged(member, "left"))
         self.value_sums.joined()
         return None
 
@@ -433,8 +434,14 @@ class SwarmMember:
         for review in self._reviews:
             report = review(report)
         if self.life.is_networked:
-            terms, local, live = self.genesis.terms, self._local, self.life.machine.live
-            for warning in round_warnings(report, terms, local.id, live, len(self.layout.chunks)):
+            terms, local, live = (
+                self.life.machine.state.terms,
+                self._local,
+                self.life.machine.state.joined,
+            )
+            for warning in round_warnings(
+                report, terms, local.id, live, len(self.layout.chunks), self.life.membership.stuck()
+            ):
                 local.feed.emit(warning)
             if message := outgrown_warning(local.config, report.members):
                 local.feed.emit(WarningIssued("outgrown", message))
@@ -442,7 +449,10 @@ class SwarmMember:
 
     def report_round(self, report: RoundReport) -> None:
         """Report a finished round to the user. Call this when the model has its result."""
-        if not report.underway:
+        is_after_end = (
+            self.life.is_networked and report.round == report.next_round > self.life.total
+        )
+        if not (report.underway or is_after_end):
             self._last_report = report
             self._local.feed.emit(RoundFinished(report))
 
@@ -477,6 +487,8 @@ class SwarmMember:
             with self.life.activity.call(Task.LEAVING):
                 await self._hand_over()
             await self.keeper.complete()
+            for event in participation(self.life, self.keeper.record):
+                self._local.feed.emit(event)
         await self.leave()
 
     async def _hand_over(self) -> None:

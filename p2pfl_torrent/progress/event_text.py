@@ -118,9 +118,20 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return f"the state directory is {event.change}{detail}"
         case events.WarningIssued():
             return f"warning: {event.message}"
+        case events.Participation():
+            return _describe_participation(event, name_of)
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {event.reason}"
     return None
+
+
+def _describe_participation(event: events.Participation, name_of: NameOf) -> str:
+    parts = []
+    for number in sorted(set(event.counted.values()), reverse=True):
+        names = [name_of(member) for member, count in event.counted.items() if count == number]
+        who = "every site" if len(names) == len(event.counted) > 1 else some_of(names)
+        parts.append(f"{who} counted in {number}")
+    return f"of {counted(event.rounds, 'round')}, {'; '.join(parts)}"
 
 
 def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:

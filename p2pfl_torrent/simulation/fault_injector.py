@@ -30,6 +30,8 @@ KINDS = {
     "leave": "a peer leaves the swarm",
     "join": "a new peer joins",
     "cut": "some peers cannot reach the others for a while",
+    "outage": "one peer cannot reach the others for a while",
+    "hang": "a peer's program hangs in its next training for a while",
     "jump": "a peer's clock jumps forward",
     "door": "the bootstrap node fails",
     "corrupt": "a peer corrupts what it sends for a while",
@@ -138,6 +140,8 @@ class FaultInjector:
             "freeze": self._freeze,
             "slow": self._slow_down,
             "leave": self._leave,
+            "outage": self._disconnect,
+            "hang": self._hang,
             "jump": self._advance_clock,
             "corrupt": self._corrupt,
             "twofaced": self._equivocate,
@@ -154,6 +158,7 @@ class FaultInjector:
             self._network.at(fault.at, lambda fault=fault: self._begin(fault))  # type: ignore[misc]
 
     def _begin(self, fault: Fault) -> None:
+        self._network.wake(fault.seconds if fault.kind != "hang" else 0.0)
         self._run.checker.open_faults += 1
         self._run.checker.conditions_changed()
         if fault.kind in self._swarm_faults:
@@ -202,6 +207,14 @@ class FaultInjector:
     def _slow_down(self, victim: SimulatedProcess, seconds: float) -> None:
         self._run.links.slow_down(victim.name, SLOWDOWN, self._network.now + seconds)
         self._end(seconds)
+
+    def _disconnect(self, victim: SimulatedProcess, seconds: float) -> None:
+        self._network.partition([victim.name])
+        self._end(seconds, self._network.heal)
+
+    def _hang(self, victim: SimulatedProcess, seconds: float) -> None:
+        victim.hang_seconds = seconds
+        self._end()
 
     def _leave(self, victim: SimulatedProcess, seconds: float) -> None:
         victim.leave()

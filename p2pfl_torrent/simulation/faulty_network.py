@@ -8,6 +8,7 @@ run and can reach each other. Gossip may be lost, duplicated or reordered.
 from __future__ import annotations
 
 import hashlib
+import math
 import struct
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
@@ -29,6 +30,7 @@ from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 PING = 1.0  # seconds between two pings on a connection, as in ``ExchangeDriver``
 DIAL_TIMEOUT = 10.0  # seconds
 FIRST_RETRY, MAX_RETRY = 0.05, 5.0  # seconds between two dials, as in ``ExchangeDriver``
+AWAKE_SECONDS = 60.0  # after a fault or a change of a roster, in which all rosters become right
 MAX_OVERLAYS = 256  # cached
 _EVENT = struct.Struct("<dIB")
 
@@ -62,6 +64,8 @@ class FaultyNetwork(SimulatedNetwork):
 
     Args:
         make_process: creates the process of a peer around its exchange machine.
+        may_rest: whether pings and the timers of failure detection stop while nothing fails. They
+            would take most of the time of a run with long trainings.
         others: the arguments of ``SimulatedNetwork``.
 
     Attributes:
@@ -76,6 +80,7 @@ class FaultyNetwork(SimulatedNetwork):
         *,
         gossip_faults: GossipFaults,
         make_process: Callable[[PeerId, ExchangeMachine], SimulatedProcess],
+        may_rest: bool = False,
         **others: Any,
     ) -> None:
         super().__init__(
@@ -91,6 +96,8 @@ class FaultyNetwork(SimulatedNetwork):
         self._held_back: list[tuple[PeerId, PeerId, Callable[[], None]]] = []
         self._trace = hashlib.sha256()
         self._numbers: dict[object, int] = {}
+        self._awake_until = AWAKE_SECONDS if may_rest else math.inf
+        self._resting: list[Callable[[], None]] = []
         self.at(PING, self._ping)
 
     def process(self, peer: PeerId) -> SimulatedProcess:
@@ -116,6 +123,21 @@ class FaultyNetwork(SimulatedNetwork):
                 self._overlays.clear()
             self._overlays[key] = neighbours(roster, terms.topology, key[1])
         return self._overlays[key]
+
+    # --- resting -----------------------------------------------------------------------------
+
+    def rests(self, resume: Callable[[], None]) -> bool:
+        """Whether a periodic task should stop. If so, ``wake`` calls ``resume``."""
+        if is_resting := self.now > self._awake_until:
+            self._resting.append(resume)
+        return is_resting
+
+    def wake(self, seconds: float = 0.0) -> None:
+        """Run all periodic tasks for some time, and for ``AWAKE_SECONDS`` more."""
+        self._awake_until = max(self._awake_until, self.now + seconds + AWAKE_SECONDS)
+        resting, self._resting = self._resting, []
+        for resume in resting:
+            resume()
 
     # --- the trace ---------------------------------------------------------------------------
 
@@ -292,6 +314,8 @@ class FaultyNetwork(SimulatedNetwork):
 
     def _ping(self) -> None:
         """Let both ends of each connection know, once a second, that the other one is alive."""
+        if self.rests(self._ping):
+            return
         self.at(self.now + PING, self._ping)
         for a, others in self.connected.items():
             one = self.process(a)

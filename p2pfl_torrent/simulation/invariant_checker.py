@@ -5,11 +5,13 @@ The module ``invariants`` says what must hold.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.pace import stuck_after
 from p2pfl_torrent.core.exchange.round_clock import EXTENSION_SHARE
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
@@ -42,6 +44,7 @@ class InvariantChecker:
         self._handlers: dict[type[Any], Callable[[SimulatedProcess, Any], None]] = {
             ev.ToFetcher: self._message_sent,
             ev.ReportEvent: self._event_reported,
+            ev.StoreBlocks: lambda process, effect: self.works_for(0.0),
             ev.Drop: self._invariants.drops_no_honest_peer,
             ev.CloseRound: self._round_closed,
             ev.MissedRound: self._round_missed,
@@ -53,6 +56,7 @@ class InvariantChecker:
         """A fault has begun or ended: the current rounds may end without all updates."""
         rounds = (process.round for process in self._network.running())
         self._invariants.disturbed_rounds.update(rounds)
+        self._invariants.calm_since = math.inf if self.open_faults else self._network.now
 
     def killed(self, process: SimulatedProcess) -> None:
         """A process was killed."""
@@ -88,7 +92,8 @@ class InvariantChecker:
     def update_published(self, process: SimulatedProcess, manifest: Manifest) -> None:
         """A peer is about to publish its update of a round."""
         self._invariants.signs_one_update(process, manifest)
-        self._invariants.published.setdefault(manifest.round, set()).add(process.name)
+        self._invariants.published.setdefault(manifest.round, {})[process.name] = self._network.now
+        self.works_for(0.0)
         window_end = max(process.now, self._window_ends[process.name])
         self._limit_exchange(process, window_end + self._extension)
 
@@ -96,8 +101,28 @@ class InvariantChecker:
         """A program has the weights to train on from."""
         self._invariants.arithmetic.model_given(process.name, model)
 
+    def works_for(self, seconds: float) -> None:
+        """A peer trains or downloads from now on."""
+        until = self._network.now + seconds
+        self._invariants.worked_until = max(self._invariants.worked_until, until)
+
+    def training_begins(self, process: SimulatedProcess, seconds: float, hang: float) -> None:
+        """A program trains for some seconds, and then hangs for some."""
+        self.works_for(seconds)
+        if hang:
+            process.hangs_until = self._network.now + seconds + hang
+            limit = stuck_after(self._invariants.terms, process.life.activity.usual_seconds)
+            self._invariants.hang_limits[process.name] = limit
+
+    def stuck(self, process: SimulatedProcess) -> None:
+        """A peer leaves the roster because of its program."""
+        self._invariants.keeps_who_works(process)
+        self.conditions_changed()
+
     def model_trained(self, process: SimulatedProcess, model: Arrays) -> None:
         """A program has trained, and is about to call ``exchange``."""
+        if self._invariants.hang_limits.pop(process.name, None) is not None:
+            self.conditions_changed()
         self._invariants.arithmetic.model_trained(process.name, model)
 
     def update_begun(self, process: SimulatedProcess, arrays: Arrays) -> None:
@@ -135,6 +160,8 @@ class InvariantChecker:
 
     def _limit_exchange(self, process: SimulatedProcess, until: float) -> None:
         """Require that a peer's exchange ends by then, even if no event reaches the peer."""
+        if not self._invariants.terms.has_deadline:
+            return  # ``waits_only_for_work`` applies
         self._invariants.exchange_limits[process.name] = until + TOLERANCE
         wait = until + 2 * TOLERANCE - process.now
         self._network.later(process, wait, lambda: self._invariants.waits_no_longer(process))
@@ -183,6 +210,7 @@ class InvariantChecker:
             handler = self._handlers.get(type(effect))
             if handler is not None:
                 handler(process, effect)
+        self._invariants.waits_only_for_work(process)
         self._invariants.waits_no_longer(process)
 
     def _message_sent(self, process: SimulatedProcess, effect: ev.ToFetcher) -> None:
@@ -203,6 +231,7 @@ class InvariantChecker:
         if not self._is_calm():
             self._invariants.disturbed_rounds.add(close.round)
         self._invariants.waits_for_nobody_dead(process, close)
+        self._invariants.counts_who_works(process, close)
         self._invariants.ends_complete(process, close)
 
     # --- the state of the swarm --------------------------------------------------------------

@@ -23,7 +23,9 @@ class Scenario:
         rate: of each peer's link, in bytes per second. A model has 4,096 bytes.
         delay: of each peer's link in one direction, in seconds.
         training: seconds of training in a round.
-        window: seconds for an exchange, counted from when half of the peers have trained.
+        window: seconds for an exchange, counted from when half of the peers have trained. With
+            None, no time-out is set, and the seed narrows ``training`` and ``rate`` to one scale.
+        spread: how many times faster than ``training`` the fastest peer trains.
         round_seconds: typical duration of a round; faults are spread over all rounds.
         topologies: overlays, of which the seed selects one.
         leaves: whether peers leave after the last round, once others have what they need.
@@ -35,7 +37,8 @@ class Scenario:
     rate: Range = (1e5, 1e6)
     delay: Range = (0.001, 0.05)
     training: Range = (2.0, 5.0)
-    window: float = 20.0
+    window: float | None = 20.0
+    spread: float = 1.0
     round_seconds: float = 6.0
     aggregator: str = "fedavg"
     topologies: tuple[str, ...] = ("mesh",)
@@ -107,5 +110,19 @@ SCENARIOS: dict[str, Scenario] = {
         training=(600, 900),
         window=1400,  # with overlap, a member may publish a whole training after the others
         round_seconds=900,
+    ),
+    "pace": Scenario(
+        "no time-out is set; the seed draws trainings of up to 12 hours, links, outages and hangs",
+        faults={"outage": (5, 20, 400), "hang": (3, 100, 4000), "crash": (1, 1, 200)},
+        rate=(10.0, 1e7),
+        training=(0.1, 43_200),
+        window=None,
+    ),
+    "deadline": Scenario(
+        "some peers train for longer than the time-out, and hand in their weights later",
+        faults={"crash": (1, 0.5, 20)},
+        training=(60, 80),
+        spread=50,
+        round_seconds=25,
     ),
 }

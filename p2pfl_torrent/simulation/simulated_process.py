@@ -42,6 +42,8 @@ class ProcessNetwork(Protocol):
     ) -> None: ...
     def feed(self, peer: PeerId, event: ev.ExchangeEvent) -> object: ...
     def kill(self, peer: PeerId) -> None: ...
+    def rests(self, resume: Callable[[], None]) -> bool: ...
+    def wake(self) -> None: ...
     def overlay(self, roster: tuple[PeerId, ...], round: int) -> Neighbours: ...
     def update_connections(self, process: SimulatedProcess) -> None: ...
 
@@ -51,6 +53,14 @@ class ProcessRpc(Protocol):
 
     def gossip(self, sender: SimulatedProcess, data: bytes) -> None: ...
     def request(self, process: SimulatedProcess, effect: ProbeMember | SyncWith) -> None: ...
+
+
+class RestingMembership(Membership):
+    """A membership machine whose ticks may be left out while nothing fails."""
+
+    def resume(self, now: float) -> None:
+        """Go on as if there had been ticks all along, not as after a pause of the process."""
+        self._last_tick = now
 
 
 @dataclass(eq=False, kw_only=True)
@@ -68,6 +78,9 @@ class SimulatedProcess(SimulatedNode):
         has_left: whether it has left the swarm.
         has_lied: whether a fault ever made it corrupt pieces, sign two updates or cheat.
         equivocates: whether it signs two updates for each round at the moment.
+        hang_seconds: for which its program hangs in the next training.
+        hangs_until: when the last hang ends, by the network's time.
+        first_round: in which this process has begun.
         waiting: events that arrived while it was frozen.
         members: the roster.
         banned: peers that violated the protocol, and until when no connection to them is made.
@@ -75,7 +88,7 @@ class SimulatedProcess(SimulatedNode):
 
     network: ProcessNetwork
     rpc: ProcessRpc
-    membership: Membership
+    membership: RestingMembership
     rng: random.Random
     number: int
     round: int = 0
@@ -88,6 +101,9 @@ class SimulatedProcess(SimulatedNode):
     has_left: bool = False
     has_lied: bool = False
     equivocates: bool = False
+    hang_seconds: float = 0.0
+    hangs_until: float = float("-inf")
+    first_round: int = 0
     waiting: list[Callable[[], None]] = field(default_factory=list)
     members: dict[PeerId, Member] = field(default_factory=dict)
     dialling: set[PeerId] = field(default_factory=set)
@@ -112,7 +128,13 @@ class SimulatedProcess(SimulatedNode):
         interval = self.membership.policy.tick
         self.network.later(self, self.rng.uniform(0, interval), self._tick)
 
+    def _resume_ticks(self) -> None:
+        self.membership.resume(self.now)
+        self.start_ticks()
+
     def _tick(self) -> None:
+        if self.network.rests(self._resume_ticks):
+            return
         self.apply_effects(self.membership.tick(self.now))
         self.network.later(self, self.membership.policy.tick, self._tick)
 
@@ -173,6 +195,7 @@ class SimulatedProcess(SimulatedNode):
                 self.rpc.request(self, effect)
 
     def _roster_changed(self) -> None:
+        self.network.wake()
         self.members = {member.peer: member for member in self.membership.roster()}
         self.most_members = max(self.most_members, len(self.members))
         live = {peer: member.joined_round for peer, member in self.members.items()}

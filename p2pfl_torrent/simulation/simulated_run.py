@@ -12,10 +12,10 @@ import numpy as np
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import AUTO
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.exchange.exchange_events import UplinkMeasured
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_table import MemberTable
-from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
@@ -30,10 +30,11 @@ from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
 from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.membership_rpc import BootstrapNode, MembershipRpc
 from p2pfl_torrent.simulation.run_settings import Settings, configure, draw_settings, resolve_auto
-from p2pfl_torrent.simulation.scenarios import SCENARIOS
+from p2pfl_torrent.simulation.scales import draw_logarithmically, draw_scale
+from p2pfl_torrent.simulation.scenarios import SCENARIOS, Scenario
 from p2pfl_torrent.simulation.simulated_links import Link, SharedLinks
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.simulated_process import RestingMembership, SimulatedProcess
 from p2pfl_torrent.simulation.simulated_study import Study
 from p2pfl_torrent.simulation.simulated_sums import SimulatedSums
 from p2pfl_torrent.simulation.virtual_peer import VirtualPeer
@@ -50,6 +51,7 @@ JOIN_TIMEOUT = 15.0  # seconds that the first members wait for each other
 MAX_DURATION = 15.0  # times the usual duration of a run; one that takes longer is stuck
 SETTLING_SECONDS = 300.0  # after the last round, within which all rosters must be right
 SPARE_RATE = 12.0  # times what a peer receives, since it also sends chunks to several neighbours
+PROBE_ERROR = 0.5, 2.0  # factors by which a measured uplink is wrong
 CHECK_INTERVAL = 1.0  # seconds between two checks whether a run is over
 
 
@@ -95,6 +97,11 @@ class Case:
         if self.config().federate.secure_sums:
             self._check_secure_sums()
 
+    def conditions(self) -> Scenario:
+        """Return the scenario, at the scale that the seed draws if it has no fixed one."""
+        scenario = SCENARIOS[self.scenario]
+        return draw_scale(scenario, self.seed) if scenario.window is None else scenario
+
     def settings(self) -> Settings:
         """Return the settings that the options or the seed have chosen."""
         if self.draws_settings:
@@ -112,22 +119,23 @@ class Case:
 
     def config(self) -> PeerConfig:
         """Return the configuration of all peers; ConfigError if its settings conflict."""
-        scenario = SCENARIOS[self.scenario]
+        scenario = self.conditions()
         usual = {
             "swarm.name": "simulated",
             "swarm.seed": self.seed,
             "federate.total_round_num": self.rounds,
             "federate.client_num": self.peers,
             "federate.join_timeout": JOIN_TIMEOUT,
-            "federate.train_timeout": 4 * scenario.training[1],
             "federate.max_staleness": 1,
             "federate.max_num_samples": 10_000,
             "federate.fragment_share": FRAGMENT_SHARE,
-            "bittorrent.timeout": scenario.window,
             "bittorrent.fill_max_age": 1,
             "bittorrent.fill_decay": 1.0,
             "topology.type": random.Random(f"topology {self.seed}").choice(scenario.topologies),
         }
+        if scenario.window is not None:
+            usual["federate.train_timeout"] = 4 * scenario.training[1]
+            usual["bittorrent.timeout"] = scenario.window
         settings = self.settings()
         if settings.get("federate.secure_sums"):
             usual["security.allow"] = list(map(_peer_name, range(self.peers)))
@@ -149,7 +157,7 @@ class Case:
         """Return the faults in order of time."""
         if self.faults is not None:
             return self.faults
-        scenario = SCENARIOS[self.scenario]
+        scenario = self.conditions()
         rng = random.Random(f"faults {self.scenario} {self.seed}")
         duration = self.rounds * scenario.round_seconds
         drawn = draw_faults(scenario.faults, self.peers, self.rounds, duration, rng)
@@ -184,7 +192,7 @@ class SimulatedRun:
 
     def __init__(self, case: Case) -> None:
         self.case = case
-        self._scenario = SCENARIOS[case.scenario]
+        self._scenario = case.conditions()
         self._rng = random.Random(f"{case.scenario} {case.seed}")
         self._config = config = case.config()
         spec = make_aggregator(config.federate.aggregator).update_spec(MODEL)
@@ -200,11 +208,12 @@ class SimulatedRun:
         self.study = Study(
             makes_sums=(case.makes_sums or draws_sums) and not config.privacy.noise_multiplier,
             allowlist=frozenset(map(PeerId, config.security.allow)),
-            is_faultless=not case.all_faults(),
+            is_faultless=not (case.all_faults() or self._has_late_peers()),
         )
         self.network = FaultyNetwork(
             gossip_faults=self._scenario.gossip,
             make_process=self._make_process,
+            may_rest=self._scenario.window is None,
             genesis=genesis,
             layout=layout,
             links=self.links,
@@ -226,8 +235,7 @@ class SimulatedRun:
     def add_peer(self) -> PeerId:
         """Create a link for a new peer, and return the peer's name."""
         peer = _peer_name(len(self.links.links))
-        low, high = self._scenario.rate
-        up, down = (low * (high / low) ** self._rng.random() for _ in range(2))
+        up, down = (draw_logarithmically(self._scenario.rate, self._rng) for _ in range(2))
         self.links.links[peer] = Link(up, down, self._rng.uniform(*self._scenario.delay))
         return peer
 
@@ -240,6 +248,10 @@ class SimulatedRun:
                 self.network.feed(peer, event)
         self.checker.started(process, has_disk=has_disk)
         process.start_ticks()
+        if self._scenario.window is None and process.machine.route.has_committees:
+            measured = self.links.links[peer].up * draw_logarithmically(PROBE_ERROR, process.rng)
+            self.network.feed(peer, UplinkMeasured(round(measured)))
+        speed = self._speed(process.number)
         allowlist = tuple(map(PeerId, self._config.security.allow))
         sums = SimulatedSums(process, self.network, allowlist, self.sums) if allowlist else None
         VirtualPeer(
@@ -249,11 +261,16 @@ class SimulatedRun:
             self.bootstrap_node,
             self._start,
             _noise(process.number + 1, self._layout.spec),
-            lambda round: process.rng.uniform(*self._scenario.training),
+            lambda round: process.rng.uniform(*self._scenario.training) / speed,
             leaves=self._scenario.leaves,
             sums=None if sums is None else sums.rounds,
             study=self.study,
         ).run()
+
+    def _speed(self, number: int) -> float:
+        """Return how many times faster than the slowest peer another one trains."""
+        share = number if number < 2 else random.Random(f"speed {self.case.seed} {number}").random()
+        return float(self._scenario.spread**share)
 
     def _make_process(self, peer: PeerId, machine: ExchangeMachine) -> SimulatedProcess:
         network, number = self.network, int(peer[1:])
@@ -265,7 +282,7 @@ class SimulatedRun:
             rpc=self._rpc,
             rng=rng,
             number=number,
-            membership=Membership(
+            membership=RestingMembership(
                 local=peer,
                 addrs=[f"/ip4/198.18.{number // 250}.{number % 250 + 1}/tcp/4001"],
                 swarm=network.genesis.swarm_id,
@@ -278,8 +295,13 @@ class SimulatedRun:
             ),
         )
 
+    def _has_late_peers(self) -> bool:
+        return self._scenario.window is not None and self._scenario.spread > 1
+
     def _is_ample(self) -> bool:
         """Whether the slowest link could carry a round's updates several times in its window."""
+        if self._scenario.window is None or self._has_late_peers():
+            return not self._has_late_peers()
         rate = min(min(link.up, link.down) for link in self.links.links.values())
         return (
             self._layout.spec.nbytes * self.case.peers * SPARE_RATE <= rate * self._scenario.window
@@ -310,6 +332,7 @@ class SimulatedRun:
 
     def _restart(self, peers: list[PeerId]) -> None:
         """Start peers with different final models again, as the warning about that advises."""
+        self.network.wake()
         for peer in peers:
             self.network.kill(peer)
         self.network.run(CHECK_INTERVAL)
@@ -324,6 +347,9 @@ class SimulatedRun:
         network, scenario = self.network, self._scenario
         usual = JOIN_TIMEOUT + self.case.rounds * scenario.round_seconds
         faults_end = max((fault.at + fault.seconds for fault in self.case.all_faults()), default=0)
+        if scenario.window is None:  # a fault may cost the default time-outs
+            timeout = network.genesis.terms.rounds.train_timeout
+            faults_end += sum(timeout + fault.seconds for fault in self.case.all_faults())
         until = MAX_DURATION * usual + max(faults_end, network.now)
         while not self._is_over():
             if network.now > until:
@@ -332,10 +358,11 @@ class SimulatedRun:
                     f"the rounds do not end: {slowest.name} is {slowest.life.phase} in round "
                     f"{slowest.round} at {network.now:.0f} s"
                 )
-            network.run(CHECK_INTERVAL)
+            network.run(max(CHECK_INTERVAL, scenario.round_seconds / 1000))
 
     def _settle(self) -> None:
         network = self.network
+        network.wake(SETTLING_SECONDS)
         until = network.now + SETTLING_SECONDS
         while (violation := self.checker.unsettled() or self._differing_records()) is not None:
             if network.now > until:

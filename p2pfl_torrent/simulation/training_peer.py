@@ -13,6 +13,7 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.pace import transfer_seconds
 from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Claim, Derivation
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
@@ -211,7 +212,8 @@ class TrainingPeer(ABC):
     async def _fetch_start(
         self, base_hash: bytes, owners: Collection[PeerId], is_patient: bool
     ) -> Arrays | None:
-        seconds = self.life.round_terms.exchange_timeout * (1 if is_patient else FETCH_SHARE)
+        share = 1 if is_patient else FETCH_SHARE
+        seconds = transfer_seconds(self.life.round_terms, self._plan.state.nbytes, share)
         others = [owner for owner in owners if owner != self.node.name]
         return await self.fetch_state(lambda: others, base_hash, self.now() + seconds)
 

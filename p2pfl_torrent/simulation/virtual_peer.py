@@ -15,11 +15,12 @@ import numpy as np
 
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import Claim
+from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS, Claim
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
+from p2pfl_torrent.core.lifecycle.own_activity import STUCK
 from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
@@ -148,7 +149,10 @@ class VirtualPeer(TrainingPeer):
     async def _train(self, model: Arrays, round: int) -> tuple[Arrays, int]:
         trained = model
         if self.life.is_drawn:
-            await self.sleep(self._training_seconds(round))
+            process, seconds = self._process, self._training_seconds(round)
+            hang, process.hang_seconds = process.hang_seconds, 0.0
+            self._checker.training_begins(process, seconds, hang)
+            await self.sleep(seconds + hang)
             trained = self._trained(model, round)
         self._checker.model_trained(self._process, trained)
         self._called_at = self.now()
@@ -184,6 +188,9 @@ class VirtualPeer(TrainingPeer):
             return False
         _, arrives = network.links.carry(holder, local, self._plan.state.nbytes, network.now)
         seconds, left = arrives - network.now, until - self.now()
+        if not self.life.round_terms.has_deadline:  # a real download gets more time as it goes on
+            left *= MAX_EXTENSIONS
+            self._checker.works_for(seconds)
         await self.sleep(min(seconds, left))
         return seconds <= left
 
@@ -220,6 +227,8 @@ class VirtualPeer(TrainingPeer):
         """See ``Runtime.emit``."""
         if isinstance(event, WarningIssued) and event.topic == OTHER_RESULT:
             raise InvariantViolation(f"{self._process.name} reports a fault: {event.message}")
+        if isinstance(event, WarningIssued) and event.topic == STUCK:
+            self._checker.stuck(self._process)
         super().emit(event)
 
     def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
@@ -230,6 +239,7 @@ class VirtualPeer(TrainingPeer):
     def _round_begins(self, round: int) -> None:
         self._checker.round_begins(self._process, round)
         self._process.round = round
+        self._process.first_round = self._process.first_round or round
         self._process.membership.round_changed(round)
 
     def feed(self, event: ev.ExchangeEvent) -> None:
@@ -286,5 +296,6 @@ class _CheckedRounds(RoundRunner):
 
     async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
         result = await super().close(metrics)
-        self._checker.settled(self._process, result)
+        if not self._is_skipping:  # the program never gets the result of a skipped round
+            self._checker.settled(self._process, result)
         return result

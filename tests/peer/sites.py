@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import warnings
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing
 from dataclasses import dataclass, field
 
 import torch
@@ -85,7 +85,6 @@ class Site:
     trained: dict = field(default_factory=dict)
     after: dict = field(default_factory=dict)
     reports: dict = field(default_factory=dict)
-    has_joined: trio.Event = field(default_factory=trio.Event)
     has_left: trio.Event = field(default_factory=trio.Event)
 
     @property
@@ -154,35 +153,22 @@ class Sites:
                     )
                     self.running[number] = site
                     if program is None:
-                        nursery.start_soon(_take_part, site, self.running, train, samples)
+                        nursery.start_soon(_take_part, site, train, samples)
                     else:
-                        nursery.start_soon(_run_program, site, self.running, program)
+                        nursery.start_soon(_run_program, site, program)
                     await listens.wait()
         self.warnings = [str(each.message) for each in caught]
         return list(self.running.values())
 
 
-@asynccontextmanager
-async def _with_the_others(site, running):
-    """Enter the peer's block, and wait until all sites have.
-
-    Otherwise a site could leave, or finish a round without them, before the others have seen it.
-    """
-    async with site.peer as peer:
-        site.has_joined.set()
-        for other in list(running.values()):
-            await other.has_joined.wait()
-        yield peer
-
-
-async def _run_program(site, running, program):
-    async with _with_the_others(site, running):
+async def _run_program(site, program):
+    async with site.peer:
         await program(site)
     site.has_left.set()
 
 
-async def _take_part(site, running, train, samples):
-    async with _with_the_others(site, running) as peer, aclosing(peer.rounds()) as rounds:
+async def _take_part(site, train, samples):
+    async with site.peer as peer, aclosing(peer.rounds()) as rounds:
         async for round in rounds:
             site.starts[round] = weights(site.model)
             if await train(site, round) == STOP:

@@ -312,7 +312,7 @@ class ExchangeMachine:
         state, pace = self.state, self.state.pace
         if state.clock is None or state.phase in ("missed", "closed"):
             return []
-        pace.advance(now)
+        pace.advance(now, has_published=state.phase != "training")
         members = state.training(self.route.group.keys())
         change = state.clock.advance(members, now, pace.holds(now), pace.early)
         return [] if change is None else [self._report_deadline(change, now)]

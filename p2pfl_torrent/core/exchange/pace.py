@@ -29,6 +29,7 @@ TRAININGS = 3  # how many usual trainings a silent program, or a dead member, is
 MIN_SILENCE = 600.0  # seconds; a program with short trainings may still pause to save or to plot
 RECENT_TRAININGS = 10  # the longest of these is usual, since every tenth round may validate
 MAX_BLOCK_SECONDS = 120.0  # a transfer keeps its pace if a block arrives at least this often
+LEAST_RATE = 125_000  # bytes per second (1 Mbit/s), for transfers whose progress is not watched
 REUNION_SECONDS = 10.0  # after an outage, members are found again one after the other
 
 
@@ -38,6 +39,23 @@ class Hold(Enum):
     TRAINING = auto()
     TRANSFER = auto()
     MEMBERS = auto()  # too few are left, and others may return
+
+
+def stops_clock(terms: RoundTerms, holds: Collection[Hold], *, has_quorum: bool) -> bool:
+    """Whether a clock stands still for these reasons. That of a written time-out never does.
+
+    Args:
+        has_quorum: whether the clock counts ``exchange_timeout``, and not ``train_timeout``.
+    """
+    if not holds or terms.is_written("exchange_timeout" if has_quorum else "train_timeout"):
+        return False
+    return not (has_quorum and terms.has_countdown) or set(holds) != {Hold.TRAINING}
+
+
+def transfer_seconds(terms: RoundTerms, nbytes: int, share: float = 1.0) -> float:
+    """Return the time for a single transfer that gets a share of the exchange's time-out."""
+    needed = 0.0 if terms.is_written("exchange_timeout") else min(MAX_WAIT, nbytes / LEAST_RATE)
+    return max(share * terms.exchange_timeout, needed)
 
 
 def stuck_after(terms: RoundTerms, usual_seconds: float) -> float:
@@ -63,6 +81,7 @@ class Pace:
 
     Attributes:
         activities: the latest that each member has announced, this peer included.
+        last_activities: the same, also of members that have withdrawn theirs since.
         owing: the awaited members that announce that their update of the round is yet to come.
         early: the members that hand in weights from before the round.
         waited_since: since when any member announces that it waits in this round or a later one.
@@ -72,6 +91,7 @@ class Pace:
 
     def __init__(self, local: PeerId, terms: RoundTerms) -> None:
         self.activities: dict[PeerId, Activity] = {}
+        self.last_activities: dict[PeerId, Activity] = {}
         self.owing: Set[PeerId] = frozenset()
         self.early: Set[PeerId] = frozenset()
         self.waited_since = math.inf
@@ -84,6 +104,7 @@ class Pace:
         self._believed: Mapping[PeerId, Activity] = {}
         self._is_transferring = False
         self._overdue: set[PeerId] = set()  # not believed again before they have published
+        self._overdue_round = 0  # the last in which a member became overdue
         self._lost: Set[PeerId] = frozenset()  # members that were declared dead, and may return
         self._longest_training = 0.0  # that was known when the last of them was lost
         self._lost_until = -math.inf  # how long the round waits for them
@@ -101,7 +122,7 @@ class Pace:
         if activity is None:
             self.activities.pop(member, None)
         else:
-            self.activities[member] = activity
+            self.activities[member] = self.last_activities[member] = activity
         if activity is None or activity.has_published or activity.task is Task.STUCK:
             self._overdue.discard(member)
         self._review(now)
@@ -157,12 +178,17 @@ class Pace:
             return self._opened_at + self._terms.train_timeout
         return self.waited_since + MAX_WAIT
 
-    def advance(self, now: float) -> None:
+    def advance(self, now: float, *, has_published: bool) -> None:
         """Stop believing the members that have owed their updates for too long."""
-        if now >= self.training_ends_at and not self._terms.is_written("train_timeout"):
-            if overdue := self.owing - {self._local}:
-                self._overdue |= overdue
-                self._review(now)
+        is_due = now >= self.training_ends_at and not self._terms.is_written("train_timeout")
+        if not is_due or not (overdue := self.owing - {self._local}):
+            return
+        if not has_published and self._overdue_round < self._round:
+            # This peer has waited in a sum, with others that have yet to train.
+            overdue = {member for member in overdue if self._believed[member].is_working}
+            self.waited_since = now
+        self._overdue, self._overdue_round = self._overdue | set(overdue), self._round
+        self._review(now)
 
     def holds(self, now: float) -> Collection[Hold]:
         """Return the reasons for which the round's clock should stand still now."""

@@ -11,7 +11,7 @@ import math
 from collections.abc import Collection, Set
 from dataclasses import dataclass
 
-from p2pfl_torrent.core.exchange.pace import Hold, planning_seconds
+from p2pfl_torrent.core.exchange.pace import Hold, planning_seconds, stops_clock
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.peers import PeerId
 
@@ -125,7 +125,8 @@ class RoundClock:
                 why = "quorum" if has_quorum else "train_timeout"
                 self.opened_at, self._window = now, (now, self._terms.exchange_timeout)
                 self.changes += 1
-        self._set_paused(any(map(self._stops_for, holds)) and not self.is_over(now), now)
+        is_held = stops_clock(self._terms, holds, has_quorum=self.opened_at < math.inf)
+        self._set_paused(is_held and not self.is_over(now), now)
         if self.changes == before:
             return None
         self._train_deadline = self.after(self._began_at, self._terms.train_timeout)
@@ -141,14 +142,6 @@ class RoundClock:
         published = self._published & live
         is_enough_on_time = len(published - early) >= min(needed, len(live - early))
         return len(published) >= needed and is_enough_on_time
-
-    def _stops_for(self, hold: Hold) -> bool:
-        """Whether the clock stands still for a reason: a written time-out never does."""
-        if self.opened_at == math.inf:
-            return not self._terms.is_written("train_timeout")
-        if hold is Hold.TRAINING:
-            return not self._terms.has_countdown
-        return not self._terms.is_written("exchange_timeout")
 
     def _set_paused(self, is_paused: bool, now: float) -> None:
         if is_paused == self._is_paused:

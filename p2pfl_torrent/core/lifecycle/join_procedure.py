@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
+from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -32,6 +33,7 @@ class JoinProcedure:
         self._damage = damage
         self._has_bootstrap = has_bootstrap
         self._has_announced_catching_up = False
+        self._was_ready = False  # before the others began, so that they count on this peer
 
     async def run(self) -> None:
         """Return when this peer has begun a round.
@@ -63,11 +65,27 @@ class JoinProcedure:
     async def _next_step(self, gatherer: Gatherer) -> Step:
         """Decide whether to resume, to take over the others' weights, to wait or to give up."""
         step = await gatherer.next_step(self._own_round)
-        if step is Step.BEGIN:
+        # A member that has begun the round had seen enough others, even if it has left again.
+        if step is Step.BEGIN or (step is Step.WAIT and self._has_leaver_begun()):
             step = await self._begin_together(gatherer, self._own_round)
+        if step is Step.TAKE_OVER and self._was_not_needed(gatherer.furthest - 1):
+            step = Step.RESUME
         # Damaged weights must come from another member, and this peer has nowhere to look for one.
         is_hopeless = self._damage is not None and not self._has_bootstrap
         return Step.GIVE_UP if step is Step.WAIT and is_hopeless else step
+
+    def _has_leaver_begun(self) -> bool:
+        return (
+            self._own is not None
+            and self._own.round in self._life.membership.left_at_start.values()
+        )
+
+    def _was_not_needed(self, round: int) -> bool:
+        """Whether the others have finished this peer's first round because it is not drawn."""
+        state = self._life.machine.state
+        draw = draw_members(state.terms, round, state.joined)
+        is_first = self._was_ready and round == self._own_round
+        return is_first and draw is not None and state.local not in draw.drawn
 
     async def _use_waiting_time(self, gatherer: Gatherer) -> None:
         """Become ready for a round if that is possible now. Otherwise pause."""
@@ -78,6 +96,7 @@ class JoinProcedure:
             self._own = await self._runtime.fetch_initial_state(gatherer.until)
             if self._own is not None:
                 self._runtime.set_ready(self._own.round)
+                self._was_ready = True
                 return
         await self._runtime.sleep(PAUSE)
 
@@ -109,6 +128,7 @@ class JoinProcedure:
         """
         had_others = bool(self._runtime.others())
         self._runtime.set_ready(own_round)
+        self._was_ready = True
         until = self._runtime.now() + self._life.patience.edges
         await gatherer.until_ready(until)
         await self._runtime.open_edges(until)
@@ -116,7 +136,8 @@ class JoinProcedure:
         if await gatherer.ask_again(own_round, until) > own_round:
             return Step.TAKE_OVER
         # Records can be those of members that have finished the run and left.
-        return Step.WAIT if had_others and not self._runtime.others() else Step.RESUME
+        is_deserted = had_others and not self._runtime.others() and not self._has_leaver_begun()
+        return Step.WAIT if is_deserted else Step.RESUME
 
     async def _take_over(self, furthest: int, *, is_expected: bool) -> None:
         """Download the weights of the current round from other members, and begin it.
@@ -135,7 +156,9 @@ class JoinProcedure:
                 "The run is under way, but no member gave the weights of its current round within "
                 f"{patience:g} s; try again, or enter through another member."
             )
-        if not is_expected or taken.round > furthest:
+        # With sampling, the others run ahead until a round draws this peer, and then wait for it.
+        is_awaited = (is_expected or self._was_ready) and self._life.round_terms.sample
+        if not is_awaited and (not is_expected or taken.round > furthest):
             self._life.join_after(taken.round)
         await self._life.take_over(taken)
 

@@ -41,7 +41,7 @@ class Patience:
         edges: for the connections to its neighbours, before the first round.
         members: for members to return, if too few are left in the middle of a run.
         linger: after the last round, while no other member comes closer to the final model.
-        is_members_written: whether the user has set ``members``; if not, it grows with the training.
+        is_members_written: whether the user has set ``members``; see ``Pace.alone_seconds``.
     """
 
     edges: float
@@ -372,6 +372,15 @@ class Lifecycle:
         manifest = manifest or self._earlier_update()
         if manifest is None:
             self._announce_no_update()
+        self._publish(manifest)
+
+    def skip_exchange(self) -> None:
+        """Begin the exchange without an update, in a round that this peer's weights have missed."""
+        if not self.is_drawn:
+            self._announce_no_update()
+        self._publish(None)
+
+    def _publish(self, manifest: Manifest | None) -> None:
         self._is_published = True
         self._advance(PhaseEvent.EXCHANGE_BEGINS)
         self.runtime.feed(ev.NoUpdate() if manifest is None else ev.UpdateReady(manifest))

@@ -76,11 +76,14 @@ class ModelCheck:
             if ours is not None and (answer.sources, answer.model_hash) == (ours.sources, theirs)
         ]
         if ours is None or not alike:
+            advice = "check the links between the sites"
+            if life.round_terms.has_deadline:
+                advice = "raise bittorrent.timeout at every peer"
             self._warn(
                 "other model",
                 f"this peer ended with another model than {share}, as after a missed deadline or "
                 "a split. The next round that all complete makes one model again. If this "
-                "recurs, raise bittorrent.timeout at every peer.",
+                f"recurs, {advice}.",
             )
             return None
         if witnesses := _count_witnesses(ours, alike):

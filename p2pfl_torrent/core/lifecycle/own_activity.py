@@ -66,7 +66,7 @@ class OwnActivity:
         self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
         self._stuck_at = -math.inf
         self._fetching_since = math.inf
-        self._long_round = -1  # the last one
+        self._long_round = -math.inf  # the last one
         self._reported: tuple[int, frozenset[PeerId]] = 0, frozenset()
 
     @property
@@ -198,7 +198,7 @@ class OwnActivity:
 
     def _check_if_stuck(self, now: float) -> None:
         """Leave the roster if others wait, and the program gives no sign of work."""
-        waited = now - self._pace.waited_since + NOTICE_SECONDS
+        waited = now - max(self._pace.waited_since, self._returned_at) + NOTICE_SECONDS
         allowed = pace.stuck_after(self._terms, self.usual_seconds)
         is_suspicious = min(waited, now - self._worked_at) >= allowed / 4
         if is_suspicious and self.sensor is not None and self.sensor.has_noticed_work():

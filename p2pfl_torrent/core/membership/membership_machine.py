@@ -81,6 +81,8 @@ class Membership:
         member_table: the newest statements about all members.
         result: the last round and the hash of its model, once this peer has finished the run.
         farewell: why this peer leaves, if it has no result.
+        left_at_start: members that began a round and left, while this peer was ready and about to
+            begin; each with that round.
         away_at: when the others last took this peer for dead, as far as it can tell.
     """
 
@@ -112,6 +114,7 @@ class Membership:
         self.result: tuple[int, bytes] | None = None
         self.farewell: Farewell | None = None
         self.away_at = float("-inf")
+        self.left_at_start: dict[PeerId, int] = {}
         self._activity: Activity | None = None
         self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
         self._admission = admission
@@ -243,7 +246,8 @@ class Membership:
             if self.result is not None:
                 self._addrs = (result_entry(*self.result), *self._addrs)
             elif self.farewell is not None:
-                self._addrs = (self.farewell.entry, *self._addrs)
+                last = [Activity(self._round, Task.LEAVING).entry] * (self._round > 0)
+                self._addrs = (self.farewell.entry, *last, *self._addrs)
             self._publish_record(status=LEFT)
             self._send_to_random(self.record())
         return self._take_effects()
@@ -426,6 +430,11 @@ class Membership:
 
     def _on_new_record(self, peer: PeerId, is_new_peer: bool, now: float) -> None:
         """Handle another peer's new record, which refutes earlier suspicions."""
+        self.left_at_start.pop(peer, None)
+        if self._own_record.status == ACTIVE and not self._round and not is_new_peer:
+            record = self.member_table.get(peer)
+            if record and record.status == LEFT and (last := read_activity(record.addrs[1:])):
+                self.left_at_start[peer] = last.round
         refuted = self._votes.record_replaced(peer)
         unseen = (
             refuted is not None

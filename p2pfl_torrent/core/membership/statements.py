@@ -47,8 +47,8 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True, tag=1):
         joined_round: the first round in which other members wait for this peer. While the peer is
             JOINING, the round that it can resume after a restart, or 0 if it has finished none.
         addrs: multiaddrs at which the peer can be dialled, best first. The record with which a peer
-            leaves after the last round has a ``result_entry`` before them, and that of a member in a
-            long round its ``Activity``.
+            leaves after the last round has a ``result_entry`` before them, and that of a member in
+            a long round its ``Activity``.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]

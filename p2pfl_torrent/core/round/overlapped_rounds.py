@@ -156,5 +156,6 @@ def choose_rounds(
     rounds: RoundRunner, start_task: StartTask, on_report: Callable[[RoundReport], object]
 ) -> RoundRunner | OverlappedRounds:
     """Return what the user's calls of ``exchange`` go to; the arguments are those of the class."""
+    rounds.on_skip = on_report
     is_overlapped = rounds.context.plan.terms.overlap
     return OverlappedRounds(rounds, start_task, on_report) if is_overlapped else rounds

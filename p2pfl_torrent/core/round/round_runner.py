@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pfl_torrent.core.errors import UpdateError
@@ -20,10 +20,11 @@ from p2pfl_torrent.core.model.chunking import write_tensors
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.round.carry_over import carry_over
 from p2pfl_torrent.core.round.context import Context
+from p2pfl_torrent.core.round.hand_in import HandIn
 from p2pfl_torrent.core.round.reports import RoundReporter
 from p2pfl_torrent.core.round.round_merger import MergedRound, RoundMerger
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
-from p2pfl_torrent.core.round_report import SOLO, RoundReport, report_without_merging
+from p2pfl_torrent.core.round_report import SOLO, TAKEN, RoundReport, report_without_merging
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import ImportanceSwitched, WarningIssued
 
@@ -53,6 +54,9 @@ class RoundRunner:
 
     Attributes:
         merger: also carries out the jobs of the exchange machine.
+        on_skip: called with the report of each round that late weights have skipped.
+        round_tensors: returns those tensors of a late update that must be made for the round in
+            which it is published, given its number of samples.
     """
 
     def __init__(self, context: Context, life: Lifecycle, record_round: RecordRound) -> None:
@@ -61,6 +65,10 @@ class RoundRunner:
         self.updates = UpdateMaker(context)
         self.merger = RoundMerger(context)
         self.now = life.runtime.now
+        self.on_skip: Callable[[RoundReport], object] = lambda report: None
+        self.round_tensors: Callable[[int], Arrays] = lambda num_samples: {}
+        self._hand_in = HandIn(life)
+        self._is_skipping = False  # whether the exchange that is under way is of a skipped round
         self._plan = context.plan
         self._storage = context.storage
         self._machine = life.machine
@@ -144,9 +152,16 @@ class RoundRunner:
         Args: as ``run``. Where an exchange is under way, this changes nothing.
 
         Returns:
-            The result, where it is known at once since there are too few members; None otherwise.
+            The result, if there are too few members or the run is over; None otherwise.
         """
         life, ranker = self.life, self.context.ranker
+        if life.is_networked and self.round > life.total:
+            return self._final_result(metrics, began)
+        if (last := await self._skip_missed_rounds(num_samples, began)) is not None:
+            self._hand_in.finish()
+            return last
+        if self._hand_in.is_pending:
+            arrays = {**arrays, **self.round_tensors(num_samples)}
         num_samples = num_samples if life.is_drawn else 0
         if self._reporter is None:
             await life.prepare_exchange(has_data=num_samples != 0)
@@ -182,6 +197,8 @@ class RoundRunner:
             life.finish(Derivation(merged.sources_hash, merged.start_hash, merged.model_hash))
         result = await self._carry_over(start, close, report)
         self._reporter = None
+        if not self._is_skipping:
+            self._hand_in.finish(was_lost=report.late)
         return result
 
     async def drain(self) -> None:
@@ -203,6 +220,40 @@ class RoundRunner:
             self._is_called = False
 
     # --- the steps ---------------------------------------------------------------------------
+
+    async def _skip_missed_rounds(self, num_samples: int, began: float) -> ExchangeResult | None:
+        """Go on to the round in which late weights count; returns the result if none is left."""
+        while self._is_skipping or (num_samples and await self._hand_in.skips_round()):
+            if not self._is_skipping:
+                self._reporter = RoundReporter(self.context, self.life, began)
+                self._is_skipping = True
+                self.life.skip_exchange()
+            result, self._is_skipping = await self.close({}), False
+            result = replace(result, report=replace(result.report, late=True))
+            if self.round <= self.life.total:
+                self.on_skip(result.report)  # its shared metrics may end the run
+            if self.round > self.life.total:
+                return result
+        return None
+
+    def _final_result(self, metrics: Mapping[str, float], began: float) -> ExchangeResult:
+        """Answer a call after the last round with the final weights."""
+        message = (
+            f"The run has ended after round {self.life.total}, but exchange was called again, so "
+            "it has shared nothing, and loaded the final model. Loop over peer.rounds(), or raise "
+            "federate.total_round_num at every peer."
+        )
+        self.context.emit(WarningIssued("exchange after the end", message))
+        report = report_without_merging(
+            round=self.round,
+            next_round=self.round,
+            closed_by=TAKEN,
+            members=self.members,
+            seconds=self.now() - began,
+            model_hash=self.base_hash.hex(),
+            metrics=metrics,
+        )
+        return ExchangeResult(self.start_weights(), report, self.own_controls())
 
     async def _check(self, arrays: Arrays, num_samples: int) -> None:
         if self._plan.reads_start:  # the file has lain on the disk during the training
@@ -258,6 +309,7 @@ class RoundRunner:
     ) -> ExchangeResult:
         """Report a round without an exchange, and finish it if it is over."""
         round, base_hash, is_over = self.round, self.base_hash, self.life.is_over_alone
+        self._hand_in.finish()
         # Noise does not cover what was trained alone. And a member that has trained twice would
         # stand out in the next sum.
         is_undone = self._plan.hides_updates and self.life.is_networked

@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 
-from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.pace import Hold, stops_clock
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.value_sums.messages import Offer
 
 FIRST_PAUSE, MAX_PAUSE = 0.05, 2.0  # seconds before a member is asked again; the pause doubles
+HELD_PAUSE = 20.0  # replaces MAX_PAUSE while members work; each sends its offer when it arrives
 LEAD_TIMEOUTS = 3  # exchange time-outs that a lead may take: to wait, to collect, and to retry
 
 
@@ -17,6 +19,7 @@ class Attendance:
     """What one member knows of the others in one sum.
 
     Args:
+        exchange: has the time-outs, the draw, and what the members are doing.
         live: returns the live members, each with the round from which it takes part.
         expected: the number of members to wait for, even if some of them are dead now.
 
@@ -29,19 +32,38 @@ class Attendance:
         self,
         local: PeerId,
         own: Offer,
-        terms: RoundTerms,
+        exchange: ExchangeState,
         live: Callable[[], Mapping[PeerId, int]],
         expected: int,
         now: float,
     ) -> None:
+        terms = exchange.round_terms
         self.offers = {local: own}
         self.passed: set[PeerId] = set()
         self.live = live
         self._local, self._place, self._terms, self._expected = local, own.place, terms, expected
         self._deadline = now + terms.train_timeout
         self._leads_itself_at = self._deadline + LEAD_TIMEOUTS * terms.exchange_timeout
+        self._exchange = exchange
+        self._began_at = self._advanced_at = now
+        self._has_quorum = self._is_held = self._lacks_members = False
         self._excluded: set[PeerId] = set()
         self._pauses: dict[PeerId, tuple[float, float]] = {}  # their ends and lengths
+
+    def advance(self, now: float) -> None:
+        """Put off the deadline by the time in which other members have worked, as in a round."""
+        if self._is_held:
+            self._deadline += now - self._advanced_at
+            self._leads_itself_at += now - self._advanced_at
+        holds = self._exchange.pace.sum_holds({*self.offers, *self.passed}, self._began_at, now)
+        self._is_held = stops_clock(self._terms, holds, has_quorum=self._has_quorum)
+        self._lacks_members, self._advanced_at = Hold.MEMBERS in holds, now
+        if self._terms.is_written("train_timeout"):
+            self._deadline = min(self._deadline, self._began_at + self._terms.train_timeout)
+
+    @property
+    def _max_pause(self) -> float:
+        return HELD_PAUSE if self._is_held and not self._lacks_members else MAX_PAUSE
 
     def record(self, member: PeerId, offer: Offer) -> None:
         """Record that a member waits in the sum."""
@@ -77,13 +99,13 @@ class Attendance:
     def pause(self, member: PeerId, now: float) -> None:
         """Do not ask a member again for a while."""
         last = self._pauses.get(member, (now, FIRST_PAUSE / 2))[1]
-        seconds = min(MAX_PAUSE, 2 * last)
+        seconds = min(self._max_pause, 2 * last)
         self._pauses[member] = now + seconds, seconds
 
     def next_wakeup(self, now: float) -> float:
         """Return when the next pause ends. The live members are looked at then, too."""
         ends = (self._deadline, *(end for end, _ in self._pauses.values()))
-        return min([now + MAX_PAUSE, *(end for end in ends if end > now)])
+        return min([now + self._max_pause, *(end for end in ends if end > now)])
 
     def _unknown(self) -> list[PeerId]:
         return sorted(self.live().keys() - self.offers.keys() - self.passed - self._excluded)
@@ -91,11 +113,15 @@ class Attendance:
     def is_gathered(self, now: float) -> bool:
         """Whether the lead stops waiting. As in a round, a quorum starts the countdown."""
         live, unknown = self.live(), self._unknown()
-        if len(live) - len(unknown) >= math.ceil(self._terms.quorum * len(live)):
+        # Members that are not drawn come at once, and must not hurry those that train.
+        counted = (self._place.is_in_loop and self._exchange.training(live.keys())) or live.keys()
+        if len(counted - set(unknown)) >= math.ceil(self._terms.quorum * len(counted)):
+            self._has_quorum = True
             self._deadline = min(self._deadline, now + self._terms.exchange_timeout)
         if self._place.is_in_loop:  # one that joins in this round may skip the place
             unknown = [m for m in unknown if live[m] <= self._place.round or m not in self._pauses]
-        return now >= self._deadline or not (unknown or len(live) < self._expected)
+        is_lacking = unknown or len(live) < self._expected or self._lacks_members
+        return now >= self._deadline or not is_lacking
 
     def is_hopeless(self, now: float) -> bool:
         """Whether attempts to collect the values have failed for too long."""

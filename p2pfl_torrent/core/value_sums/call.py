@@ -71,6 +71,7 @@ class SumCall:
         attendance, requests = self._attendance, self._requests
         while self.result is None:
             now = requests.now()
+            attendance.advance(now)
             if attendance.lead(now) == self._local and attendance.is_gathered(now):
                 await self._lead()
                 continue

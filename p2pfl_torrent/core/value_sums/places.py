@@ -87,8 +87,14 @@ class Places:
         """Record that the sum at a place has ended."""
         self.next = max(self.next, Place(place.round, place.stage, place.index + 1))
 
-    def has_passed(self, place: Place) -> bool:
-        """Whether the program will not make a sum at this place any more."""
+    def has_passed(self, place: Place, skipped_to: int = 0) -> bool:
+        """Whether the program will not make a sum at this place any more.
+
+        Args:
+            skipped_to: a later round that its current call of ``exchange`` takes part in.
+        """
+        if place.is_in_loop and place.round <= skipped_to:
+            return True
         is_skipped = place.is_in_loop and place < Place(self._first_round, Stage.TRAINING)
         is_this_stage = place.stage_start == self.next.stage_start
         return place < self.next or is_skipped or (is_this_stage and self._is_exchanging)

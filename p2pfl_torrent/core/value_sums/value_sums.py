@@ -11,20 +11,23 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError, SumError
+from p2pfl_torrent.core.exchange.pace import transfer_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.user_events import ScoresShown, WarningIssued
 from p2pfl_torrent.core.value_sums import exact, problems
 from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.attendance import Attendance
-from p2pfl_torrent.core.value_sums.call import SumCall
+from p2pfl_torrent.core.value_sums.call import MAX_UNDERWAY, SumCall
 from p2pfl_torrent.core.value_sums.masking import Masker, Masking
 from p2pfl_torrent.core.value_sums.matching import OwnCall
 from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.core.value_sums.places import Place, Places
 from p2pfl_torrent.core.value_sums.stage_sums import StageSums
 
+MASKED_BYTES = 24  # of one value in a message, at most
 KEPT_ROUNDS = 16  # for which the results of sums inside the loop are kept, for slow members
 MAX_SKIPPED = 64  # results of other calls that one call accepts from other members
 
@@ -111,7 +114,8 @@ class ValueSums:
         call = OwnCall(self._local, self._secret, origin, arrays, labels, shown)
         stage = self._stage or self._begin_stage()
         found = stage.find(call, self.places.next)
-        result = (found and self._stored(found)) or await self._next_result(call, stage)
+        with self._life.activity.call(Task.WAITING):
+            result = (found and self._stored(found)) or await self._next_result(call, stage)
         place = result.place
         stage.claim(call, result)
         self.places.count_sum(place)
@@ -188,11 +192,11 @@ class ValueSums:
             local=self._local,
             values=values,
             attendance=Attendance(
-                self._local, offer, terms, self._live, self._expected(place), now
+                self._local, offer, life.machine.state, self._live, self._expected(place), now
             ),
             requests=self._requests,
             least=self._least,
-            timeout=terms.exchange_timeout,
+            timeout=transfer_seconds(terms, MAX_UNDERWAY * MASKED_BYTES * values.size),
             masking=masking,
             masker=masker,
             bind=partial(self._storage.bind, place),
@@ -216,6 +220,11 @@ class ValueSums:
                 "This site has helped to unmask a secure sum, but received the result of another "
                 "call. A second attempt could reveal a site's values: make this sum in a new run."
             )
+
+    @property
+    def _exchanged_round(self) -> int:
+        """The round to which a late peer has skipped within its call of ``exchange``; else 0."""
+        return self._life.round if self._life.activity.is_early else 0
 
     def _live(self) -> Mapping[PeerId, int]:
         live, masking = self._life.machine.state.joined, self._masking
@@ -247,7 +256,11 @@ class ValueSums:
         stored = self._storage.result(request.place)
         if stored is not None and not isinstance(request, m.Result):
             return stored
-        return m.encode(m.Declined(stored is not None or self.places.has_passed(request.place)))
+        return m.encode(
+            m.Declined(
+                stored is not None or self.places.has_passed(request.place, self._exchanged_round)
+            )
+        )
 
     # --- what the user is told ---------------------------------------------------------------
 

@@ -62,6 +62,10 @@ class JointDecisions:
         scorer = Scorer(self._life.machine.local, weight, at_best)
         return encode_metrics(self._terms, metrics, self._standing, scorer)
 
+    def late_tensors(self, samples: int) -> dict[str, Array]:
+        """Return ``tensors`` for weights from an earlier round, whose scores are out of date."""
+        return self.tensors(self._life.round, {}, samples)
+
     def _warn_of_lost_values(self, round: int, metrics: Mapping[str, float], samples: int) -> None:
         for name in filter(metrics.__contains__, self._terms.shared_metrics):
             if not math.isfinite(metrics[name]):

@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.pace import transfer_seconds
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
 from p2pfl_torrent.core.peers import PeerId
@@ -135,7 +136,8 @@ class PeerStorage:
     async def fetch_start(
         self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
     ) -> Arrays | None:
-        seconds = self._machine.round_terms.exchange_timeout if is_patient else None
+        terms = self._machine.round_terms
+        seconds = transfer_seconds(terms, self._plan.state.nbytes) if is_patient else None
         return await self._bases.fetch_start_weights(base_hash, owners, seconds)
 
     async def record_round(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
@@ -11,18 +12,29 @@ from p2pfl_torrent.core.secure_sums.fixed_point import Rounding
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.wording import describe_unsummed, named, some_of
 
-MORE_TIME = "Raise bittorrent.timeout at every peer, or train less in a round at the slow ones."
-
 
 def round_warnings(
-    report: RoundReport, terms: Terms, local: PeerId, live: Mapping[PeerId, int], num_chunks: int
+    report: RoundReport,
+    terms: Terms,
+    local: PeerId,
+    live: Mapping[PeerId, int],
+    num_chunks: int,
+    stuck: Collection[PeerId] = (),
 ) -> Iterator[WarningIssued]:
     """Yield the warnings of a finished round.
 
     Args:
         live: the live members, with the round from which each is waited for. One of them that has
             no update had no data, which is no fault.
+        stuck: the members whose programs give no sign of work.
     """
+    for member in sorted(stuck):
+        message = (
+            f"In round {report.round}, the swarm goes on without {member}, whose program is stuck. "
+            "That site's output has the details."
+        )
+        yield WarningIssued(f"{member} is stuck", message)
+    report = replace(report, owners=tuple(o for o in report.owners if o.owner not in stuck))
     for topic, problem in _problems(report, terms, local, live, num_chunks):
         yield WarningIssued(topic, f"In round {report.round}, {problem}")
 
@@ -77,12 +89,12 @@ def _problems(
             f"and {rule} needs {terms.least_updates()}. Train at more sites in each round{advice}.",
         )
     elif report.untouched == num_chunks:
-        yield "no average", f"nothing was averaged, because {_too_few(terms)}. {MORE_TIME}"
+        yield "no average", f"nothing was averaged, because {_too_few(terms)}. {_advice(terms)}"
     else:
         if report.untouched:
             share = f"{report.untouched} of {num_chunks} chunks of the model"
-            yield "partial average", f"{share} got no average: {_too_few(terms)}. {MORE_TIME}"
-        yield from _missing_updates(report, local, live)
+            yield "partial average", f"{share} got no average: {_too_few(terms)}. {_advice(terms)}"
+        yield from _missing_updates(report, terms, local, live)
         if report.unsummed and not (terms.privacy and terms.privacy.noise_multiplier):
             advice = "Tell those sites, and set federate.secure_absent to 0 in the next run."
             yield "unsummed members", f"{describe_unsummed(report.unsummed)}. {advice}"
@@ -114,18 +126,36 @@ def _too_few(terms: Terms) -> str:
     return "no usable update came in time"
 
 
+def _advice(terms: Terms) -> str:
+    """Name the setting that has ended a round before everything had arrived."""
+    less = "at every peer, or train less in a round at the slow ones."
+    if terms.rounds.is_written("exchange_timeout"):
+        return f"Raise bittorrent.timeout {less}"
+    if terms.rounds.is_written("quorum"):
+        return f"Remove federate.quorum {less}"
+    if terms.rounds.is_written("train_timeout"):
+        return f"Raise federate.train_timeout {less}"
+    return "No deadline is set, so a site was cut off or stood still: look at the sites' output."
+
+
 def _missing_updates(
-    report: RoundReport, local: PeerId, live: Collection[PeerId]
+    report: RoundReport, terms: Terms, local: PeerId, live: Mapping[PeerId, int]
 ) -> Iterator[tuple[str, str]]:
-    if report.late:
-        yield "late update", f"this peer's update came too late for the average. {MORE_TIME}"
+    if report.late and live.get(local, 0) > report.round:
+        cause = "the others did not wait for this peer, which had been away"
+        yield "late return", f"{cause}. They wait for it from round {live[local]} on."
+    elif report.late:
+        late = "this peer's update came too late for the average."
+        if terms.secure_sums is not None and terms.rounds.has_deadline:
+            late += " With secure sums, a site that is too slow counts in no round."
+        yield "late update", f"{late} {_advice(terms)}"
     others = [each for each in report.owners if each.owner != local]
     slow = {each.owner for each in others if each.status in ("missing", "dropped")}
     if report.below_min_completion:
         slow |= {each.owner for each in others if each.status == "partial"}
     if slow:
         names = named(sorted(slow))
-        yield "slow members", f"the updates of {names} did not arrive in time. {MORE_TIME}"
+        yield "slow members", f"the updates of {names} did not arrive in time. {_advice(terms)}"
     gone = {each.owner for each in others if each.status in ("absent", "left", "dead")}
     absent: list[str] = sorted(gone.difference(live))
     if (unknown := min(report.never_joined, report.expected - report.members)) > 0:

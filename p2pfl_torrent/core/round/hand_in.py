@@ -1,0 +1,80 @@
+"""Decides when a peer that is too slow for a deadline hands in its weights in a later round.
+
+Such a peer publishes nothing for the rounds that it has missed, so its training counts once, and
+spends the privacy budget once. It publishes the same weights in the first round that still collects
+updates. Adding its change to the newer model instead would overshoot; weights cannot.
+"""
+
+from __future__ import annotations
+
+import math
+
+from p2pfl_torrent.core.exchange.pace import TRAININGS
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, quorum_round
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+
+
+class HandIn:
+    """The state of one peer's late weights.
+
+    Attributes:
+        was_lost: whether the last update that this peer published has missed all averages.
+    """
+
+    def __init__(self, life: Lifecycle) -> None:
+        self.was_lost = False
+        self._life = life
+        self._until = 0.0  # when the weights become too old to wait for another round
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the weights to publish are from a round that was skipped."""
+        return self._life.activity.is_early
+
+    async def skips_round(self) -> bool:
+        """Decide whether to keep trained weights for a later round than the current one."""
+        life, now = self._life, self._life.runtime.now()
+        if not (life.needs_update and life.can_exchange):
+            return False
+        if self.is_pending:
+            is_closed = not life.is_drawn or life.machine.is_too_late(now)
+            return now < self._until and (is_closed or await self._others_round() > life.round)
+        if not (self._is_merely_slow() and await self._would_be_lost(now)):
+            return False
+        self._until = now + TRAININGS * life.activity.training_seconds
+        self._until += life.round_terms.exchange_timeout
+        self._set_pending(True)
+        return True
+
+    def finish(self, *, was_lost: bool = False) -> None:
+        """Record that the round for which the weights were published is over."""
+        self.was_lost = was_lost and not self.is_pending
+        if self.is_pending:
+            self._set_pending(False)
+
+    def _set_pending(self, is_pending: bool) -> None:
+        self._life.activity.is_early = is_pending
+        self._life.activity.announce()
+
+    def _is_merely_slow(self) -> bool:
+        """Whether old weights may set the model back: not those of a peer that was away or hung.
+
+        Secure sums with and without a member would reveal its update.
+        """
+        life, state = self._life, self._life.machine.state
+        is_awaited = state.live.get(state.local, math.inf) <= life.round < life.total
+        is_allowed = life.round_terms.has_deadline and life.sums is None
+        return is_allowed and is_awaited and life.activity.was_regular
+
+    async def _would_be_lost(self, now: float) -> bool:
+        life, clock = self._life, self._life.machine.state.clock
+        is_too_late = life.machine.is_too_late(now)
+        if staleness := life.round_terms.max_staleness:
+            return is_too_late and await self._others_round() > life.round + staleness
+        # A peer that finishes just before the deadline would otherwise miss it in every round.
+        return is_too_late or (self.was_lost and clock is not None and clock.opened_at < now)
+
+    async def _others_round(self) -> int:
+        runtime = self._life.runtime
+        claims = await runtime.ask_claims(runtime.others(), ASK_PATIENCE)
+        return quorum_round(claims, self._life.round_terms.quorum)
