@@ -158,7 +158,7 @@ class FaultInjector:
             self._network.at(fault.at, lambda fault=fault: self._begin(fault))  # type: ignore[misc]
 
     def _begin(self, fault: Fault) -> None:
-        self._network.wake(fault.seconds if fault.kind != "hang" else 0.0)
+        self._network.wake()
         self._run.checker.open_faults += 1
         self._run.checker.conditions_changed()
         if fault.kind in self._swarm_faults:
@@ -175,6 +175,7 @@ class FaultInjector:
         """End a fault after some time by calling ``action``."""
 
         def end() -> None:
+            self._network.wake()
             action()
             self.num_open -= 1
             self._run.checker.open_faults -= 1

@@ -64,8 +64,8 @@ class FaultyNetwork(SimulatedNetwork):
 
     Args:
         make_process: creates the process of a peer around its exchange machine.
-        may_rest: whether pings and the timers of failure detection stop while nothing fails. They
-            would take most of the time of a run with long trainings.
+        may_rest: whether pings and the timers of failure detection stop while nothing changes.
+            They would take most of the time of a run with long trainings.
         others: the arguments of ``SimulatedNetwork``.
 
     Attributes:
