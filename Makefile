@@ -19,7 +19,7 @@ ALONE := quiet or netns or docker
 OR_NONE := || [ $$? -eq 5 ]
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all test-environments check format bench docs dist clean
+.PHONY: help setup demo test test-all test-slow test-alone test-environments check format bench docs dist clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 19
@@ -39,8 +39,12 @@ demo: setup  ## six peers learn together in this terminal (ARGS='--peers 4' chan
 test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)
 	$(PYTEST) $(SHARED) -m "not slow" $(ARGS) $(OR_NONE)
 
-test-all: test  ## those, then the slow ones: fleets, kills, learning runs
+test-all: test test-slow test-alone  ## those, then the slow ones: fleets, kills, learning runs
+
+test-slow: setup
 	$(PYTEST) $(SHARED) -m "slow and not ($(ALONE))" $(ARGS) $(OR_NONE)
+
+test-alone: setup
 	$(PYTEST) -m "slow and ($(ALONE))" $(ARGS) $(OR_NONE)
 
 test-environments: setup  ## chosen tests with the oldest versions, conda, Wine and ARM (ARGS=oldest for one)

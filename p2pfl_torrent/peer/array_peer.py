@@ -10,6 +10,7 @@ import trio
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.core.errors import JoinError, PeerStoppedError
+from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
@@ -21,7 +22,6 @@ from p2pfl_torrent.core.value_sums.exact import NamedArrays
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.core.value_sums.places import Stage
-from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.start_weights import continue_previous_run
@@ -57,6 +57,7 @@ class ArrayPeer:
         weights: the weights with which this peer would start a swarm.
         on_address: called with each of the peer's addresses as soon as it listens.
         gradients: statistics of the training, if the importance method needs them.
+        sensor: notices that the program works.
 
     Attributes:
         feed: delivers the events for the user.
@@ -72,12 +73,14 @@ class ArrayPeer:
         gradients: GradientSource | None = None,
         architecture: Architecture | None = None,
         feed: EventFeed | None = None,
+        sensor: WorkSensor | None = None,
     ) -> None:
         self.config = config
         self.feed = feed or EventFeed()
         self.total_rounds = config.federate.total_round_num
         self._method = choose_method(config.chunk, architecture, gradients)
         self._gradients = gradients
+        self._sensor = sensor
         self._on_address = on_address
         weights = continue_previous_run(config, spec, weights)
         if (metrics := metric_terms(config)) is not None:
@@ -136,7 +139,7 @@ class ArrayPeer:
         self._member = SwarmMember(
             self.local, swarm, self._search, self._method, self._gradients, nursery
         )
-        self._member.life.activity.sensor = ForwardSensor()
+        self._member.life.activity.sensor = self._sensor
         try:
             other = await self._member.join()
         except JoinError as error:

@@ -13,6 +13,7 @@ import trio
 from p2pfl_torrent.config import ConfigSource, SiteNames
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
@@ -88,6 +89,7 @@ class AsyncPeer:
             gradients,
             self._model.architecture,
             feed,
+            ForwardSensor(),
         )
         self._stack = AsyncExitStack()
         self._token: trio.lowlevel.TrioToken | None = None

@@ -17,6 +17,7 @@ from p2pfl_torrent.core.errors import PeerStoppedError as PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.messages import Result
+from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
@@ -111,6 +112,7 @@ class Peer:
             gradients,
             self._model.architecture,
             feed,
+            ForwardSensor(),
         )
         self._thread = threading.Thread(target=self._run, name="p2pfl-torrent", daemon=True)
         self._ready = _Flag()
@@ -307,6 +309,9 @@ class Peer:
         returns that round's report. The model then holds that round's aggregate plus what this peer
         has learned since. The last round is always waited for.
 
+        If this peer is too slow for a deadline, the call hands in its weights in the round that is
+        open by then, and reports that round. After the last round, it only loads the final model.
+
         Args:
             num_samples: number of training samples behind the update: its weight in the average.
                 Any type of whole number. With 0, this peer shares nothing and receives the others'
@@ -343,8 +348,8 @@ class Peer:
         """Return the exact sum of each named value over all members, such as counts or scores.
 
         Every member calls this at the same place of its program: before, inside or after the loop
-        over ``rounds``. It blocks until all have called, or for ``bittorrent.timeout`` after half
-        of them have. A member that restarts or joins later gets the same result from the same
+        over ``rounds``. It waits for the other members as long as a round
+        would. A member that restarts or joins later gets the same result from the same
         call, and a warning if its values have changed. ``federate.secure_sums`` masks the values.
 
         Args:

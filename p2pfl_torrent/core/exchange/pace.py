@@ -97,7 +97,7 @@ class Pace:
         self.waited_since = math.inf
         self.wait_timeout, self.is_wait_written = 0.0, True
         self._local = local
-        self._terms = terms
+        self.terms = terms
         self._round = 0
         self._opened_at = self._owed_at = 0.0  # the latter: when a member last owed its update
         self._live: Mapping[PeerId, int] = {}
@@ -129,7 +129,7 @@ class Pace:
 
     def set_members(self, live: Mapping[PeerId, int], dead: Set[PeerId], now: float) -> None:
         """Record the live members with the first round that awaits each, and those that died."""
-        needed = self._terms.min_members
+        needed = self.terms.min_members
         if lost := self._live.keys() & dead:
             seconds = (each.usual_seconds for each in self._believed.values())
             so_far = now - self._opened_at if lost & self.owing else 0.0
@@ -174,13 +174,13 @@ class Pace:
     @property
     def training_ends_at(self) -> float:
         """When this peer stops waiting for members that announce that they work."""
-        if self._terms.is_written("train_timeout"):
-            return self._opened_at + self._terms.train_timeout
+        if self.terms.is_written("train_timeout"):
+            return self._opened_at + self.terms.train_timeout
         return self.waited_since + MAX_WAIT
 
     def advance(self, now: float, *, has_published: bool) -> None:
         """Stop believing the members that have owed their updates for too long."""
-        is_due = now >= self.training_ends_at and not self._terms.is_written("train_timeout")
+        is_due = now >= self.training_ends_at and not self.terms.is_written("train_timeout")
         if not is_due or not (overdue := self.owing - {self._local}):
             return
         if not has_published and self._overdue_round < self._round:
@@ -235,7 +235,7 @@ class Pace:
             present: the members that wait in the sum.
             began_at: when this peer began to wait.
         """
-        terms = self._terms
+        terms = self.terms
         limit = terms.train_timeout if terms.is_written("train_timeout") else MAX_WAIT
         is_worked_for = now < began_at + limit and any(
             each.is_working for member, each in self._believed.items() if member not in present
@@ -247,7 +247,7 @@ class Pace:
 
         A member that restarts after it has dealt must sit the round out.
         """
-        if self._terms.has_countdown or now >= self.training_ends_at:
+        if self.terms.has_countdown or now >= self.training_ends_at:
             return False
         others = (self._believed[member] for member in self.owing - {self._local})
         return any(each.task is Task.TRAINING or each.round < self._round for each in others)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 
-from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.exchange.pace import Hold, stops_clock
+from p2pfl_torrent.core.exchange.pace import Hold, Pace, stops_clock
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.value_sums.messages import Offer
 
@@ -19,9 +18,9 @@ class Attendance:
     """What one member knows of the others in one sum.
 
     Args:
-        exchange: has the time-outs, the draw, and what the members are doing.
         live: returns the live members, each with the round from which it takes part.
         expected: the number of members to wait for, even if some of them are dead now.
+        drawn: the members that train in this round; empty if all do.
 
     Attributes:
         offers: of the members that are known to wait in the sum, this one included.
@@ -32,19 +31,20 @@ class Attendance:
         self,
         local: PeerId,
         own: Offer,
-        exchange: ExchangeState,
+        pace: Pace,
         live: Callable[[], Mapping[PeerId, int]],
         expected: int,
         now: float,
+        drawn: Set[PeerId] = frozenset(),
     ) -> None:
-        terms = exchange.round_terms
+        terms = pace.terms
         self.offers = {local: own}
         self.passed: set[PeerId] = set()
         self.live = live
         self._local, self._place, self._terms, self._expected = local, own.place, terms, expected
         self._deadline = now + terms.train_timeout
         self._leads_itself_at = self._deadline + LEAD_TIMEOUTS * terms.exchange_timeout
-        self._exchange = exchange
+        self._pace, self._drawn = pace, drawn
         self._began_at = self._advanced_at = now
         self._has_quorum = self._is_held = self._lacks_members = False
         self._excluded: set[PeerId] = set()
@@ -55,7 +55,7 @@ class Attendance:
         if self._is_held:
             self._deadline += now - self._advanced_at
             self._leads_itself_at += now - self._advanced_at
-        holds = self._exchange.pace.sum_holds({*self.offers, *self.passed}, self._began_at, now)
+        holds = self._pace.sum_holds({*self.offers, *self.passed}, self._began_at, now)
         self._is_held = stops_clock(self._terms, holds, has_quorum=self._has_quorum)
         self._lacks_members, self._advanced_at = Hold.MEMBERS in holds, now
         if self._terms.is_written("train_timeout"):
@@ -114,7 +114,7 @@ class Attendance:
         """Whether the lead stops waiting. As in a round, a quorum starts the countdown."""
         live, unknown = self.live(), self._unknown()
         # Members that are not drawn come at once, and must not hurry those that train.
-        counted = (self._place.is_in_loop and self._exchange.training(live.keys())) or live.keys()
+        counted = (live.keys() & self._drawn) or live.keys()
         if len(counted - set(unknown)) >= math.ceil(self._terms.quorum * len(counted)):
             self._has_quorum = True
             self._deadline = min(self._deadline, now + self._terms.exchange_timeout)

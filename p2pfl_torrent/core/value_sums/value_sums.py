@@ -188,11 +188,13 @@ class ValueSums:
             masker = Masker(masking, self._local, subject, values)
             offer = replace(offer, key=masker.key, bound_to=self._storage.bound_to(place))
         terms, now = life.round_terms, self._requests.now()
+        draw = life.machine.state.draw
+        drawn = draw.drawn if draw is not None and place.is_in_loop else frozenset()
         call = self._call = SumCall(
             local=self._local,
             values=values,
             attendance=Attendance(
-                self._local, offer, life.machine.state, self._live, self._expected(place), now
+                self._local, offer, life.pace, self._live, self._expected(place), now, drawn
             ),
             requests=self._requests,
             least=self._least,

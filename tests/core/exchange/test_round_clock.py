@@ -73,7 +73,7 @@ def test_one_manifest_is_never_a_quorum(live: int, share: float) -> None:
     assert need <= max(2, live)
 
 
-def test_the_deadline_is_put_off_twice_at_most_until_an_average_is_possible() -> None:
+def test_the_deadline_is_put_off_until_an_average_is_possible() -> None:
     rounds = terms(exchange_timeout=10.0, train_timeout=1000.0)
     members = {PeerId(name) for name in "abc"}
     patient, lucky = (RoundClock(rounds, 1, 0.0, least=3) for _ in range(2))
@@ -84,5 +84,5 @@ def test_the_deadline_is_put_off_twice_at_most_until_an_average_is_possible() ->
     lucky.add_publisher(PeerId("c"))
 
     assert lucky.advance(members, 12.0).deadline == 22.0
-    assert patient.next_wakeup() == 25.0
-    assert patient.advance(members, 25.0).deadline == 35.0
+    assert patient.next_wakeup() == 1000.0
+    assert patient.advance(members, 1000.0).deadline == 1010.0

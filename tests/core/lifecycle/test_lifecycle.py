@@ -16,6 +16,7 @@ import pytest
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.state_votes import Claim, Derivation
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -92,8 +93,15 @@ def lifecycle(runtime: Any) -> Lifecycle:
         roster=lambda: [SimpleNamespace(peer=peer, joined_round=1) for peer in runtime.others()],
         joining=frozenset,
         member_table={},
+        left_at_start={},
     )
-    machine: Any = SimpleNamespace(local=PeerId("e"), round_terms=genesis("run").terms.rounds)
+    rounds = genesis("run").terms.rounds
+    machine: Any = SimpleNamespace(
+        local=PeerId("e"),
+        round_terms=rounds,
+        layout=SimpleNamespace(is_masked=False),
+        state=SimpleNamespace(pace=Pace(PeerId("e"), rounds)),
+    )
     return Lifecycle(
         runtime,
         machine,

@@ -243,11 +243,11 @@ def test_a_peer_declared_dead_while_paused_moves_to_the_end() -> None:
     m.tick(0.0)
     assert "probe" not in describe(m.tick(30.0)), "its own pause does not count as silence"
     receive(m, suspicion("b", "a", incarnation(m)), suspicion("c", "a", incarnation(m)), now=30.1)
-    assert m.roster()[-1] == Member(A, ("/ip4/127.0.0.1/tcp/1",), 5)
+    assert m.roster()[-1] == Member(A, ("/ip4/127.0.0.1/tcp/1",), 4)
 
 
 @pytest.mark.parametrize(
-    ("pause", "joined"), [(POLICY.presumed_dead_after, 5), (POLICY.suspect_after, 1)]
+    ("pause", "joined"), [(POLICY.presumed_dead_after, 4), (POLICY.suspect_after, 1)]
 )
 def test_after_a_long_pause_one_suspicion_moves_a_peer_to_the_end(
     pause: float, joined: int
@@ -275,7 +275,7 @@ def test_after_a_partition_one_suspicion_moves_the_minority_to_the_end() -> None
     receive(m, suspicion("d", "a", incarnation(m)), now=3.0, by="d")
     own = m.member_table.get(A)
     assert own is not None
-    assert own.joined_round == 5
+    assert own.joined_round == 4
 
 
 def test_a_silent_neighbour_is_probed_before_it_is_suspected() -> None:

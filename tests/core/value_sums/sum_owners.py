@@ -6,6 +6,7 @@ import random
 
 import numpy as np
 
+from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
@@ -39,7 +40,9 @@ class Owner:
         self.call = SumCall(
             local=PEERS[number],
             values=values,
-            attendance=Attendance(PEERS[number], self.offer, TERMS, lambda: live, 4, 0.0),
+            attendance=Attendance(
+                PEERS[number], self.offer, Pace(PEERS[number], TERMS), lambda: live, 4, 0.0
+            ),
             requests=None,
             least=NEEDED,
             timeout=10.0,
