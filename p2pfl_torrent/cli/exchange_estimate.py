@@ -11,6 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout
 from p2pfl_torrent.core.model.chunk_files import files_of
@@ -37,6 +38,7 @@ class ExchangeEstimate:
         seconds: time for all of them.
         timeout: the configured ``bittorrent.timeout``.
         least_timeout: the shortest sensible ``bittorrent.timeout``.
+        is_deadline: whether that key is set. If not, a round waits for its transfers.
     """
 
     updates: float
@@ -45,11 +47,12 @@ class ExchangeEstimate:
     seconds: float
     timeout: float
     least_timeout: float
+    is_deadline: bool = True
 
     @property
     def is_timeout_sufficient(self) -> bool:
         """Whether the configured time-out leaves enough time for all updates."""
-        return self.timeout >= self.least_timeout
+        return self.timeout >= self.least_timeout or not self.is_deadline
 
     def __str__(self) -> str:
         verdict = (
@@ -57,11 +60,14 @@ class ExchangeEstimate:
             if self.is_timeout_sufficient
             else f"should be {self.least_timeout:g} or more"
         )
+        verdict = f"is {self.timeout:g} and {verdict}"
+        if not self.is_deadline:
+            verdict = f"is not set; as a deadline, it should be {self.least_timeout:g} or more"
         megabits = float(f"{8 * self.rate / 1e6:.3g}")  # rounded; ".3g" alone prints 1000 as 1e+03
         return (
             f"A round's updates ({round(self.updates, 2):g} times {size(self.update_bytes)}) take "
             f"{duration(self.seconds)} on a link of {megabits:g} Mbit/s: "
-            f"bittorrent.timeout is {self.timeout:g} and {verdict}."
+            f"bittorrent.timeout {verdict}."
         )
 
 
@@ -102,7 +108,15 @@ def estimate_exchange(
     updates = updates_received(config, neighbours)
     seconds = exchange_seconds(update, updates, rate)
     timeout = config.bittorrent.timeout
-    return ExchangeEstimate(updates, update, rate, seconds, timeout, least_timeout(seconds))
+    return ExchangeEstimate(
+        updates,
+        update,
+        rate,
+        seconds,
+        timeout,
+        least_timeout(seconds),
+        is_given(config, "bittorrent.timeout"),
+    )
 
 
 def updates_received(config: PeerConfig, neighbours: Mapping[int, Sequence[int]]) -> float:

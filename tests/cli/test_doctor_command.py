@@ -29,7 +29,9 @@ def test_only_a_taken_port_and_an_unreachable_bootstrap_node_are_broken(
         silent.bind(("127.0.0.1", 0))  # reserves the port without listening
         taken, closed = (f"/ip4/127.0.0.1/tcp/{s.getsockname()[1]}" for s in (server, silent))
         network = f"{{listen: [{taken}], bootstrap: [{closed}/p2p/{STRANGER}]}}"
-        (tmp_path / "swarm.yaml").write_text(f"network: {network}\nstorage: {{run_dir: a/b}}\n")
+        (tmp_path / "swarm.yaml").write_text(
+            f"network: {network}\nstorage: {{run_dir: a/b}}\nbittorrent: {{timeout: 600}}\n"
+        )
         link = ["--model-size", "1000", "--rate", "5"]
         assert main(["doctor", "swarm.yaml", *link, "--json", "found.json"]) == 1
     output = capsys.readouterr()

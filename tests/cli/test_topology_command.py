@@ -85,7 +85,9 @@ def test_the_timeout_is_compared_with_the_time_the_slowest_link_needs(
     int8 = "}\nchunk: {compression: int8"  # a quarter of the bytes
     _, exchange, *_ = shown(tmp_path, capsys, *link, type="full", peers=8, more=int8)
     assert exchange.startswith("A round's updates (7 times 11.3 MB) take 2 min on a link of 5")
-    assert exchange.endswith("bittorrent.timeout is 600 and is enough.")
+    assert exchange.endswith(
+        "bittorrent.timeout is not set; as a deadline, it should be 160 or more."
+    )
 
 
 def test_a_gigabit_rate_is_printed_without_an_exponent(

@@ -30,7 +30,7 @@ MIN_SILENCE = 600.0  # seconds; a program with short trainings may still pause t
 RECENT_TRAININGS = 10  # the longest of these is usual, since every tenth round may validate
 MAX_BLOCK_SECONDS = 120.0  # a transfer keeps its pace if a block arrives at least this often
 LEAST_RATE = 125_000  # bytes per second (1 Mbit/s), for transfers whose progress is not watched
-REUNION_SECONDS = 10.0  # after an outage, members are found again one after the other
+REUNION_SECONDS = 10.0  # in an outage, members are lost and found again one after the other
 
 
 class Hold(Enum):
@@ -138,6 +138,8 @@ class Pace:
         self._lost = (self._lost | lost) & dead
         if not self._lost or len(live) + len(self._lost) < needed:
             self._lost_until = -math.inf
+        elif len(live) >= needed and lost & self.owing and now >= self._opened_at + LONG_ROUND:
+            self._lost_until = now + REUNION_SECONDS  # it may be this peer that is cut off
         elif len(live) >= needed:
             self._lost_until = min(self._lost_until, now + REUNION_SECONDS)
         elif had_enough:
@@ -249,6 +251,10 @@ class Pace:
         """
         if self.terms.has_countdown or now >= self.training_ends_at:
             return False
+        if len(self._live) < self.terms.min_members:
+            return False  # the peer waits for members instead
+        if self.awaits_lost_members(now):
+            return True
         others = (self._believed[member] for member in self.owing - {self._local})
         return any(each.task is Task.TRAINING or each.round < self._round for each in others)
 

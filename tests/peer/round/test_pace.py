@@ -1,0 +1,75 @@
+"""Real peers that are slow, hang, or call at the wrong time."""
+
+import pytest
+import torch
+import trio
+
+from p2pfl_torrent import Participation
+from p2pfl_torrent.core.exchange import pace
+from p2pfl_torrent.core.lifecycle import own_activity
+from tests.peer.sites import REDUCE, Sites, are_equal, mean, nudge
+
+MODEL = torch.nn.Linear(8, 4)
+
+
+async def test_late_weights_count_in_the_next_round(tmp_path, skipping_clock):
+    sites = Sites(tmp_path, 3, REDUCE, {"bittorrent": {"timeout": 10}})
+    has_closed, subscriptions = trio.Event(), []
+
+    async def train(site, round):
+        await nudge(site, round)
+        if site.number == 2:
+            subscriptions.append(site.peer._inner.feed.subscribe())
+            await has_closed.wait()
+        elif round == 2:
+            has_closed.set()
+
+    one, two, slow = await sites.run(MODEL, train)
+
+    assert [(round, report.round) for round, report in slow.reports.items()] == [(1, 2)]
+    expected = mean([one.trained[2], two.trained[2], slow.trained[1]], [1, 1, 1])
+    torch.testing.assert_close(slow.final, expected, check_dtype=False)
+    assert are_equal(one.final, slow.final)
+    assert (
+        Participation(2, dict(zip(sites.ids, [2, 2, 1], strict=True))) in subscriptions[0].drain()
+    )
+
+
+async def test_a_stuck_site_steps_aside_and_returns(tmp_path, skipping_clock, monkeypatch):
+    monkeypatch.setattr(pace, "LONG_ROUND", 6.0)
+    monkeypatch.setattr(pace, "MIN_SILENCE", 20.0)
+    monkeypatch.setattr(own_activity, "NOTICE_SECONDS", 10.0)
+    sites = Sites(tmp_path, 3, REDUCE, {"federate": {"total_round_num": 3}})
+    del sites.settings["bittorrent"]
+    went_on, is_back = trio.Event(), trio.Event()
+
+    async def train(site, round):
+        await nudge(site, round)
+        if (site.number, round) == (2, 2):
+            await went_on.wait()
+        elif round == 3:
+            (is_back if site.number == 2 else went_on).set()
+            await is_back.wait()
+
+    one, _, stuck = await sites.run(MODEL, train)
+
+    assert [len(report.counted) for report in one.reports.values()] == [3, 2, 3]
+    assert are_equal(one.final, stuck.final)
+    assert sites.warned("has given no sign of work")
+    assert sites.warned("whose program is stuck")
+    assert not sites.warned("bittorrent.timeout")
+
+
+@pytest.mark.parametrize("settings", [{}, REDUCE])
+async def test_an_exchange_after_the_last_round_loads_the_final_model(tmp_path, settings):
+    sites = Sites(tmp_path, 2, settings)
+
+    async def program(site):
+        for round in range(2 + site.number):
+            await nudge(site, round)
+            await site.peer.exchange(1)
+
+    one, two = await sites.run(MODEL, program=program)
+
+    assert are_equal(one.final, two.final)
+    assert len(sites.warned("The run has ended after round 2")) == len(sites.warnings) == 1
