@@ -548,8 +548,8 @@ class BittorrentSection:
     )
     linger: float = local_key(
         10.0,
-        "seconds that a finished peer waits for progress of others that still download the final "
-        "model",
+        "seconds that a finished peer waits for progress of others that still need the final "
+        "model; in long rounds, their training is progress too",
         "members on slow links get it, too",
         Bounds(0, WEEK),
         unit=TIME,

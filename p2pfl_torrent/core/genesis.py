@@ -89,7 +89,7 @@ class RoundTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         client_num: members for which round 1 waits.
         min_members: with fewer members than this, a round is solo.
         join_timeout: seconds after which round 1 starts with at least min_members.
-        train_timeout: seconds of training after which the exchange deadline is set in any case.
+        train_timeout: seconds of training after which the deadline is set without a quorum.
         exchange_timeout: seconds from the moment a quorum has published to the deadline.
         quorum: share of the live members that must have published before the deadline is set.
         min_completion_ratio: if less than this was received, the deadline is extended once,

@@ -140,7 +140,7 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
         f"{name_of(member)} ({f'usually {duration(seconds)}' if seconds else 'its first training'})"
         for member, seconds in slowest_first
     ]
-    advice = f"{event.key} sets a deadline"
+    advice = f"{event.key} can limit this wait"
     if event.key == "bittorrent.linger":
         advice = f"with {event.key}: 0, it would leave them without the final model"
     return f"round {event.round}: waits for {some_of(members)}; {advice}"

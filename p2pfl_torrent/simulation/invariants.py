@@ -45,6 +45,7 @@ class Invariants:
         calm_since: when the last fault has ended; infinite during one.
         worked_until: until when any peer trains or downloads, or a fault lasts.
         hang_limits: for each peer whose program hangs, how long the others may wait for it.
+        drawn: round -> the members that all peers have drawn for it.
         collected_at: round -> when the last update was published that its first result contains.
         killed_at: peers that are dead, and since when.
         merged_models: what was merged -> the peer that merged it first, and its model's hash.
@@ -68,6 +69,7 @@ class Invariants:
         self.published: dict[int, dict[PeerId, float]] = {}
         self.calm_since, self.worked_until = -math.inf, 0.0
         self.hang_limits: dict[PeerId, float] = {}
+        self.drawn: dict[int, frozenset[PeerId]] = {}
         self.collected_at: dict[int, float] = {}
         self.killed_at: dict[PeerId, float] = {}
         self.merged_models: dict[object, tuple[PeerId, bytes]] = {}
@@ -205,7 +207,10 @@ class Invariants:
         since = min(last, self.collected_at.setdefault(close.round, last)) - RETURN_SECONDS
         if self.terms.has_deadline or self.calm_since > since:
             return
-        for peer in process.machine.state.training(route.group.keys()) - counted:
+        members = process.machine.state.training(route.group.keys())
+        if self.terms.sample:  # a member that was away when the round began was not in the draw
+            members &= self.drawn[close.round]
+        for peer in members - counted:
             other = self.network.process(peer)
             has_returned = other.joined_at > RETURN_SECONDS or other.first_round != 1
             is_excused = has_returned and not 0 < other.first_round < close.round

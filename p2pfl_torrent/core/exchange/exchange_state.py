@@ -171,6 +171,8 @@ class ExchangeState:
         """
         if self.clock is None or self.clock.deadline is None:
             return math.inf
+        if not self.round_terms.is_written("exchange_timeout"):
+            return math.inf  # the clock will stand still for a slow chunk
         rate = RATE_HEADROOM * self.picker.total_rate()
         if not rate:
             return math.inf

@@ -115,6 +115,8 @@ class Pace:
         """Go on to another round."""
         self._round, self._opened_at, self._owed_at = round, now, now
         self.waited_since, self._lost_until = math.inf, -math.inf
+        if len(self._live) >= self.terms.min_members:
+            self._lost = frozenset()  # the swarm has gone on without them
         self._review(now)
 
     def set_activity(self, member: PeerId, activity: Activity | None, now: float) -> None:
@@ -132,7 +134,7 @@ class Pace:
         needed = self.terms.min_members
         if lost := self._live.keys() & dead:
             seconds = (each.usual_seconds for each in self._believed.values())
-            so_far = now - self._opened_at if lost & self.owing else 0.0
+            so_far = (now if self.owing else self._owed_at) - self._opened_at
             self._longest_training = max([so_far, *seconds])
         had_enough, self._live = len(self._live) >= needed, live
         self._lost = (self._lost | lost) & dead

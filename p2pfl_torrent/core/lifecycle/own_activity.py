@@ -58,6 +58,9 @@ class OwnActivity:
         self._terms = machine.round_terms
         # Secure sums deal when the last member has trained, so all must learn of that at once.
         self._is_prompt = machine.layout.is_masked and not self._terms.has_countdown
+        collecting = (machine.state.terms.collect_share or 1.0) * self._terms.exchange_timeout
+        is_written = self._terms.is_written("exchange_timeout")
+        self._long_after = pace.LONG_ROUND if is_written else min(pace.LONG_ROUND, collecting / 6)
         self._task = Task.TRAINING
         self._waits = 0  # with overlap, an exchange also waits while the program trains
         self._announced: Activity | None = None
@@ -110,7 +113,10 @@ class OwnActivity:
         with self.call(Task.COMPUTING):
             seconds = self.training_seconds = max(self._spent, 1e-3)
             is_usual = not self._recent or seconds <= pace.TRAININGS * self.usual_seconds
-            self.was_regular = is_usual and not self.was_away_since(self._exchanged_at)
+            was_away = self.was_away_since(self._exchanged_at)
+            self.was_regular = is_usual and not was_away
+            if was_away and not is_usual:  # a hang or a sleep must not become the usual training
+                seconds = self.usual_seconds
             yield  # a call that fails may be repeated
             self._recent.extend([seconds] * has_trained)
             self._spent, self._exchanged_at = 0.0, self._runtime.now()
@@ -158,7 +164,7 @@ class OwnActivity:
     def _activity(self, now: float) -> Activity | None:
         """Return the current activity; None if no other member needs to know it."""
         state, usual = self._state, self.usual_seconds
-        if now >= state.opened_at + pace.LONG_ROUND:
+        if now >= state.opened_at + self._long_after:
             self._long_round = state.round
         is_long = self._long_round >= state.round - 1 or usual >= self._terms.exchange_timeout
         if not (is_long or self._is_prompt or self.is_early):
@@ -184,7 +190,7 @@ class OwnActivity:
             is_busy = silence < pace.MAX_BLOCK_SECONDS or self._machine.route.is_averaging
         if not is_busy or state.clock is None or state.phase in ("closed", "missed"):
             return False
-        return now >= state.clock.after(state.opened_at, 2 * pace.LONG_ROUND)
+        return now >= state.clock.after(state.opened_at, 2 * self._long_after)
 
     # --- when the others should not wait -----------------------------------------------------
 
@@ -238,5 +244,7 @@ class OwnActivity:
         if members and (own.round, members) != self._reported and self._long_round == own.round:
             self._reported = own.round, members
             usual = {member: activities[member].usual_seconds for member in sorted(members)}
-            key = "bittorrent.linger" if own.task is Task.LEAVING else "bittorrent.timeout"
+            has_quorum = state.clock is not None and state.clock.opened_at < math.inf
+            key = "bittorrent.timeout" if has_quorum else "federate.train_timeout"
+            key = "bittorrent.linger" if own.task is Task.LEAVING else key
             self._runtime.emit(WaitingForWork(min(own.round, self._terms.total), usual, key))

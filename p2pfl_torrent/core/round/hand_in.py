@@ -13,18 +13,17 @@ from p2pfl_torrent.core.exchange.pace import TRAININGS
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, quorum_round
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 
+MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung
+
 
 class HandIn:
-    """The state of one peer's late weights.
-
-    Attributes:
-        was_lost: whether the last update that this peer published has missed all averages.
-    """
+    """The state of one peer's late weights."""
 
     def __init__(self, life: Lifecycle) -> None:
-        self.was_lost = False
         self._life = life
         self._until = 0.0  # when the weights become too old to wait for another round
+        # Seconds after the window opened: when the last update was ready, and one that was lost.
+        self._ready_after, self._lost_after = 0.0, math.inf
 
     @property
     def is_pending(self) -> bool:
@@ -34,6 +33,7 @@ class HandIn:
     async def skips_round(self) -> bool:
         """Decide whether to keep trained weights for a later round than the current one."""
         life, now = self._life, self._life.runtime.now()
+        self._ready_after = 0.0
         if not (life.needs_update and life.can_exchange):
             return False
         if self.is_pending:
@@ -47,8 +47,13 @@ class HandIn:
         return True
 
     def finish(self, *, was_lost: bool = False) -> None:
-        """Record that the round for which the weights were published is over."""
-        self.was_lost = was_lost and not self.is_pending
+        """Record that the round for which the weights were published is over.
+
+        Args:
+            was_lost: whether the update has missed all averages.
+        """
+        was_tight = self._ready_after > self._life.round_terms.exchange_timeout / 4
+        self._lost_after = self._ready_after if was_lost and was_tight else math.inf
         if self.is_pending:
             self._set_pending(False)
 
@@ -68,11 +73,14 @@ class HandIn:
 
     async def _would_be_lost(self, now: float) -> bool:
         life, clock = self._life, self._life.machine.state.clock
-        is_too_late = life.machine.is_too_late(now)
-        if staleness := life.round_terms.max_staleness:
-            return is_too_late and await self._others_round() > life.round + staleness
-        # A peer that finishes just before the deadline would otherwise miss it in every round.
-        return is_too_late or (self.was_lost and clock is not None and clock.opened_at < now)
+        assert clock is not None
+        self._ready_after, staleness = now - clock.opened_at, life.round_terms.max_staleness
+        if not life.machine.is_too_late(now):
+            # A peer that finishes just before the deadline would otherwise miss it in every round.
+            return not staleness and self._ready_after >= 0.9 * self._lost_after
+        missed = await self._others_round() - life.round
+        may_have_hung = missed > MAX_FIRST_ROUNDS and not life.activity.usual_seconds
+        return (not staleness or missed > staleness) and not may_have_hung
 
     async def _others_round(self) -> int:
         runtime = self._life.runtime

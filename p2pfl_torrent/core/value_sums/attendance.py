@@ -117,6 +117,7 @@ class Attendance:
         counted = (live.keys() & self._drawn) or live.keys()
         if len(counted - set(unknown)) >= math.ceil(self._terms.quorum * len(counted)):
             self._has_quorum = True
+            self.advance(now)
             self._deadline = min(self._deadline, now + self._terms.exchange_timeout)
         if self._place.is_in_loop:  # one that joins in this round may skip the place
             unknown = [m for m in unknown if live[m] <= self._place.round or m not in self._pauses]

@@ -34,7 +34,7 @@ def participation(life: Lifecycle, record: Record) -> Iterator[Participation | W
         message = (
             f"The last round lacks {named(slow)}, so the final model may have forgotten some of "
             "what it had learned there. To mend that, start all peers again with one more round, "
-            "and without bittorrent.timeout and federate.train_timeout."
+            "and with time-outs that the slowest site can meet."
         )
         yield WarningIssued("last round", message)
 

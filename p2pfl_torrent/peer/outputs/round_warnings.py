@@ -132,7 +132,7 @@ def _advice(terms: Terms) -> str:
     if terms.rounds.is_written("exchange_timeout"):
         return f"Raise bittorrent.timeout {less}"
     if terms.rounds.is_written("quorum"):
-        return f"Remove federate.quorum {less}"
+        return f"Since federate.quorum is set, set a long bittorrent.timeout {less}"
     if terms.rounds.is_written("train_timeout"):
         return f"Raise federate.train_timeout {less}"
     return "No deadline is set, so a site was cut off or stood still: look at the sites' output."

@@ -100,7 +100,7 @@ def lifecycle(runtime: Any) -> Lifecycle:
         local=PeerId("e"),
         round_terms=rounds,
         layout=SimpleNamespace(is_masked=False),
-        state=SimpleNamespace(pace=Pace(PeerId("e"), rounds)),
+        state=SimpleNamespace(pace=Pace(PeerId("e"), rounds), terms=genesis("run").terms),
     )
     return Lifecycle(
         runtime,
