@@ -200,8 +200,7 @@ class VirtualPeer(TrainingPeer):
 
     def set_activity(self, activity: Activity | None) -> None:
         """See ``Runtime.set_activity``."""
-        if not self._process.killed:  # Python closes a killed coroutine, which runs its `finally`
-            self._process.apply_effects(self._process.membership.set_activity(activity))
+        self._process.apply_effects(self._process.membership.set_activity(activity))
 
     async def open_edges(self, until: float) -> None:
         """See ``Runtime.open_edges``."""

@@ -85,6 +85,7 @@ class Pace:
         owing: the awaited members that announce that their update of the round is yet to come.
         early: the members that hand in weights from before the round.
         waited_since: since when any member announces that it waits in this round or a later one.
+        lost_until: until when the round waits for members that were declared dead.
         wait_timeout: ``federate.wait_timeout``.
         is_wait_written: whether the user has set that key.
     """
@@ -107,14 +108,15 @@ class Pace:
         self._overdue_round = 0  # the last in which a member became overdue
         self._lost: Set[PeerId] = frozenset()  # members that were declared dead, and may return
         self._longest_training = 0.0  # that was known when the last of them was lost
-        self._lost_until = -math.inf  # how long the round waits for them
+        self.lost_until = -math.inf
+        self._first_loss_at = math.inf  # in this round; members that come and go must not hold it
 
     # --- what happens ------------------------------------------------------------------------
 
     def begin_round(self, round: int, now: float) -> None:
         """Go on to another round."""
         self._round, self._opened_at, self._owed_at = round, now, now
-        self.waited_since, self._lost_until = math.inf, -math.inf
+        self.waited_since, self._first_loss_at, self.lost_until = math.inf, math.inf, -math.inf
         if len(self._live) >= self.terms.min_members:
             self._lost = frozenset()  # the swarm has gone on without them
         self._review(now)
@@ -133,19 +135,22 @@ class Pace:
         """Record the live members with the first round that awaits each, and those that died."""
         needed = self.terms.min_members
         if lost := self._live.keys() & dead:
+            self._first_loss_at = min(self._first_loss_at, now)
             seconds = (each.usual_seconds for each in self._believed.values())
             so_far = (now if self.owing else self._owed_at) - self._opened_at
             self._longest_training = max([so_far, *seconds])
         had_enough, self._live = len(self._live) >= needed, live
         self._lost = (self._lost | lost) & dead
         if not self._lost or len(live) + len(self._lost) < needed:
-            self._lost_until = -math.inf
+            self.lost_until = -math.inf
         elif len(live) >= needed and lost & self.owing and now >= self._opened_at + LONG_ROUND:
-            self._lost_until = now + REUNION_SECONDS  # it may be this peer that is cut off
+            self.lost_until = now + REUNION_SECONDS  # it may be this peer that is cut off
         elif len(live) >= needed:
-            self._lost_until = min(self._lost_until, now + REUNION_SECONDS)
+            self.lost_until = min(self.lost_until, now + REUNION_SECONDS)
         elif had_enough:
-            self._lost_until = now + self.alone_seconds()
+            self.lost_until = now + self.alone_seconds()
+        limit = self._first_loss_at + max(MAX_WAIT, self.wait_timeout)
+        self.lost_until = min(self.lost_until, limit)
         self._review(now)
 
     def _review(self, now: float) -> None:
@@ -212,7 +217,7 @@ class Pace:
 
     def next_wakeup(self, now: float) -> float:
         """When ``holds`` changes, unless something happens before."""
-        times = [self._lost_until]
+        times = [self.lost_until]
         if self._believed:
             times += self.training_ends_at, self._transfers_end_at
         return min([time for time in times if time > now], default=math.inf)
@@ -228,7 +233,7 @@ class Pace:
 
     def awaits_lost_members(self, now: float) -> bool:
         """Whether too few members are left in this round, and enough may still return."""
-        return now < self._lost_until
+        return now < self.lost_until
 
     # --- other waits -------------------------------------------------------------------------
 

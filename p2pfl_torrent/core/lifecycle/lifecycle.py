@@ -215,18 +215,33 @@ class Lifecycle:
                 others need not wait for one.
         """
         with self.activity.waiting():
-            await self._wait_for_partners(has_data=has_data)
-            if self._needs_members:
-                self._advance(PhaseEvent.WAIT_BEGINS)
-                try:
-                    await self._wait_for_members()
-                finally:
-                    self._advance(PhaseEvent.WAIT_ENDS)
-                await self._wait_for_partners(has_data=has_data)
+            await self._wait_for_others(has_data=has_data)
         if not self._has_begun and await self._has_missed_the_end():
             await self._take_final_model()
         if not has_data:
             self._announce_no_update()
+
+    async def _wait_for_others(self, *, has_data: bool) -> None:
+        """Wait until there are enough members, also if they return and are lost again."""
+        await self._wait_for_partners(has_data=has_data)
+        if not self._needs_members:
+            return
+        now = self.runtime.now
+        until = now() + self.pace.alone_seconds(self.activity.training_seconds)
+        while True:
+            self._advance(PhaseEvent.WAIT_BEGINS)
+            try:
+                await self._wait_for_members(until - now())
+            finally:
+                self._advance(PhaseEvent.WAIT_ENDS)
+            await self._wait_for_partners(has_data=has_data)
+            if self.can_exchange or not self.pace.awaits_lost_members(now()):
+                return
+            if self.sums is not None:  # the wait for partners may have taken hours
+                until = max(until, self.pace.lost_until)
+            if now() + PAUSE >= until:
+                return
+            await self.runtime.sleep(PAUSE)
 
     async def _wait_for_partners(self, *, has_data: bool) -> None:
         """With secure sums, wait until all awaited members have trained."""
@@ -236,7 +251,7 @@ class Lifecycle:
         while pace.delays_dealing(now := runtime.now()):
             await runtime.sleep(min(MAX_PAUSE, (1 + now - began_at) / 50))
 
-    async def _wait_for_members(self) -> None:
+    async def _wait_for_members(self, seconds: float) -> None:
         """Wait for members to return, as all peers do when a stopped run is started again.
 
         This peer does not continue with the first member that returns. Otherwise the two would
@@ -244,7 +259,7 @@ class Lifecycle:
         """
         self.is_waiting = True
         try:
-            gatherer = self.gatherer(self.pace.alone_seconds(self.activity.training_seconds))
+            gatherer = self.gatherer(seconds)
             step = await gatherer.wait(self.round)
             await gatherer.until_ready(self.runtime.now() + self.patience.edges)
         finally:

@@ -105,7 +105,7 @@ class OwnActivity:
             if task is not Task.LEAVING:
                 self._task = Task.TRAINING
                 self._returned_at = self._worked_at = self._runtime.now()
-                self._announce_if_prompt()
+        self._announce_if_prompt()
 
     @contextmanager
     def exchange(self, *, has_trained: bool) -> Iterator[None]:
