@@ -62,6 +62,7 @@ class OwnActivity:
         is_written = self._terms.is_written("exchange_timeout")
         self._long_after = pace.LONG_ROUND if is_written else min(pace.LONG_ROUND, collecting / 6)
         self._task = Task.TRAINING
+        self._has_ended = False
         self._waits = 0  # with overlap, an exchange also waits while the program trains
         self._announced: Activity | None = None
         self._recent: deque[float] = deque(maxlen=pace.RECENT_TRAININGS)
@@ -102,7 +103,8 @@ class OwnActivity:
         try:
             yield
         finally:
-            if task is not Task.LEAVING:
+            self._has_ended = task is Task.LEAVING
+            if not self._has_ended:
                 self._task = Task.TRAINING
                 self._returned_at = self._worked_at = self._runtime.now()
         self._announce_if_prompt()
@@ -133,11 +135,11 @@ class OwnActivity:
     # --- announcing it -----------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Announce each change of the activity, until cancelled."""
+        """Announce each change of the activity, until this peer leaves."""
         runtime = self._runtime
         now = self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
         try:
-            while True:
+            while not self._has_ended:
                 before, now = now, runtime.now()
                 if now - before > pace.LONG_ROUND:  # the whole process was suspended
                     self.note_work()
