@@ -434,13 +434,9 @@ class SwarmMember:
         for review in self._reviews:
             report = review(report)
         if self.life.is_networked:
-            terms, local, live = (
-                self.life.machine.state.terms,
-                self._local,
-                self.life.machine.state.joined,
-            )
+            state, local, stuck = self.life.machine.state, self._local, self.life.membership.stuck()
             for warning in round_warnings(
-                report, terms, local.id, live, len(self.layout.chunks), self.life.membership.stuck()
+                report, state.terms, local.id, state.joined, state.num_chunks, stuck
             ):
                 local.feed.emit(warning)
             if message := outgrown_warning(local.config, report.members):

@@ -156,7 +156,7 @@ BUGS = (
         lambda right: lambda self, round, max_staleness: right(self, round + 1, max_staleness + 1)),
     Bug("a suspected member does not refute", "partition", 0, (Membership, "_refute"),
         lambda right: lambda self, now: None),
-    Bug("dead members are never contacted again", "partition", 0, (SyncScheduler, "choose"),
+    Bug("dead members are never contacted again", "partition", 2, (SyncScheduler, "choose"),
         lambda right: lambda self, *, near, alive, anybody, started:
             right(self, near=near, alive=alive, anybody=alive, started=started)),
     Bug("joining: a peer continues its own round while others are further", "churn", 0,

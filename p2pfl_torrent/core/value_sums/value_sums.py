@@ -223,11 +223,6 @@ class ValueSums:
                 "call. A second attempt could reveal a site's values: make this sum in a new run."
             )
 
-    @property
-    def _exchanged_round(self) -> int:
-        """The round to which a late peer has skipped within its call of ``exchange``; else 0."""
-        return self._life.round if self._life.activity.is_early else 0
-
     def _live(self) -> Mapping[PeerId, int]:
         live, masking = self._life.machine.state.joined, self._masking
         return live if masking is None else {p: live[p] for p in masking.members & live.keys()}
@@ -258,11 +253,9 @@ class ValueSums:
         stored = self._storage.result(request.place)
         if stored is not None and not isinstance(request, m.Result):
             return stored
-        return m.encode(
-            m.Declined(
-                stored is not None or self.places.has_passed(request.place, self._exchanged_round)
-            )
-        )
+        skipped_to = self._life.round if self._life.activity.is_early else 0
+        has_passed = self.places.has_passed(request.place, skipped_to)
+        return m.encode(m.Declined(stored is not None or has_passed))
 
     # --- what the user is told ---------------------------------------------------------------
 

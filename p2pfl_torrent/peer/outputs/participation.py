@@ -32,7 +32,7 @@ def participation(life: Lifecycle, record: Record) -> Iterator[Participation | W
     terms = life.round_terms
     if slow and terms.has_deadline and not terms.sample and life.round > life.total:
         message = (
-            f"The last round lacks {named(slow)}, so the final model may have forgotten some of "
+            f"The last round lacks {named(slow)}, so the final model may have forgotten "
             "what it had learned there. To mend that, start all peers again with one more round, "
             "and with time-outs that the slowest site can meet."
         )

@@ -6,8 +6,8 @@ import trio
 
 from p2pfl_torrent import Participation
 from p2pfl_torrent.core.exchange import pace
-from p2pfl_torrent.core.lifecycle import own_activity
-from tests.peer.sites import REDUCE, Sites, are_equal, mean, nudge
+from p2pfl_torrent.core.lifecycle import join_procedure, own_activity
+from tests.peer.sites import REDUCE, Sites, are_equal, mean, nudge, stopping_in
 
 MODEL = torch.nn.Linear(8, 4)
 
@@ -73,3 +73,33 @@ async def test_an_exchange_after_the_last_round_loads_the_final_model(tmp_path, 
 
     assert are_equal(one.final, two.final)
     assert len(sites.warned("The run has ended after round 2")) == len(sites.warnings) == 1
+
+
+@pytest.fixture
+def slow_to_begin(monkeypatch):
+    """A peer that waits for members looks for them so seldom that the last one begins first."""
+    monkeypatch.setattr(join_procedure, "PAUSE", 5.0)
+
+
+@pytest.mark.usefixtures("slow_to_begin")
+async def test_a_member_that_leaves_at_its_first_line_has_come(tmp_path, skipping_clock):
+    sites = Sites(tmp_path, 2, {"federate": {"wait_timeout": 1}})
+
+    async def program(site):
+        if site.number == 0:
+            site.reports[1] = await site.peer.exchange(1)
+
+    first, _ = await sites.run(MODEL, program=program)
+
+    assert first.reports[1].solo
+    assert sites.warned("has left, because its program ended its loop")
+
+
+@pytest.mark.usefixtures("slow_to_begin")
+async def test_a_member_that_begins_late_misses_no_round_that_draws_it(tmp_path, skipping_clock):
+    sites = Sites(tmp_path, 3, {"federate": {"sample": 2, "total_round_num": 6}})
+    await sites.run(MODEL, stopping_in(3))
+
+    reports = [report for site in await sites.run(MODEL) for report in site.reports.values()]
+
+    assert {len(report.counted) for report in reports if report.owners} == {2}
