@@ -23,8 +23,9 @@ def test_the_program_of_init_trains_only_if_it_is_drawn(monkeypatch) -> None:
     assert main(["init", "--peers", "2", "--rounds", "2", "--yes"]) == 0
     Path("alone.yaml").write_text("bittorrent: {enable: false}")
     monkeypatch.setattr("sys.argv", ["train.py", "swarm.yaml", "alone.yaml"])
-    draws = iter([False, True])
-    monkeypatch.setattr("p2pfl_torrent.Peer.is_drawn", property(lambda _: next(draws)))
+    monkeypatch.setattr(
+        "p2pfl_torrent.Peer.is_drawn", property(lambda peer: peer._inner.round == 2)
+    )
     program, calls = runpy.run_path("train.py")["main"], []
     program.__globals__["train"] = lambda *_: calls.append(1) or 0.5
     program.__globals__["signal"] = Mock()  # keeps the handlers of this process

@@ -33,8 +33,8 @@ async def run_rounds(*, declared_dead: bool, expected: int) -> None:
                     await seen.wait()
         elif round == MISSED:
             await others_are_ahead.wait()
-            if declared_dead:  # as after refuting its death, which moves it to the last place
-                first.swarm_member.connection.membership.set_ready(MISSED + 1)
+            if declared_dead:  # as after refuting its death
+                first.swarm_member.life.membership.away_at = trio.current_time()
         else:
             assert round == MISSED + 1
             await until(lambda: all(waited_from(other, first.id) == expected for other in members))

@@ -42,6 +42,7 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
     assert logged == [
         ("INFO", "Joined"),
         ("INFO", "WaitingForMembers"),
+        ("INFO", "WaitingForWork"),
         ("WARNING", "JoinRefused"),
         ("INFO", "MemberChanged"),
         ("INFO", "ReachabilityChanged"),
@@ -54,6 +55,7 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
         ("WARNING", "PeerDropped"),
         ("INFO", "finished"),
         ("WARNING", "WarningIssued"),
+        ("INFO", "Participation"),
         ("INFO", "Left"),
     ]
     caplog.set_level(logging.DEBUG, "p2pfl_torrent")

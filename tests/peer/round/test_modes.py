@@ -7,6 +7,7 @@ import torch
 import trio
 
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round import hand_in
 from p2pfl_torrent.core.user_events import ChunkReceived, EdgeChanged, RoundStarted
 from p2pfl_torrent.store import Store
 from tests.peer.round.test_straggler import Straggler
@@ -203,7 +204,10 @@ async def test_neighbours_change_between_rounds() -> None:
         assert max(len(neighbours) for neighbours in connected) > 2
 
 
-async def test_with_reduce_a_late_update_becomes_a_part_of_the_next_one(skipping_clock) -> None:
+async def test_with_reduce_a_late_update_becomes_a_part_of_the_next_one(
+    skipping_clock, monkeypatch
+) -> None:
+    monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
     starts: dict[int, Flat] = {}
     straggle = Straggler({1: 2}, max_staleness=0).before_exchange
 

@@ -10,6 +10,7 @@ import trio
 from p2pfl_torrent import OwnerReport, RoundReport
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round import hand_in
 from tests.peer.swarms import NUM_CHUNKS, TEST_TIMEOUT, Member, all_done, swarm, until
 
 # The timeout in seconds is longer than anything else takes here. With fill_max_age 0, old updates
@@ -136,8 +137,9 @@ async def test_a_late_update_is_merged_with_a_lower_weight(
 
 @pytest.mark.parametrize(("late", "max_staleness"), [({1: 2}, 0), ({1: 4}, 1)], ids=str)
 async def test_an_update_that_is_too_late_is_reported_as_dropped(
-    skipping_clock, late: dict[int, int], max_staleness: int
+    skipping_clock, monkeypatch, late: dict[int, int], max_staleness: int
 ) -> None:
+    monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
     straggler, others = await run_rounds(late, max_staleness)
     for member in (straggler, *others):
         dropped = entry_of(member.reports[-1], straggler.id, 1)
