@@ -214,6 +214,11 @@ class Invariants:
             other = self.network.process(peer)
             has_returned = other.joined_at > RETURN_SECONDS or other.first_round != 1
             is_excused = has_returned and not 0 < other.first_round < close.round
+            # It has not trained for this round if it caught up after missing an earlier one.
+            is_excused |= (
+                any(missed < close.round < other.round for missed in other.missed[-1:])
+                and peer not in published
+            )
             is_needed = not isinstance(route, EverybodyRoute) or (
                 route.waits_for(peer, close.round)
                 and route.chunks_to_fetch(peer, close.round).count

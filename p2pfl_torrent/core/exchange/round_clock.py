@@ -165,7 +165,13 @@ class RoundClock:
         return DeadlineChange(self.deadline, "extension")
 
     def seconds_to_plan_for(self, now: float) -> float:
-        """Return the time that is left for transfers which the round could do without."""
+        """Return the time that is left for transfers which the round could do without.
+
+        If the window has opened only with the last update, as it does for two members, the end of
+        collecting is the only limit.
+        """
+        if now <= self.opened_at:
+            return math.inf
         if self.deadline is not None and self._terms.is_written("exchange_timeout"):
             return self.deadline - now
         return planning_seconds(self._terms, now - self._began_at)

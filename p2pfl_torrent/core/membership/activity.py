@@ -57,7 +57,7 @@ class Activity:
 
     @property
     def entry(self) -> str:
-        """What stands before the addresses in the member's record."""
+        """The entry that precedes the addresses in the member's record."""
         flags = "p" * self.has_published + "t" * self.is_transferring + "e" * self.is_early
         return f"{ACTIVITY}{self.round}/{self.task.value}/{self.usual_seconds}/{flags}"
 

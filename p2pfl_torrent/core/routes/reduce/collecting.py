@@ -8,7 +8,8 @@ exact files in two cases:
   arrive, the owners leave out the layers from the next round on.
 - Layers would lose what no later round brings back: in the last round, after a jump, and if members
   have trained from different weights. It fetches the exact files of the members that offer all
-  layers, for a quarter of the time until the deadline at most.
+  layers, for a quarter of the time until the deadline at most. Without a deadline, it goes on for
+  as long as they arrive.
 
 In both cases it also uses the time in which it waits for a member that is late.
 """
@@ -93,6 +94,7 @@ class LayerCollector(Collector):
         self._exact: list[UpdateId] = []  # the updates whose exact files it fetches
         self._exact_until: float | None = None  # None until it has chosen those
         self._is_exact_needed = False
+        self._planned_at = 0.0
 
     def review(
         self, updates: Collection[UpdateId], now: float, *, has_all: bool
@@ -116,7 +118,10 @@ class LayerCollector(Collector):
         if self._exact_until is None:
             self._plan_exact(updates, now, has_layers=has_layers)
         missing = [u for u in self._exact if u in layers and not state.holds(u, chunk)]
-        if not missing or state.has_passed(self._exact_until or now, now):
+        until = self._exact_until or now
+        if self._is_exact_needed:  # without a deadline, files that keep arriving are not cut off
+            until = state.clock.after(self._planned_at, until - self._planned_at)
+        if not missing or state.has_passed(until, now):
             return layers, has_layers
         # The layers come first all the same: they count if the exact file is late.
         return layers | {update: EXACT for update in missing if update in self._ended}, False
@@ -206,6 +211,7 @@ class LayerCollector(Collector):
             self._exact, self._exact_until = full, math.inf
         elif is_possible and self._would_layers_lose_work(updates):
             self._exact, self._exact_until, self._is_exact_needed = full, now + seconds, True
+            self._planned_at = now
         elif has_layers:
             is_cheap = self._asked_depth is None and full == others and self._are_links_fast(full)
             self._exact, self._exact_until = full if is_cheap else [], now + self._exact_seconds
