@@ -31,6 +31,7 @@ $(STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt --no-deps $(TORCH_ARGS) torch
 	$(BIN)/python scripts/install.py -e '.[demo,dev,docker,plots,tensorboard]'
+	$(BIN)/python scripts/install_kernels.py
 	@touch $(STAMP)
 
 demo: setup  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)

@@ -25,6 +25,9 @@ settings.load_profile("ci" if os.environ.get("CI") else "here")
 for variable in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(variable, "1")
 
+# Kernels that one test's peer has loaded would stay for all later tests. tests/kernels loads them.
+os.environ.setdefault("P2PFL_TORRENT_KERNELS", "off")
+
 # Many container images set this variable. Each program that a test starts would then compile the
 # whole package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

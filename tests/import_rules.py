@@ -23,9 +23,9 @@ UNSAFE_LOADERS = frozenset(
 # The parts of the standard library without files, clocks, randomness and logging.
 PURE_STDLIB = frozenset(
     """
-    __future__ abc array base64 binascii bisect collections contextlib copy dataclasses decimal
-    difflib enum fractions functools graphlib hashlib heapq hmac io ipaddress itertools json math
-    numbers operator random re statistics string struct sys textwrap types typing unicodedata
+    __future__ abc array base64 binascii bisect collections contextlib contextvars copy dataclasses
+    decimal difflib enum fractions functools graphlib hashlib heapq hmac io ipaddress itertools json
+    math numbers operator random re statistics string struct sys textwrap types typing unicodedata
     weakref zlib
     """.split()
 )
@@ -71,6 +71,7 @@ RULES = {
     "core": may_import("", "blake3 cryptography numpy safetensors msgspec zstandard", pure=True),
     "system": may_import("", "psutil"),
     "store": may_import("core system", "blake3 numpy safetensors msgspec"),
+    "kernels": may_import("core system", "blake3 llvmlite msgspec numba numpy"),
     "drivers": may_import("core", f"{TRIO} numpy msgspec"),
     "protocols": may_import("core drivers", f"{TRIO} libp2p multiaddr msgspec numpy"),
     "overlay": may_import(
@@ -85,7 +86,7 @@ RULES = {
     "runlog": may_import("core statistics system wording", "msgspec"),
     "metrics": may_import("core", "prometheus_client"),
     "peer": may_import(
-        f"{BELOW_PEER} progress system wording",
+        f"{BELOW_PEER} kernels progress system wording",
         f"{TRIO} blake3 multiaddr numpy msgspec safetensors",
     ),
     "integrations": may_import(
@@ -98,7 +99,7 @@ RULES = {
     "report": may_import("core fleetlog runlog system wording", "matplotlib networkx"),
     "simulation": may_import("core config statistics system", "numpy networkx msgspec"),
     "cli": may_import(
-        "config core fleetlog learning peer progress report runlog simulation statistics "
+        "config core fleetlog kernels learning peer progress report runlog simulation statistics "
         "system wording __init__",
         f"{TRIO} argcomplete matplotlib rich msgspec numpy yaml",
     ),  # imports many, as any program that uses the library

@@ -23,6 +23,7 @@ from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.config import PeerConfig, SiteNames, TaskSection
 from p2pfl_torrent.core.errors import ConfigError, JoinError
 from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.kernels import loading
 from p2pfl_torrent.learning.torch_installation import find_torch, try_devices
 from p2pfl_torrent.system.files import temporary_root
 from p2pfl_torrent.system.processes import OPEN_FILES, RUNS_TESTNETS, allow_open_files
@@ -193,6 +194,23 @@ def check_extras() -> Iterator[CheckResult]:
             yield CheckResult(extra, "missing", f"{what}: {install_command(extra)}")
         else:
             yield CheckResult(extra, "works", what)
+    yield _check_kernels()
+
+
+def _check_kernels() -> CheckResult:
+    from p2pfl_torrent.learning.subnormals import call_with_subnormals
+
+    what = "faster coding and averaging"
+    if not loading.has_numba():
+        return CheckResult("kernels", "missing", f"{what}: {install_command('kernels')}")
+    if loading.is_switched_off():
+        return CheckResult("kernels", "missing", f"{what}: unset {loading.SWITCH_VARIABLE}.")
+    try:
+        call_with_subnormals(loading.load)
+    except loading.KernelError as error:
+        return CheckResult("kernels", "missing", str(error))
+    use = f"used for models from {loading.MIN_MODEL_BYTES / 1e6:g} MB"
+    return CheckResult("kernels", "works", f"{what}, compiled by numba {version('numba')}; {use}")
 
 
 def check_testnet() -> Iterator[CheckResult]:

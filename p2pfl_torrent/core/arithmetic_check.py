@@ -2,7 +2,8 @@
 
 Members compute averages and decode updates each for itself. One whose NumPy or processor rounds
 otherwise would hold another model after every round. So a peer runs each kind of arithmetic on a
-small vector, and compares the hashes with ``arithmetic_hashes``.
+small vector, and compares the hashes with ``arithmetic_hashes``. Compiled kernels must pass the
+same check before they are used.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from blake3 import blake3
 from p2pfl_torrent.core.arithmetic_hashes import HASHES
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.model.averaging import average_slice
+from p2pfl_torrent.core.model.chunk_values import all_finite
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.codec import narrow
@@ -28,6 +30,9 @@ from p2pfl_torrent.core.model.compression import (
     encode_slice,
     slice_format,
 )
+from p2pfl_torrent.core.model.kernels import Replacements, using
+from p2pfl_torrent.core.model.layered_files import add_change, find_change
+from p2pfl_torrent.core.model.layered_mean import add_mean, add_weighted
 from p2pfl_torrent.core.model.robust_rules import squared_distance, trimmed_mean
 from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, step_slice
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
@@ -47,13 +52,19 @@ def check_arithmetic() -> None:
             "This process rounds very small numbers to zero, so its model would differ from the "
             "others': do not load libraries that were compiled with -ffast-math."
         )
-    computed = compute_hashes()
-    if wrong := [part for part, expected in HASHES.items() if computed.get(part) != expected]:
+    if wrong := wrong_parts({}):
         raise JoinError(
             f"With NumPy {np.__version__}, this machine computes other bits than it must "
             f"({', '.join(wrong)}), so its model would differ from the others': install another "
             "version of NumPy, and report this with the output of `p2pfl-torrent doctor`."
         )
+
+
+def wrong_parts(replacements: Replacements) -> list[str]:
+    """Return the kinds of arithmetic that give wrong bits with these replacements of kernels."""
+    with using(replacements):
+        computed = compute_hashes()
+    return [part for part, expected in HASHES.items() if computed.get(part) != expected]
 
 
 def compute_hashes() -> dict[str, str]:
@@ -66,6 +77,7 @@ def compute_hashes() -> dict[str, str]:
             for name, codec in CODECS.items()
         },
         "averages": _averages,
+        "means of layers": _means_of_layers,
         "robust rules": _robust_rules,
         "server optimizers": _server_optimizers,
         "secure sums": _secure_sums,
@@ -121,6 +133,19 @@ def _averages(dtype: str) -> Iterator[Array]:
     mean = np.empty_like(parts[0][1])
     average_slice(dtype, parts, mean)
     yield mean
+
+
+def _means_of_layers(dtype: str) -> Iterator[Array]:
+    form, start = slice_format(Compression(), dtype, SHAPE), _values(dtype, 0)
+    changes, weights, mean = np.zeros(SIZE), np.zeros(SIZE), np.empty_like(start)
+    for k, weight in enumerate((3.1, 0.7, 11.3), 1):
+        change = find_change(form, _values(dtype, k), start)
+        change[:: k + 1] = 0
+        add_weighted(change, weight, changes, weights)
+        yield from (add_change(form, start, change), changes.copy())
+    add_mean(form, start, changes, weights, 9.0, mean)
+    infinite = narrow(dtype, np.append(np.float32(np.inf), change))
+    yield from (mean, np.array([all_finite(dtype, mean), all_finite(dtype, infinite)]))
 
 
 def _robust_rules(dtype: str) -> Iterator[Array]:

@@ -8,6 +8,7 @@ HASHES = {
     "topk": "c04358ac3acfeb73",
     "progressive": "ab3b56c5b52ce74a",
     "averages": "e3ae53ec0b5f099a",
+    "means of layers": "3a9ebf3684e5bfb3",
     "robust rules": "a78355576ac8090e",
     "server optimizers": "c381faacfd0b1cf8",
     "secure sums": "7597255c2523b0d5",

@@ -10,6 +10,7 @@ EXTRAS = {
     "demo": ("scikit-learn>=1.4",),
     "docker": ("docker>=7.1",),
     "huggingface": ("transformers>=4.57.1", "accelerate>=1.3"),
+    "kernels": ("numba>=0.62",),
     "lightning": ("lightning>=2.4",),
     "plots": ("matplotlib>=3.8",),
     "ray": ("ray>=2.52",),

@@ -61,6 +61,7 @@ class ArrayPeer:
 
     Attributes:
         feed: delivers the events for the user.
+        model_bytes: of the tensors that it exchanges.
         failure: what has ended the user's block, if that runs in another thread and cancels this.
     """
 
@@ -78,6 +79,7 @@ class ArrayPeer:
         self.config = config
         self.feed = feed or EventFeed()
         self.total_rounds = config.federate.total_round_num
+        self.model_bytes = spec.nbytes
         self._method = choose_method(config.chunk, architecture, gradients)
         self._gradients = gradients
         self._sensor = sensor

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import TypeVar
 
 import trio
@@ -12,6 +12,8 @@ from exceptiongroup import BaseExceptionGroup
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.arithmetic_check import check_arithmetic
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.kernels.loading import install_in_background
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
@@ -53,6 +55,7 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
     reason = "finished"
     try:
         check_arithmetic()  # here: each thread can round in its own way
+        _load_kernels(peer)
         async with _not_cancelled_with_block(open_local_peer(peer.config, peer.feed)) as local:
             swarm: SwarmInfo | None = await peer.find_swarm(local)
             while swarm is not None:
@@ -81,6 +84,16 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
         raise
     finally:
         peer.close(reason)
+
+
+def _load_kernels(peer: ArrayPeer) -> None:
+    token = trio.lowlevel.current_trio_token()
+
+    def warn(message: str) -> None:
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(peer.feed.emit, WarningIssued("kernels", message))
+
+    install_in_background(peer.model_bytes, warn)
 
 
 @asynccontextmanager

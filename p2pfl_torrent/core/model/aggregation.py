@@ -262,7 +262,7 @@ class Combiner:
             # A sum shows whether all its values are finite, so these are not checked one by one.
             values, fits = self._reader.values(chunk, sources), len(sources) == 1
             delivered = self._averager.average(
-                chunk, values, merged, is_mapped=fits or self._reader.is_mapped
+                chunk, values, merged, is_mapped=fits or self._reader.is_mapped(chunk, sources)
             )
         if delivered is None:
             delivered = self._merge_finite(chunk, sources, merged)
@@ -303,7 +303,7 @@ class Combiner:
     ) -> bool:
         """Merge only updates whose values are finite. Returns whether any were delivered."""
         delivered = None
-        if self._is_mean and not self._reader.is_mapped:
+        if self._is_mean and not self._reader.is_mapped(chunk, sources):
             values = self._reader.finite_values(chunk, sources)
             delivered = self._averager.average(chunk, values, merged, is_mapped=False)
         if delivered is None:  # also if streamed sums overflow float64

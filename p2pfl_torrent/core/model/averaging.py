@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunk_values import ChunkValues, all_finite
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
+from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.tensors import (
     FLOAT_DTYPES,
     NUMPY_DTYPES,
@@ -82,7 +83,7 @@ class Averager:
             parts = [(version.weight, version.arrays[position].reshape(-1)) for version in versions]
             dtype = self._layout.spec.tensors[part.tensor].dtype
             buffers = self._accumulator, self._term
-            if parts and not _average_mapped(dtype, parts, out.reshape(-1), *buffers):
+            if parts and not average_mapped(dtype, parts, out.reshape(-1), *buffers):
                 return None
         return any(version.delivered for version in versions)
 
@@ -164,12 +165,11 @@ def average_slice(dtype: str, parts: Sequence[tuple[float, Array]], out: Array) 
         False if a value is NaN or infinite; ``out`` is undefined then.
     """
     size = min(TILE, out.size)
-    return _average_mapped(
-        dtype, parts, out, np.empty(size, np.float64), np.empty(size, np.float64)
-    )
+    return average_mapped(dtype, parts, out, np.empty(size, np.float64), np.empty(size, np.float64))
 
 
-def _average_mapped(
+@kernel
+def average_mapped(
     dtype: str,
     parts: Sequence[tuple[float, Array]],
     out: Array,

@@ -11,6 +11,7 @@ import numpy as np
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, files_of, split_chunk_file
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
+from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.slice_files import Prefixes
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model.tiles import TILE, as_floats, map_tiles, widened
@@ -90,10 +91,11 @@ class SourceReader:
         other.refused = self.refused
         return other
 
-    @property
-    def is_mapped(self) -> bool:
+    def is_mapped(self, chunk: ChunkLayout, sources: Iterable[ChunkSource]) -> bool:
         """Whether values are views of mapped files, so that those of all updates use no memory."""
-        return self._layout.compression.is_plain and not self._recycled
+        compression = self._layout.compression
+        has_exact_files = compression.is_layered and not self.has_prefixes(chunk, sources)
+        return (compression.is_plain or has_exact_files) and not self._recycled
 
     def start_values(self, chunk: ChunkLayout) -> list[Array]:
         """Return the values of a chunk's slices at the start of the round."""
@@ -207,6 +209,7 @@ class SourceReader:
         return result
 
 
+@kernel
 def all_finite(dtype: str, array: Array) -> bool:
     """Whether a float array contains neither NaN nor infinity."""
     flat = array.reshape(-1)

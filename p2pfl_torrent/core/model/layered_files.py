@@ -21,6 +21,7 @@ from p2pfl_torrent.core.errors import CompressionError
 from p2pfl_torrent.core.model.chunking import Layout, decode_plain_chunk, encode_plain_slices
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, narrow, widen
 from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
+from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.slice_files import Bases, Prefixes, SliceFiles, encode_fields
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model.tiles import is_mean_of
@@ -110,6 +111,7 @@ def coded_slices(layout: Layout, index: int) -> dict[int, SliceFormat]:
     return {position: form for position, form in forms if not form.fields}
 
 
+@kernel
 def find_change(form: SliceFormat, values: Array, base: Array) -> Wide:
     """Return a slice's change, flattened. It is 0 where the base is not finite, as in a mask."""
     before = widen(form.dtype, base).reshape(-1)
@@ -119,6 +121,7 @@ def find_change(form: SliceFormat, values: Array, base: Array) -> Wide:
     return change if is_finite.all() else np.where(is_finite, change, 0).astype(change.dtype)
 
 
+@kernel
 def add_change(form: SliceFormat, values: Array, change: Wide) -> Array:
     """Return values plus a flat change in the slice's dtype. What is finite stays finite."""
     before, largest = widen(form.dtype, values).reshape(-1), largest_finite(form.dtype)

@@ -19,16 +19,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl_torrent.core.model.averaging import Averager
 from p2pfl_torrent.core.model.chunk_values import ChunkValues
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide
+from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.layered_files import add_change, coded_slices, find_change
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model.tiles import as_floats
 
 TILE = 1 << 15  # elements; the sums, the weights and their terms stay in the processor's cache
+
+Sums = npt.NDArray[np.float64]
 
 
 class _SliceSums:
@@ -42,23 +46,37 @@ class _SliceSums:
         self.add(find_change(self._form, values, self._start), weight)
 
     def add(self, change: Wide, weight: float) -> None:
-        for begin in range(0, change.size, TILE):
-            tile = slice(begin, begin + TILE)
-            term = change[tile].astype(np.float64)
-            self._weights[tile] += (term != 0) * weight
-            with np.errstate(over="ignore", invalid="ignore"):
-                term *= weight
-                self._changes[tile] += term
+        add_weighted(change, weight, self._changes, self._weights)
 
     def write_mean(self, total_weight: float, out: Array) -> None:
         """Write the start plus the mean change to ``out``, which may have a wider dtype."""
-        self._changes /= np.maximum(self._weights, total_weight, out=self._weights)
         form, start = self._form, self._start
         if out.dtype != start.dtype:
             form, start = replace(form, dtype="F32"), as_floats(form.dtype, start)
-        if not np.isfinite(self._changes).all():  # sums of float64 values can overflow
-            np.nan_to_num(self._changes, copy=False)
-        out[...] = add_change(form, start, self._changes)
+        add_mean(form, start, self._changes, self._weights, total_weight, out)
+
+
+@kernel
+def add_weighted(change: Wide, weight: float, changes: Sums, weights: Sums) -> None:
+    """Add a weighted change to ``changes``, and its weight to ``weights`` where it is not 0."""
+    for begin in range(0, change.size, TILE):
+        tile = slice(begin, begin + TILE)
+        term = change[tile].astype(np.float64)
+        weights[tile] += (term != 0) * weight
+        with np.errstate(over="ignore", invalid="ignore"):
+            term *= weight
+            changes[tile] += term
+
+
+@kernel
+def add_mean(
+    form: SliceFormat, start: Array, changes: Sums, weights: Sums, total_weight: float, out: Array
+) -> None:
+    """Write the start plus the mean change to ``out``. May overwrite the sums."""
+    changes /= np.maximum(weights, total_weight, out=weights)
+    if not np.isfinite(changes).all():  # sums of float64 values can overflow
+        np.nan_to_num(changes, copy=False)
+    out[...] = add_change(form, start, changes)
 
 
 def average_layers(

@@ -19,7 +19,7 @@ from p2pfl_torrent.core.model.importance import squared_sum
 from p2pfl_torrent.core.model.layered_files import LayeredFiles
 from p2pfl_torrent.core.model.slice_files import base_slices
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec
-from p2pfl_torrent.core.round.context import Context, FileParts, LastDelivered
+from p2pfl_torrent.core.round.context import FileParts, LastDelivered
 from p2pfl_torrent.core.round.encoders import Draft, Encoder, Files, SliceEncoder
 
 JUMP = 5.0  # times the usual change; from there on, layers would lose more than a usual change has
@@ -32,8 +32,8 @@ class LayerEncoder(Encoder):
 
     async def encode(self, draft: Draft) -> Files:
         layout, count = self._layout, len(self._layout.chunks)
-        measure = partial(is_jump, self._context, draft.round, draft.arrays, draft.start)
-        offer = draft.choose_offer(await self._storage.write(measure))
+        is_jump = await self._storage.write(partial(self._record_change, draft)) > JUMP
+        offer = draft.choose_offer(is_jump)
         depths = [depth for depth in offer.depths if depth != EXACT]
 
         def encode_chunk(chunk: int) -> list[bytes]:
@@ -66,13 +66,25 @@ class LayerEncoder(Encoder):
             return await super().last_delivered(draft)
         return await SliceEncoder(self._context).last_delivered(draft)
 
+    def _record_change(self, draft: Draft) -> float:
+        """Store the norm of a change. Returns its ratio to this peer's recent ones, or else 0.
 
-def is_jump(context: Context, round: int, arrays: Arrays, start: Arrays) -> bool:
-    """Whether a change is far larger than this peer's recent ones, and store its norm.
+        The ratio is large if training has a spike, or if the user has loaded other weights.
+        """
+        norm = _change_norm(self._layout.spec, draft.arrays, draft.start)
+        if not norm:
+            return 0.0
+        kept = self._storage.kept("changes", _RECENT)
+        stored = kept.load_before(draft.round)
+        norms = np.zeros(RECENT_ROUNDS) if stored is None else np.array(stored["norms"])
+        with kept.draft(draft.round) as write:
+            write_tensors(_RECENT, {"norms": np.append(norms[1:], norm)}, write)
+        recent = [float(each) for each in norms if each > 0]
+        return norm / median_low(recent) if recent else 0.0
 
-    That happens if training has a spike, or if the user has loaded other weights. It takes long.
-    """
-    spec, squares = context.plan.layout.spec, 0.0
+
+def _change_norm(spec: ModelSpec, arrays: Arrays, start: Arrays) -> float:
+    squares = 0.0
     for tensor in filter(spec.is_trained, spec.tensors):
         pair = arrays[tensor.name], start[tensor.name]
         distance = squared_sum(tensor.dtype, *pair)
@@ -81,12 +93,4 @@ def is_jump(context: Context, round: int, arrays: Arrays, start: Arrays) -> bool
                 tensor.dtype, *(replace_non_finite(tensor.dtype, each) for each in pair)
             )
         squares += distance
-    if not squares:
-        return False
-    kept, norm = context.storage.kept("changes", _RECENT), math.sqrt(squares)
-    stored = kept.load_before(round)
-    norms = np.zeros(RECENT_ROUNDS) if stored is None else np.array(stored["norms"])
-    with kept.draft(round) as write:
-        write_tensors(_RECENT, {"norms": np.append(norms[1:], norm)}, write)
-    recent = [float(each) for each in norms if each > 0]
-    return bool(recent) and norm > JUMP * median_low(recent)
+    return math.sqrt(squares)

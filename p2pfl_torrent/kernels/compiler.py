@@ -1,0 +1,89 @@
+"""The program that compiles ``loops``, and writes the machine code to its standard output.
+
+It runs the code first, so that code which crashes or computes wrong bits never reaches a peer. It
+ends early when its standard input is closed.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import signal
+import sys
+import threading
+from typing import Any
+
+import msgspec
+
+from p2pfl_torrent.system.processes import lower_priority, read_pipe
+
+
+def compile_loops() -> bytes:
+    """Return the encoded ``MachineCode`` for this processor."""
+    import llvmlite.binding as llvm
+    from numba import cfunc, types
+
+    from p2pfl_torrent.kernels import loops
+    from p2pfl_torrent.kernels.machine_code import MachineCode, Signature, target_machine
+
+    pointer = types.CPointer
+    by_annotation = {
+        "None": types.none,
+        "int": types.int64,
+        "float": types.float64,
+        "Float": types.float32,
+        "Floats": pointer(types.float32),
+        "Doubles": pointer(types.float64),
+        "Bytes": pointer(types.uint8),
+        "Words": pointer(types.uint64),
+        "Ints": pointer(types.int32),
+        "Longs": pointer(types.int64),
+        "Vectors": pointer(pointer(types.float32)),
+    }
+    modules, signatures = [], {}
+    for name, loop in inspect.getmembers(loops, inspect.isfunction):
+        if loop.__module__ == loops.__name__:
+            *arguments, result = (by_annotation[each] for each in loop.__annotations__.values())
+            compiled = cfunc(result(*arguments), error_model="numpy")(loop)
+            modules.append(llvm.parse_assembly(compiled.inspect_llvm()))
+            signatures[name] = Signature(compiled.native_name, [*map(str, arguments)], str(result))
+    module, *others = modules
+    for other in others:
+        module.link_in(other)
+    machine = target_machine()
+    _remove_error_handling(module, machine)
+    return msgspec.msgpack.encode(MachineCode(machine.emit_object(module), signatures))
+
+
+def _remove_error_handling(module: Any, machine: Any) -> None:
+    """Optimize away the code for exceptions, which no loop raises, and which calls into numba."""
+    import llvmlite.binding as llvm
+
+    options = llvm.create_pipeline_tuning_options(speed_level=1)
+    options.loop_vectorization = options.loop_unrolling = False  # numba has done both
+    builder = llvm.create_pass_builder(machine, options)
+    builder.getModulePassManager().run(module, builder)
+    for needed in (*module.functions, *module.global_variables):
+        if needed.is_declaration and not needed.name.startswith("llvm."):
+            raise RuntimeError(f"a loop needs {needed.name}, which a process without numba lacks")
+
+
+def _exit_with_parent() -> None:
+    read_pipe(sys.stdin.fileno(), 1)
+    os._exit(1)
+
+
+def main() -> None:
+    """Compile, check and write the loops."""
+    lower_priority()  # before the imports, which take seconds
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides what Ctrl-C ends
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    from p2pfl_torrent.kernels.replacements import checked_replacements
+
+    code = compile_loops()
+    checked_replacements(code)
+    sys.stdout.buffer.write(code)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,307 @@
+"""The loops that ``compiler`` turns into C functions: all whose names are public.
+
+An array is only an address here, so ``replacements`` must check its size. A loop cannot allocate
+or raise. It must round as the NumPy code does: the same operations on the same types, and sums in
+the same order. Inner loops choose between values instead of branching, so that the compiler can
+use vector instructions.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeAlias
+
+import numpy as np
+from numba import njit
+
+# The compiler reads these names in the annotations.
+Float: TypeAlias = Any  # float32
+Floats: TypeAlias = Any
+Doubles: TypeAlias = Any
+Bytes: TypeAlias = Any
+Words: TypeAlias = Any  # uint64, or eight bytes at a time
+Ints: TypeAlias = Any  # int32
+Longs: TypeAlias = Any  # int64
+Vectors: TypeAlias = Any  # the addresses of several Floats
+
+_ZERO, _LARGEST = np.float32(0), np.finfo(np.float32).max
+_LOW_BITS = np.uint64(0x0101_0101_0101_0101)
+_TRANSPOSE = np.uint64(0x8040_2010_0804_0201)  # multiplied by it, 8 bits become 8 bytes, and back
+_MOST_DENSE_ROWS = 15  # with more, changing only the named values is faster than changing all
+
+# A call that is not inlined would need numba's handling of exceptions.
+_helper = njit(forceinline=True, no_cpython_wrapper=True, no_cfunc_wrapper=True)
+
+
+# --- changes and means -----------------------------------------------------------------------
+
+
+def all_finite(values: Floats, size: int) -> int:
+    """Return whether all values are finite."""
+    is_finite = True
+    for k in range(size):
+        is_finite &= abs(values[k]) <= _LARGEST
+    return is_finite
+
+
+def find_change(values: Floats, base: Floats, out: Floats, size: int) -> None:
+    """Write the differences, and 0 where the base is not finite."""
+    for k in range(size):
+        change = values[k] - base[k]
+        out[k] = change if abs(base[k]) <= _LARGEST else _ZERO
+
+
+def add_change(values: Floats, change: Floats, out: Floats, size: int, limit: Float) -> int:
+    """Write the sums, and return whether all are within the limit."""
+    fits = True
+    for k in range(size):
+        out[k] = after = values[k] - (_ZERO - change[k])
+        fits &= abs(after) <= limit
+    return fits
+
+
+def add_weighted(change: Floats, sums: Doubles, weights: Doubles, size: int, weight: float) -> None:
+    """Add a weighted change to the sums, and its weight where it is not 0."""
+    for k in range(size):
+        term = np.float64(change[k])
+        weights[k] += weight if term != 0 else 0.0
+        sums[k] += term * weight
+
+
+def add_mean(
+    start: Floats, sums: Doubles, weights: Doubles, out: Floats, size: int, total: float
+) -> int:
+    """Write the start plus the mean change, and return whether all of that fits into float32."""
+    fits = True
+    for k in range(size):
+        weight = weights[k]
+        out[k] = after = start[k] - (0.0 - sums[k] / (weight if weight > total else total))
+        fits &= abs(after) <= _LARGEST
+    return fits
+
+
+def weighted_mean(
+    vectors: Vectors, weights: Doubles, count: int, out: Floats, size: int, sums: Doubles, tile: int
+) -> int:
+    """Write the weighted mean, and return whether it is finite. ``sums`` has room for a tile."""
+    is_finite, begin = True, 0
+    while begin < size:
+        width, values, total = min(tile, size - begin), vectors[0], weights[0]
+        for k in range(width):
+            sums[k] = values[begin + k] * total
+        for index in range(1, count):
+            values, weight = vectors[index], weights[index]
+            for k in range(width):
+                sums[k] += values[begin + k] * weight
+            total += weight
+        for k in range(width):
+            out[begin + k] = mean = sums[k] / total
+            is_finite &= abs(mean) < np.inf
+        begin += width
+    return is_finite
+
+
+# --- sums in a fixed order -------------------------------------------------------------------
+
+
+@_helper
+def _sum_in_place(values: Floats, size: int) -> Float:
+    while size > 1:
+        half = (size + 1) >> 1
+        for k in range(size - half):
+            values[k] += values[half + k]
+        size = half
+    return values[0]
+
+
+def measure_sizes(change: Floats, sizes: Floats, squares: Floats, size: int) -> Float:
+    """Return the largest size. Leaves the sums in the first values of the two buffers."""
+    bits = np.int32(0)  # sizes have the order of their bits, and integers are compared faster
+    for k in range(size):
+        bits = max(bits, np.float32(abs(change[k])).view(np.int32))
+    largest = np.int32(bits).view(np.float32)
+    divisor, half = largest if bits else np.float32(1), (size + 1) >> 1
+    middle = abs(change[half - 1]) / divisor  # it has no partner if the size is odd
+    sizes[half - 1], squares[half - 1] = middle, middle * middle
+    for k in range(size - half):
+        low, high = abs(change[k]) / divisor, abs(change[half + k]) / divisor
+        sizes[k], squares[k] = low + high, low * low + high * high
+    _sum_in_place(sizes, half)
+    _sum_in_place(squares, half)
+    return largest
+
+
+def subtract_from(change: Floats, rest: Floats, size: int) -> None:
+    """Replace the rest by the change minus the rest."""
+    for k in range(size):
+        rest[k] = change[k] - rest[k]
+
+
+def halving_dot(first: Floats, second: Floats, buffer: Floats, size: int) -> Float:
+    """Return the dot product, summed in the order of ``tiles.sum_in_place``."""
+    half = (size + 1) >> 1
+    buffer[half - 1] = first[half - 1] * second[half - 1]
+    for k in range(size - half):
+        buffer[k] = first[k] * second[k] + first[half + k] * second[half + k]
+    return _sum_in_place(buffer, half)
+
+
+@_helper
+def _block_dot(x: Floats, y: Floats, k: int, end: int) -> Float:
+    a = b = c = d = e = f = g = h = -_ZERO  # adding to it keeps the sign of a zero
+    while k + 8 <= end:
+        a, b = a + x[k] * y[k], b + x[k + 1] * y[k + 1]
+        c, d = c + x[k + 2] * y[k + 2], d + x[k + 3] * y[k + 3]
+        e, f = e + x[k + 4] * y[k + 4], f + x[k + 5] * y[k + 5]
+        g, h = g + x[k + 6] * y[k + 6], h + x[k + 7] * y[k + 7]
+        k += 8
+    total = ((a + b) + (c + d)) + ((e + f) + (g + h))
+    for last in range(k, end):
+        total += x[last] * y[last]
+    return total
+
+
+def pairwise_dot(first: Floats, second: Floats, size: int, rights: Longs, lefts: Floats) -> Float:
+    """Return the dot product, summed in the order of ``np.add.reduceat``.
+
+    That adds the first term to the sum of the others. These are halved, at multiples of 8, until a
+    block has at most 128 terms.
+
+    Args:
+        rights: a stack for the size of each open right half; 0 once that has begun.
+        lefts: a stack for the sum of the left half beside it.
+    """
+    begin, count, depth = 1, size - 1, 0
+    while True:
+        while count > 128:
+            left = count >> 4 << 3
+            rights[depth], count = count - left, left
+            depth += 1
+        total = _block_dot(first, second, begin, begin + count)
+        begin += count
+        while depth and not rights[depth - 1]:
+            depth -= 1
+            total = lefts[depth] + total
+        if not depth:
+            return first[0] * second[0] + total
+        lefts[depth - 1], count, rights[depth - 1] = total, rights[depth - 1], 0
+
+
+# --- layers ----------------------------------------------------------------------------------
+
+
+def divide_into(change: Floats, first: Floats, second: Floats, size: int, scale: Float) -> None:
+    """Write the scaled change to two vectors."""
+    for k in range(size):
+        first[k] = second[k] = change[k] / scale
+
+
+def pick_largest(
+    matrix: Floats, rows: int, columns: int, largest: Floats, picks: Bytes, best: Ints, tile: int
+) -> None:
+    """Write each column's largest size and its pick. ``best`` has room for a tile."""
+    begin = 0
+    while begin < columns:
+        width = min(tile, columns - begin)
+        for k in range(width):
+            value = matrix[begin + k]
+            largest[begin + k], best[k] = abs(value), 2 + (value < 0)
+        for row in range(1, rows, 2):  # the number of rows is odd
+            offset = row * columns + begin
+            for k in range(width):
+                upper, lower = matrix[offset + k], matrix[offset + columns + k]
+                is_lower = abs(lower) >= abs(upper)
+                value = lower if is_lower else upper
+                pick = np.int32(2 * (row + 1 + is_lower) + (value < 0))
+                top, earlier = largest[begin + k], best[k]
+                best[k] = pick if abs(value) >= top else earlier
+                largest[begin + k] = top if top > abs(value) else abs(value)
+        for k in range(width):
+            picks[begin + k] = best[k]
+        begin += width
+
+
+@_helper
+def _add_row(
+    values: Floats, begin: int, picks: Bytes, first: int, width: int, row: int, step: Float
+) -> None:
+    """Add to the values from ``begin`` what the picks from ``first`` name in a row."""
+    plus, minus = np.uint8(2 * row + 2), np.uint8(2 * row + 3)
+    for k in range(width):
+        pick, value = picks[first + k], values[begin + k]
+        moved = value + step if pick == plus else value
+        values[begin + k] = value - step if pick == minus else moved
+
+
+def subtract_picks(
+    matrix: Floats, rows: int, largest: Floats, picks: Bytes, kept: Bytes, columns: int, step: Float
+) -> None:
+    """Move the picked values above half a step towards 0, and write their picks to ``kept``."""
+    least = step / np.float32(2)
+    for k in range(columns):
+        kept[k] = picks[k] * (largest[k] > least)
+    if rows <= _MOST_DENSE_ROWS:
+        for row in range(rows):
+            _add_row(matrix, row * columns, kept, np.int64(0), columns, row, -step)
+        return
+    for k in range(columns):
+        pick = np.int64(kept[k])
+        if 0 < pick >> 1 <= rows:
+            matrix[((pick >> 1) - 1) * columns + k] -= step * np.float32(1 - 2 * (pick & 1))
+
+
+def pack_planes(picks: Words, planes: Bytes, count: int, width: int) -> None:
+    """Write the lowest bits of the picks as ``count`` planes of ``width`` bytes."""
+    for bit in range(count):
+        for k in range(width):
+            bits = (picks[k] >> np.uint64(bit)) & _LOW_BITS
+            planes[bit * width + k] = (bits * _TRANSPOSE) >> np.uint64(56)
+
+
+def unpack_planes(picks: Words, planes: Bytes, count: int, width: int) -> None:
+    """Do the reverse of ``pack_planes``. The picks must be 0."""
+    for bit in range(count):
+        for k in range(width):
+            bits = (np.uint64(planes[bit * width + k]) * _TRANSPOSE) >> np.uint64(7)
+            picks[k] |= (bits & _LOW_BITS) << np.uint64(bit)
+
+
+def sum_layers(
+    picks: Bytes,
+    firsts: Longs,
+    columns: Longs,
+    magnitudes: Floats,
+    depth: int,
+    out: Floats,
+    ends: Longs,
+    scales: Floats,
+    slices: int,
+    tile: int,
+) -> int:
+    """Write the scaled sum of all layers, tile by tile, and return whether it is finite.
+
+    Picks come from other peers. They are only compared, and never used as an index.
+
+    Args:
+        firsts: where each layer begins in ``picks``.
+        ends: of the slices in ``out``.
+    """
+    is_finite, begin = True, 0
+    for index in range(slices):
+        scale = scales[index]
+        while begin < ends[index]:
+            end = min(begin + tile, ends[index])
+            for k in range(begin, end):
+                out[k] = _ZERO
+            for layer in range(depth):
+                position, row = begin, begin // columns[layer]
+                while position < end:
+                    column = position - row * columns[layer]
+                    first, width = firsts[layer] + column, columns[layer] - column
+                    width = min(width, end - position)
+                    _add_row(out, position, picks, first, width, row, magnitudes[layer])
+                    position, row = position + width, row + 1
+            for k in range(begin, end):
+                out[k] = value = out[k] * scale
+                is_finite &= abs(value) <= _LARGEST
+            begin = end
+    return is_finite

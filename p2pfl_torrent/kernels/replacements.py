@@ -1,0 +1,160 @@
+"""Replaces each kernel by calls of compiled loops, and checks that the arrays fit them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+import numpy as np
+
+from p2pfl_torrent.core.arithmetic_check import wrong_parts
+from p2pfl_torrent.core.model import averaging, chunk_values, layered_files, layered_mean
+from p2pfl_torrent.core.model.codecs import layer_passes
+from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, narrow, widen
+from p2pfl_torrent.core.model.codecs.layer_passes import Bytes, Layer
+from p2pfl_torrent.core.model.codecs.layered_codec import Vector
+from p2pfl_torrent.core.model.kernels import Replacements, Unsupported
+from p2pfl_torrent.core.model.layered_mean import Sums
+from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.kernels.machine_code import Loops, address_of, link
+
+TILE = 2048  # values at a time, which stay in the processor's fastest cache
+MAX_HALVINGS = 64  # of any size
+
+
+def checked_replacements(code: bytes) -> Replacements:
+    """Return a replacement for every kernel, given the compiler's output.
+
+    Raises:
+        ArithmeticError: they fail the check of bits that a peer makes at its start.
+    """
+    compiled = _Compiled(link(code))
+    replacements: Replacements = {
+        chunk_values.all_finite: compiled.all_finite,
+        averaging.average_mapped: compiled.average_mapped,
+        layered_files.find_change: compiled.find_change,
+        layered_files.add_change: compiled.add_change,
+        layered_mean.add_weighted: compiled.add_weighted,
+        layered_mean.add_mean: compiled.add_mean,
+        layer_passes.measure_sizes: compiled.measure_sizes,
+        layer_passes.divide_into: compiled.divide_into,
+        layer_passes.slice_dots: compiled.slice_dots,
+        layer_passes.coded_dots: compiled.coded_dots,
+        layer_passes.pick_largest: compiled.pick_largest,
+        layer_passes.subtract_picks: compiled.subtract_picks,
+        layer_passes.sum_layers: compiled.sum_layers,
+    }
+    if wrong := wrong_parts(replacements):
+        raise ArithmeticError(f"wrong bits in {', '.join(wrong)}")
+    return replacements
+
+
+def _require(condition: object) -> None:
+    if not condition:
+        raise Unsupported
+
+
+def _with_size(*arrays: Array) -> tuple[Array | int, ...]:
+    """Return the arrays and then their size; Unsupported if they are empty or differ in size."""
+    size = arrays[0].size
+    _require(size and all(array.size == size for array in arrays))
+    return *arrays, size
+
+
+class _Compiled:
+    """Each method does what the kernel of its name does."""
+
+    def __init__(self, loops: Loops) -> None:
+        self._loops = loops
+
+    def all_finite(self, dtype: str, array: Array) -> bool:
+        return bool(self._loops["all_finite"](array, array.size))
+
+    def average_mapped(
+        self, dtype: str, parts: Sequence[tuple[float, Array]], out: Array, *buffers: Sums
+    ) -> bool:
+        _require(len(parts) > 1 and all(values.size == out.size for _, values in parts))
+        vectors = np.array([address_of(values, out.dtype) for _, values in parts], np.uintp)
+        weights = np.array([weight for weight, _ in parts], np.float64)
+        arguments = vectors, weights, len(parts), out, out.size, np.empty(TILE), TILE
+        return bool(self._loops["weighted_mean"](*arguments))
+
+    def find_change(self, form: SliceFormat, values: Array, base: Array) -> Wide:
+        out = np.empty(values.size, np.float32)
+        arrays = widen(form.dtype, values), widen(form.dtype, base), out
+        self._loops["find_change"](*_with_size(*arrays))
+        return out
+
+    def add_change(self, form: SliceFormat, values: Array, change: Wide) -> Array:
+        _require(change.dtype == np.float32)
+        out = np.empty(form.shape, np.float32)
+        arguments = _with_size(widen(form.dtype, values), change, out)
+        _require(self._loops["add_change"](*arguments, largest_finite(form.dtype)))
+        return np.asarray(narrow(form.dtype, out))
+
+    def add_weighted(self, change: Wide, weight: float, changes: Sums, weights: Sums) -> None:
+        self._loops["add_weighted"](*_with_size(change, changes, weights), weight)
+
+    def add_mean(
+        self, form: SliceFormat, start: Array, sums: Sums, weights: Sums, total: float, out: Array
+    ) -> None:
+        _require(self._loops["add_mean"](*_with_size(start, sums, weights, out), total))
+
+    def measure_sizes(self, change: Vector, *buffers: Vector) -> tuple[float, float, float]:
+        sizes, squares = (buffer[: change.size] for buffer in buffers)
+        largest = self._loops["measure_sizes"](*_with_size(change, sizes, squares))
+        return largest, float(squares[0]), float(sizes[0])
+
+    def divide_into(self, change: Vector, scale: np.float32, first: Vector, second: Vector) -> None:
+        self._loops["divide_into"](*_with_size(change, first, second), scale)
+
+    def slice_dots(
+        self, first: Vector, second: Vector, starts: Sequence[int], buffer: Vector
+    ) -> Vector:
+        stacks = np.empty(MAX_HALVINGS, np.int64), np.empty(MAX_HALVINGS, np.float32)
+        dots = [
+            self._loops["pairwise_dot"](*_with_size(first[begin:end], second[begin:end]), *stacks)
+            for begin, end in pairwise([*starts, first.size])
+        ]
+        return np.array(dots, np.float32)
+
+    def coded_dots(self, change: Vector, rest: Vector, buffer: Vector) -> tuple[float, ...]:
+        _require(buffer.size >= change.size)
+        self._loops["subtract_from"](*_with_size(change, rest))
+        pairs = (change, change), (change, rest), (rest, rest)
+        return tuple(self._loops["halving_dot"](*pair, buffer, change.size) for pair in pairs)
+
+    def pick_largest(self, matrix: Vector, buffer: Vector) -> tuple[Vector, Bytes]:
+        rows, columns = matrix.shape
+        _require(rows % 2)
+        found = np.empty(columns, np.float32), np.empty(columns, np.uint8)
+        self._loops["pick_largest"](matrix, rows, columns, *found, np.empty(TILE, np.int32), TILE)
+        return found
+
+    def subtract_picks(
+        self, matrix: Vector, largest: Vector, picks: Bytes, magnitude: np.float32
+    ) -> Bytes:
+        rows, columns = matrix.shape
+        kept = np.zeros(-(-columns // 8), np.uint64)
+        by_column = _with_size(largest, picks, kept.view(np.uint8)[:columns])
+        self._loops["subtract_picks"](matrix, rows, *by_column, magnitude)
+        planes = np.empty((rows.bit_length() + 1, kept.size), np.uint8)
+        self._loops["pack_planes"](kept, planes, *planes.shape)
+        return planes
+
+    def sum_layers(
+        self, layers: Sequence[Layer], sizes: Sequence[int], scales: Vector
+    ) -> list[Vector] | None:
+        _require(scales.size == len(sizes))
+        firsts = np.cumsum([0, *(layer.planes.shape[1] for layer in layers)], dtype=np.int64)
+        picks = np.zeros(firsts[-1], np.uint64)
+        for layer, first in zip(layers, firsts, strict=False):
+            _require(0 < layer.columns <= 8 * layer.planes.shape[1])
+            self._loops["unpack_planes"](picks[first:], layer.planes, *layer.planes.shape)
+        columns = np.array([layer.columns for layer in layers], np.int64)
+        magnitudes = np.array([layer.magnitude for layer in layers], np.float32)
+        out = np.empty(sum(sizes), np.float32)
+        by_layer = picks.view(np.uint8), 8 * firsts, columns, magnitudes, len(layers)
+        by_slice = out, np.cumsum(sizes, dtype=np.int64), scales, len(sizes)
+        is_finite = self._loops["sum_layers"](*by_layer, *by_slice, TILE)
+        return layer_passes.split(out, sizes) if is_finite else None

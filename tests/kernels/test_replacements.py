@@ -1,0 +1,137 @@
+"""Compiled kernels return the bits of the NumPy code, for any values, sizes and dtypes."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from p2pfl_torrent.core.arithmetic_check import DTYPES, wrong_parts
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.model.averaging import average_slice
+from p2pfl_torrent.core.model.chunk_values import all_finite
+from p2pfl_torrent.core.model.codecs import layer_passes
+from p2pfl_torrent.core.model.codecs.codec import narrow
+from p2pfl_torrent.core.model.codecs.progressive import Progressive
+from p2pfl_torrent.core.model.compression import Compression, slice_format
+from p2pfl_torrent.core.model.kernels import using
+from p2pfl_torrent.core.model.layered_files import add_change, find_change
+from p2pfl_torrent.core.model.layered_mean import add_mean, add_weighted
+
+CODEC = Progressive()
+FINITE = {
+    "heavy tails": lambda rng, size: rng.standard_t(2, size),
+    "ties": lambda rng, size: rng.choice([-1.0, -0.0, 0.0, 1.0], size),
+    "zeros": lambda rng, size: rng.choice([-0.0, 0.0], size),
+    "sparse": lambda rng, size: rng.normal(size=size) * (rng.random(size) < 0.01),
+    "subnormal": lambda rng, size: rng.normal(size=size) * 1e-42,
+    "huge": lambda rng, size: rng.uniform(-3.4e38, 3.4e38, size),
+    "all magnitudes": lambda rng, size: rng.normal(size=size) * 10 ** rng.uniform(-44, 37, size),
+}
+KINDS = {**FINITE, "masks": lambda rng, size: rng.choice([1.0, -np.inf, np.inf, np.nan], size)}
+
+
+def assert_same_bits(compiled, compute) -> None:
+    results = []
+    for replacements in ({}, compiled):
+        with using(replacements):
+            results.append(
+                [np.asarray(each).tobytes() for each in compute(np.random.default_rng(0))]
+            )
+    assert results[0] == results[1]
+
+
+def decoded(data, sizes):
+    try:
+        return [each for prefix in CODEC.decode(memoryview(data), sizes) for each in prefix]
+    except RemoteProtocolError as error:
+        return [error.reason]
+
+
+@pytest.mark.parametrize("kind", FINITE)
+@pytest.mark.parametrize("sizes", [[], [1], [2, 7, 8, 9], [127, 129, 2048], [70_001, 1, 4097]])
+def test_layers(compiled, kind, sizes) -> None:
+    def compute(rng):
+        changes = [FINITE[kind](rng, size).astype(np.float32) for size in sizes]
+        for layers in (CODEC.encode(changes, 12, 2), CODEC.encode_average(changes, 7)):
+            yield from layers
+            for depth in (1, 5, len(layers)):
+                yield from decoded(b"".join(layers[:depth]), sizes)
+
+    assert_same_bits(compiled, compute)
+
+
+def test_damaged_layers(compiled) -> None:
+    def compute(rng):
+        sizes = [300, 5]
+        valid = b"".join(CODEC.encode([rng.normal(size=n).astype(np.float32) for n in sizes], 7))
+        for _ in range(200):
+            data = np.frombuffer(valid, np.uint8).copy()
+            data[rng.integers(4, data.size, 10)] = rng.integers(0, 256, 10)
+            yield from decoded(data.tobytes(), sizes)
+
+    assert_same_bits(compiled, compute)
+
+
+def test_sums_keep_their_order(compiled) -> None:
+    """Files hold these sums rounded, which would hide most differences."""
+
+    def compute(rng):
+        for size in (*range(2, 300), 4099, 100_003):
+            first, second, *buffers = rng.normal(size=(4, size)).astype(np.float32)
+            yield layer_passes.slice_dots(first, second, [0, 1 + size // 7], buffers[0])
+            yield layer_passes.measure_sizes(first, *buffers)
+            yield layer_passes.coded_dots(first, second, buffers[0])
+
+    assert_same_bits(compiled, compute)
+
+
+def unaligned(array):
+    """Return the values as in a mapped file: read-only, and at an odd address."""
+    return np.ndarray(array.shape, array.dtype, b"\0" + array.tobytes(), 1)
+
+
+def strided(array):
+    return np.stack([array, array], axis=-1)[..., 0]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_changes_and_means(compiled, kind, dtype) -> None:
+    def compute(rng):
+        for shape, stored in (((), np.asarray), ((3, 1501), unaligned), ((77,), strided)):
+            form, size = slice_format(Compression(), dtype, shape), int(np.prod(shape))
+            start, *updates = (
+                stored(narrow(dtype, KINDS[kind](rng, size)).reshape(shape)) for _ in range(4)
+            )
+            parts = [(rng.uniform(0.1, 1e6), update.reshape(-1)) for update in updates]
+            out, sums = np.empty(shape, start.dtype), np.zeros((2, size))
+            yield all_finite(dtype, start)
+            yield average_slice(dtype, parts, out.reshape(-1)) and out
+            for weight, update in parts:
+                yield (change := find_change(form, update, start))
+                yield add_change(form, start, change)
+                add_weighted(change, weight, *sums)
+            add_mean(form, start, *sums, 1e6, out)
+            yield out
+
+    assert_same_bits(compiled, compute)
+
+
+def test_arrays_of_unequal_sizes_never_reach_a_loop(compiled) -> None:
+    with using(compiled), pytest.raises(ValueError, match="broadcast"):
+        add_weighted(np.ones(100, np.float32), 1.0, np.zeros(10), np.zeros(10))
+
+
+def test_the_check_of_bits_runs_every_replacement(compiled) -> None:
+    finished = set()
+
+    def watched(kernel):
+        def call(*arguments):
+            result = compiled[kernel](*arguments)
+            finished.add(kernel)
+            return result
+
+        return call
+
+    assert not wrong_parts({kernel: watched(kernel) for kernel in compiled})
+    assert finished == set(compiled)
