@@ -19,7 +19,6 @@ from blake3 import blake3
 from p2pfl_torrent.core.arithmetic_hashes import HASHES
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.model.averaging import average_slice
-from p2pfl_torrent.core.model.chunk_values import all_finite
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.codec import narrow
@@ -32,10 +31,11 @@ from p2pfl_torrent.core.model.compression import (
 )
 from p2pfl_torrent.core.model.kernels import Replacements, using
 from p2pfl_torrent.core.model.layered_files import add_change, find_change
-from p2pfl_torrent.core.model.layered_mean import add_mean, add_weighted
+from p2pfl_torrent.core.model.layered_mean import add_mean, add_mean_of, add_weighted
 from p2pfl_torrent.core.model.robust_rules import squared_distance, trimmed_mean
 from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, step_slice
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tiles import all_finite
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.core.secure_sums.masks import apply_mask
 
@@ -119,7 +119,7 @@ def _layers(codec: LayeredCodec, dtype: str) -> Iterator[Array]:
     if dtype != "F32":  # changes of all types are coded as float32
         return
     rows = np.asarray(_values(dtype, 1), np.float32).reshape(-1)
-    scales = np.arange(1, 41, dtype=np.float32)[:, None]  # more values than 15 bits can count
+    scales = np.arange(1, 49, dtype=np.float32)[:, None]  # so many that a histogram is sampled
     changes = [(scales * rows).reshape(-1), rows[:37] * np.float32(1e-20), rows[3:4]]
     for encode in (codec.encode, codec.encode_average):
         coded = memoryview(b"".join(encode(changes, DEPTH)))
@@ -138,11 +138,15 @@ def _averages(dtype: str) -> Iterator[Array]:
 def _means_of_layers(dtype: str) -> Iterator[Array]:
     form, start = slice_format(Compression(), dtype, SHAPE), _values(dtype, 0)
     changes, weights, mean = np.zeros(SIZE), np.zeros(SIZE), np.empty_like(start)
+    parts = []
     for k, weight in enumerate((3.1, 0.7, 11.3), 1):
         change = find_change(form, _values(dtype, k), start)
         change[:: k + 1] = 0
+        parts.append((weight, change))
         add_weighted(change, weight, changes, weights)
         yield from (add_change(form, start, change), changes.copy())
+    add_mean_of(form, start, parts, 9.0, mean)
+    yield mean
     add_mean(form, start, changes, weights, 9.0, mean)
     infinite = narrow(dtype, np.append(np.float32(np.inf), change))
     yield from (mean, np.array([all_finite(dtype, mean), all_finite(dtype, infinite)]))

@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import threading
+import traceback
 from typing import Any
 
 import msgspec
@@ -78,10 +79,14 @@ def main() -> None:
     lower_priority()  # before the imports, which take seconds
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides what Ctrl-C ends
     threading.Thread(target=_exit_with_parent, daemon=True).start()
-    from p2pfl_torrent.kernels.replacements import checked_replacements
+    try:
+        from p2pfl_torrent.kernels.replacements import checked_replacements
 
-    code = compile_loops()
-    checked_replacements(code)
+        code = compile_loops()
+        checked_replacements(code)
+    except Exception as error:  # noqa: BLE001 - the parent shows the last line to the user
+        traceback.print_exc()
+        sys.exit(f"{type(error).__name__}: {error}".splitlines()[0])
     sys.stdout.buffer.write(code)
 
 

@@ -106,7 +106,6 @@ def _run_compiler() -> bytes:
         raise RuntimeError("a frozen program cannot start the compiler")
     # The user's settings for numba are for other code, and could prevent compiling.
     variables = {name: value for name, value in os.environ.items() if not name.startswith("NUMBA_")}
-    variables["NUMBA_SLP_VECTORIZE"] = "1"  # for the eight sums of a pairwise dot product
     variables["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
     # Files instead of pipes, which a forked child of this process could hold open.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:

@@ -61,8 +61,15 @@ def add_change(values: Floats, change: Floats, out: Floats, size: int, limit: Fl
 
 def add_weighted(change: Floats, sums: Doubles, weights: Doubles, size: int, weight: float) -> None:
     """Add a weighted change to the sums, and its weight where it is not 0."""
+    _add_weighted(change, np.int64(0), sums, weights, size, weight)
+
+
+@_helper
+def _add_weighted(
+    change: Floats, begin: int, sums: Doubles, weights: Doubles, size: int, weight: float
+) -> None:
     for k in range(size):
-        term = np.float64(change[k])
+        term = np.float64(change[begin + k])
         weights[k] += weight if term != 0 else 0.0
         sums[k] += term * weight
 
@@ -71,11 +78,44 @@ def add_mean(
     start: Floats, sums: Doubles, weights: Doubles, out: Floats, size: int, total: float
 ) -> int:
     """Write the start plus the mean change, and return whether all of that fits into float32."""
+    return _add_mean(start, np.int64(0), sums, weights, out, size, total)
+
+
+@_helper
+def _add_mean(
+    start: Floats, begin: int, sums: Doubles, weights: Doubles, out: Floats, size: int, total: float
+) -> bool:
     fits = True
     for k in range(size):
         weight = weights[k]
-        out[k] = after = start[k] - (0.0 - sums[k] / (weight if weight > total else total))
+        mean = sums[k] / (weight if weight > total else total)
+        out[begin + k] = after = start[begin + k] - (0.0 - mean)
         fits &= abs(after) <= _LARGEST
+    return fits
+
+
+def add_mean_of(
+    vectors: Vectors,
+    factors: Doubles,
+    count: int,
+    start: Floats,
+    out: Floats,
+    size: int,
+    total: float,
+    sums: Doubles,
+    weights: Doubles,
+    tile: int,
+) -> int:
+    """Do ``add_weighted`` for all vectors and then ``add_mean``, with the sums of only one tile."""
+    fits, begin = True, 0
+    while begin < size:
+        width = min(tile, size - begin)
+        for k in range(width):
+            sums[k] = weights[k] = 0.0
+        for index in range(count):
+            _add_weighted(vectors[index], begin, sums, weights, width, factors[index])
+        fits &= _add_mean(start, begin, sums, weights, out, width, total)
+        begin += width
     return fits
 
 
@@ -218,6 +258,38 @@ def pick_largest(
         for k in range(width):
             picks[begin + k] = best[k]
         begin += width
+
+
+def best_magnitude(
+    sizes: Ints, columns: int, counts: Longs, shift: int, stride: int, rare: int
+) -> float:
+    """Return the best mean of the largest sizes, which are given as bits; 0 if all are 0.
+
+    Args:
+        counts: a zero for each bin of the histogram.
+    """
+    last = 0x7FFF_FFFF >> shift
+    for k in range((columns + stride - 1) // stride):
+        counts[(sizes[k * stride] >> shift) & last] += stride
+    if stride > 1:
+        estimated, seen = last, counts[last]
+        while estimated and seen < rare * stride:
+            counts[estimated] = 0
+            estimated -= 1
+            seen += counts[estimated]
+        least = (estimated + 1) << shift
+        for k in range(columns):
+            if sizes[k] >= least:
+                counts[sizes[k] >> shift] += 1
+    number, total, best, magnitude = 0, 0.0, -1.0, 0.0
+    for k in range(last):
+        count = counts[last - k]
+        if count:
+            centre = np.int32((2 * (last - k) + 1) << (shift - 1)).view(np.float32)
+            number, total = number + count, total + count * np.float64(centre)
+            if total * total / number > best:
+                best, magnitude = total * total / number, total / number
+    return magnitude
 
 
 @_helper

@@ -8,10 +8,17 @@ from itertools import pairwise
 import numpy as np
 
 from p2pfl_torrent.core.arithmetic_check import wrong_parts
-from p2pfl_torrent.core.model import averaging, chunk_values, layered_files, layered_mean
+from p2pfl_torrent.core.model import averaging, layered_files, layered_mean, tiles
 from p2pfl_torrent.core.model.codecs import layer_passes
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, narrow, widen
-from p2pfl_torrent.core.model.codecs.layer_passes import Bytes, Layer
+from p2pfl_torrent.core.model.codecs.layer_passes import (
+    BIN_SHIFT,
+    RARE,
+    SAMPLE,
+    SMALLEST,
+    Bytes,
+    Layer,
+)
 from p2pfl_torrent.core.model.codecs.layered_codec import Vector
 from p2pfl_torrent.core.model.kernels import Replacements, Unsupported
 from p2pfl_torrent.core.model.layered_mean import Sums
@@ -20,6 +27,8 @@ from p2pfl_torrent.kernels.machine_code import Loops, address_of, link
 
 TILE = 2048  # values at a time, which stay in the processor's fastest cache
 MAX_HALVINGS = 64  # of any size
+
+_Parts = Sequence[tuple[float, Array]]  # weights and vectors
 
 
 def checked_replacements(code: bytes) -> Replacements:
@@ -30,17 +39,19 @@ def checked_replacements(code: bytes) -> Replacements:
     """
     compiled = _Compiled(link(code))
     replacements: Replacements = {
-        chunk_values.all_finite: compiled.all_finite,
+        tiles.all_finite: compiled.all_finite,
         averaging.average_mapped: compiled.average_mapped,
         layered_files.find_change: compiled.find_change,
         layered_files.add_change: compiled.add_change,
         layered_mean.add_weighted: compiled.add_weighted,
         layered_mean.add_mean: compiled.add_mean,
+        layered_mean.add_mean_of: compiled.add_mean_of,
         layer_passes.measure_sizes: compiled.measure_sizes,
         layer_passes.divide_into: compiled.divide_into,
         layer_passes.slice_dots: compiled.slice_dots,
         layer_passes.coded_dots: compiled.coded_dots,
         layer_passes.pick_largest: compiled.pick_largest,
+        layer_passes.best_magnitude: compiled.best_magnitude,
         layer_passes.subtract_picks: compiled.subtract_picks,
         layer_passes.sum_layers: compiled.sum_layers,
     }
@@ -61,6 +72,13 @@ def _with_size(*arrays: Array) -> tuple[Array | int, ...]:
     return *arrays, size
 
 
+def _table_of(parts: _Parts, size: int) -> tuple[Array, Array, int]:
+    """Return the addresses, weights and number of float32 vectors that must have this size."""
+    _require(all(values.size == size for _, values in parts))
+    vectors = np.array([address_of(values, np.dtype("f4")) for _, values in parts], np.uintp)
+    return vectors, np.array([weight for weight, _ in parts], np.float64), len(parts)
+
+
 class _Compiled:
     """Each method does what the kernel of its name does."""
 
@@ -70,13 +88,9 @@ class _Compiled:
     def all_finite(self, dtype: str, array: Array) -> bool:
         return bool(self._loops["all_finite"](array, array.size))
 
-    def average_mapped(
-        self, dtype: str, parts: Sequence[tuple[float, Array]], out: Array, *buffers: Sums
-    ) -> bool:
-        _require(len(parts) > 1 and all(values.size == out.size for _, values in parts))
-        vectors = np.array([address_of(values, out.dtype) for _, values in parts], np.uintp)
-        weights = np.array([weight for weight, _ in parts], np.float64)
-        arguments = vectors, weights, len(parts), out, out.size, np.empty(TILE), TILE
+    def average_mapped(self, dtype: str, parts: _Parts, out: Array, *buffers: Sums) -> bool:
+        _require(len(parts) > 1)
+        arguments = *_table_of(parts, out.size), out, out.size, np.empty(TILE), TILE
         return bool(self._loops["weighted_mean"](*arguments))
 
     def find_change(self, form: SliceFormat, values: Array, base: Array) -> Wide:
@@ -99,6 +113,12 @@ class _Compiled:
         self, form: SliceFormat, start: Array, sums: Sums, weights: Sums, total: float, out: Array
     ) -> None:
         _require(self._loops["add_mean"](*_with_size(start, sums, weights, out), total))
+
+    def add_mean_of(
+        self, form: SliceFormat, start: Array, parts: _Parts, total: float, out: Array
+    ) -> None:
+        arguments = *_table_of(parts, out.size), *_with_size(start, out), total
+        _require(self._loops["add_mean_of"](*arguments, *np.empty((2, TILE // 2)), TILE // 2))
 
     def measure_sizes(self, change: Vector, *buffers: Vector) -> tuple[float, float, float]:
         sizes, squares = (buffer[: change.size] for buffer in buffers)
@@ -130,6 +150,11 @@ class _Compiled:
         found = np.empty(columns, np.float32), np.empty(columns, np.uint8)
         self._loops["pick_largest"](matrix, rows, columns, *found, np.empty(TILE, np.int32), TILE)
         return found
+
+    def best_magnitude(self, largest: Vector) -> np.float32:
+        counts, stride = np.zeros(1 << (31 - BIN_SHIFT), np.int64), largest.size // SAMPLE | 1
+        arguments = *_with_size(largest.view(np.int32)), counts, BIN_SHIFT, stride, RARE
+        return np.float32(max(SMALLEST, self._loops["best_magnitude"](*arguments)))
 
     def subtract_picks(
         self, matrix: Vector, largest: Vector, picks: Bytes, magnitude: np.float32

@@ -36,6 +36,7 @@ SYSTEM = (
 
 LIBRARIES = (
     "tests/core/model/test_compression.py",  # numpy, zstandard
+    "tests/kernels/test_replacements.py",  # numba
     "tests/overlay/connection/test_websocket.py",  # wsproto, h11
     "tests/overlay/connection/test_name_lookup.py",  # dnspython, multiaddr
     "tests/overlay/reach/test_lan_discovery.py",  # zeroconf

@@ -8,14 +8,14 @@ import pytest
 from p2pfl_torrent.core.arithmetic_check import DTYPES, wrong_parts
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.averaging import average_slice
-from p2pfl_torrent.core.model.chunk_values import all_finite
 from p2pfl_torrent.core.model.codecs import layer_passes
 from p2pfl_torrent.core.model.codecs.codec import narrow
 from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.core.model.compression import Compression, slice_format
 from p2pfl_torrent.core.model.kernels import using
 from p2pfl_torrent.core.model.layered_files import add_change, find_change
-from p2pfl_torrent.core.model.layered_mean import add_mean, add_weighted
+from p2pfl_torrent.core.model.layered_mean import add_mean, add_mean_of, add_weighted
+from p2pfl_torrent.core.model.tiles import all_finite
 
 CODEC = Progressive()
 FINITE = {
@@ -98,7 +98,7 @@ def strided(array):
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_changes_and_means(compiled, kind, dtype) -> None:
     def compute(rng):
-        for shape, stored in (((), np.asarray), ((3, 1501), unaligned), ((77,), strided)):
+        for shape, stored in (((), np.asarray), ((3, 11_001), unaligned), ((77,), strided)):
             form, size = slice_format(Compression(), dtype, shape), int(np.prod(shape))
             start, *updates = (
                 stored(narrow(dtype, KINDS[kind](rng, size)).reshape(shape)) for _ in range(4)
@@ -112,7 +112,10 @@ def test_changes_and_means(compiled, kind, dtype) -> None:
                 yield add_change(form, start, change)
                 add_weighted(change, weight, *sums)
             add_mean(form, start, *sums, 1e6, out)
-            yield out
+            yield (streamed := out.tobytes())
+            held = [(weight, find_change(form, update, start)) for weight, update in parts]
+            add_mean_of(form, start, held, 1e6, out)
+            assert out.tobytes() == streamed
 
     assert_same_bits(compiled, compute)
 

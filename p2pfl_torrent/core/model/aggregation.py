@@ -30,7 +30,6 @@ from p2pfl_torrent.core.model.chunk_values import (
     ChunkValues,
     RefusedChunk,
     SourceReader,
-    all_finite,
 )
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, MapChunks
 from p2pfl_torrent.core.model.clipping import clip_changes
@@ -38,7 +37,7 @@ from p2pfl_torrent.core.model.layered_mean import average_layers
 from p2pfl_torrent.core.model.robust_rules import UpdateDistances
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter, Step, needs_wide_means
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array, Arrays
-from p2pfl_torrent.core.model.tiles import as_floats, is_mean_of, write_rounded
+from p2pfl_torrent.core.model.tiles import all_finite, as_floats, is_mean_of, write_rounded
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 MATRIX = 1 << 21  # elements given to ``Aggregator.combine`` at a time: 16 MiB of float64
@@ -294,7 +293,9 @@ class Combiner:
         """Merge updates of which some have layers. Returns whether any were delivered."""
         reader, start = self._reader, self._reader.start_values(chunk)
         versions = reader.drop_non_finite(chunk, reader.values(chunk, sources, keeps_prefixes=True))
-        delivered = average_layers(self._layout, self._averager, chunk, versions, start, merged)
+        delivered = average_layers(
+            self._layout, self._averager, chunk, versions, len(sources), start, merged
+        )
         reader.restore_non_finite(chunk, merged)
         return delivered
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl_torrent.core.model.chunk_values import ChunkValues, all_finite
+from p2pfl_torrent.core.model.chunk_values import ChunkValues
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.tensors import (
@@ -22,6 +22,7 @@ from p2pfl_torrent.core.model.tensors import (
 )
 from p2pfl_torrent.core.model.tiles import (
     TILE,
+    all_finite,
     as_floats,
     weighted_mean,
     weighted_mean_float64,

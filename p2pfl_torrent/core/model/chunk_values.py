@@ -11,10 +11,9 @@ import numpy as np
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, files_of, split_chunk_file
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
-from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.slice_files import Prefixes
 from p2pfl_torrent.core.model.tensors import Array, Arrays
-from p2pfl_torrent.core.model.tiles import TILE, as_floats, map_tiles, widened
+from p2pfl_torrent.core.model.tiles import TILE, all_finite, as_floats, map_tiles, widened
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 
@@ -207,16 +206,6 @@ class SourceReader:
             else:
                 result.append(old_values)
         return result
-
-
-@kernel
-def all_finite(dtype: str, array: Array) -> bool:
-    """Whether a float array contains neither NaN nor infinity."""
-    flat = array.reshape(-1)
-    return all(
-        np.isfinite(as_floats(dtype, flat[begin : begin + TILE])).all()
-        for begin in range(0, flat.size, TILE)
-    )
 
 
 def has_diverged(dtype: str, array: Array, start: Array) -> bool:

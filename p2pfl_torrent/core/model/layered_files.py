@@ -24,7 +24,7 @@ from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.slice_files import Bases, Prefixes, SliceFiles, encode_fields
 from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.core.model.tiles import is_mean_of
+from p2pfl_torrent.core.model.tiles import all_finite, is_mean_of
 
 
 class LayeredFiles(SliceFiles):
@@ -57,7 +57,7 @@ class LayeredFiles(SliceFiles):
                     change = find_change(form, slices[position], base)
                     changes.append(change.astype(np.float32, copy=False))
         codec = self.layout.compression.layers
-        if not all(np.isfinite(change).all() for change in changes):
+        if not all(all_finite("F32", change) for change in changes):
             raise CompressionError(
                 "A parameter has changed by more than float32 can hold, which chunk.compression: "
                 f"{codec.name} cannot code: lower the learning rate."

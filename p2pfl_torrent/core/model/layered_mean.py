@@ -31,29 +31,57 @@ from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model.tiles import as_floats
 
 TILE = 1 << 15  # elements; the sums, the weights and their terms stay in the processor's cache
+MAX_HELD = 5  # changes of a chunk, which take as much memory as its sums and one change
+SMALL_BYTES = 16 << 20  # more changes are held if they fit into this
 
 Sums = npt.NDArray[np.float64]
 
 
 class _SliceSums:
-    """The weighted sum of one slice's changes, and the weights of the owners of each value."""
+    """The weighted sum of one slice's changes, and the weights of the owners of each value.
 
-    def __init__(self, form: SliceFormat, start: Array) -> None:
+    Args:
+        holds_changes: whether to sum all changes at the end, tile by tile. That gives the same bits
+            faster.
+    """
+
+    def __init__(self, form: SliceFormat, start: Array, *, holds_changes: bool) -> None:
         self._form, self._start = form, start
-        self._changes, self._weights = np.zeros(start.size), np.zeros(start.size)
+        self._held: list[tuple[float, Wide]] = []
+        self._sums = None if holds_changes else (np.zeros(start.size), np.zeros(start.size))
 
     def add_values(self, values: Array, weight: float) -> None:
         self.add(find_change(self._form, values, self._start), weight)
 
     def add(self, change: Wide, weight: float) -> None:
-        add_weighted(change, weight, self._changes, self._weights)
+        if self._sums is None:
+            self._held.append((weight, change))
+        else:
+            add_weighted(change, weight, *self._sums)
 
     def write_mean(self, total_weight: float, out: Array) -> None:
         """Write the start plus the mean change to ``out``, which may have a wider dtype."""
         form, start = self._form, self._start
         if out.dtype != start.dtype:
             form, start = replace(form, dtype="F32"), as_floats(form.dtype, start)
-        add_mean(form, start, self._changes, self._weights, total_weight, out)
+        if self._sums is None:
+            add_mean_of(form, start, self._held, total_weight, out)
+        else:
+            add_mean(form, start, *self._sums, total_weight, out)
+
+
+@kernel
+def add_mean_of(
+    form: SliceFormat, start: Array, parts: Sequence[tuple[float, Wide]], total: float, out: Array
+) -> None:
+    """Do what ``add_weighted`` for each weight and change and then ``add_mean`` do."""
+    before, after = start.reshape(-1), out.reshape(-1)
+    for begin in range(0, start.size, TILE):
+        tile, size = slice(begin, begin + TILE), min(TILE, start.size - begin)
+        changes, weights = np.zeros((2, size))
+        for weight, change in parts:
+            add_weighted(change[tile], weight, changes, weights)
+        add_mean(replace(form, shape=(size,)), before[tile], changes, weights, total, after[tile])
 
 
 @kernel
@@ -84,6 +112,7 @@ def average_layers(
     averager: Averager,
     chunk: ChunkLayout,
     versions: Iterable[ChunkValues],
+    count: int,
     start: Sequence[Array],
     merged: Sequence[Array],
 ) -> bool:
@@ -91,10 +120,15 @@ def average_layers(
 
     Args:
         averager: averages buffers and integers, which are always exact.
-        versions: finite values. Memory holds only one of them at a time.
+        versions: finite values. Of many large ones, memory holds only one at a time.
+        count: how many versions there are at most.
         start: the chunk's slices at the start of the round.
     """
-    sums = {k: _SliceSums(form, start[k]) for k, form in coded_slices(layout, chunk.index).items()}
+    holds = count <= MAX_HELD or 4 * count * sum(each.size for each in start) <= SMALL_BYTES
+    sums = {
+        k: _SliceSums(form, start[k], holds_changes=holds)
+        for k, form in coded_slices(layout, chunk.index).items()
+    }
     others = [position for position in range(len(chunk.slices)) if position not in sums]
     total_weight = 0.0
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.tensors import (
     NUMPY_DTYPES,
     Array,
@@ -76,6 +77,16 @@ def as_floats(dtype: str, values: Array) -> npt.NDArray[np.floating]:
     if dtype == "BF16":
         return bfloat16_to_float32(values)  # type: ignore[arg-type]  # stored as uint16
     return values  # type: ignore[return-value]  # a float dtype by the spec
+
+
+@kernel
+def all_finite(dtype: str, array: Array) -> bool:
+    """Whether a float array contains neither NaN nor infinity."""
+    flat = array.reshape(-1)
+    return all(
+        np.isfinite(as_floats(dtype, flat[begin : begin + TILE])).all()
+        for begin in range(0, flat.size, TILE)
+    )
 
 
 def widened(values: Array) -> npt.NDArray[np.float64]:

@@ -7,9 +7,10 @@ from functools import cache, partial
 
 from p2pfl_torrent.core.errors import CompressionError, UpdateError
 from p2pfl_torrent.core.exchange.depths import Offer
-from p2pfl_torrent.core.model.chunk_values import all_finite, has_diverged
+from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.compression import slice_format
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
+from p2pfl_torrent.core.model.tiles import all_finite
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
 from p2pfl_torrent.core.round.carry_over import OwnControls
 from p2pfl_torrent.core.round.context import Context, Storage

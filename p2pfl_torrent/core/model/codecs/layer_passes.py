@@ -18,6 +18,10 @@ from p2pfl_torrent.core.model.tiles import sum_in_place
 
 MAX_ROWS = 127
 PADDING = 2 * (MAX_ROWS + 1)
+BIN_SHIFT = 18  # a bin of the histogram has the exponent and five bits of the mantissa
+SAMPLE = 8192  # columns from which the histogram of a larger layer is estimated
+RARE = 64  # sampled columns; bins above so many are counted exactly
+SMALLEST = float(np.finfo(np.float32).tiny)
 
 _MOST_DENSE_ROWS = 7  # with more, changing only the named values is faster than changing all
 _TILE = 1 << 18  # values that are worked on at a time, so that they stay in the processor's cache
@@ -83,6 +87,37 @@ def pick_largest(matrix: Vector, buffer: Vector) -> tuple[Vector, Bytes]:
         candidates *= (sizes == largest[tile]).view(np.uint8)
         np.maximum.reduce(candidates, out=picks[tile])
     return largest, picks
+
+
+@kernel
+def best_magnitude(largest: Vector) -> np.float32:
+    """Return the magnitude that removes the most squared error, given each column's largest size.
+
+    It is the mean of the k largest sizes, for the best k. A histogram makes sorting unnecessary.
+    """
+    counts = _histogram(largest.view(np.uint32))
+    bins = np.flatnonzero(counts[1:])[::-1] + 1  # the first bin has the zeros
+    if not bins.size:
+        return np.float32(SMALLEST)
+    centres = ((2 * bins + 1) << (BIN_SHIFT - 1)).astype(np.uint32).view(np.float32)
+    number = np.cumsum(counts[bins])
+    total = np.cumsum(counts[bins] * centres.astype(np.float64))
+    best = np.argmax(total * total / number)
+    return np.float32(max(SMALLEST, total[best] / number[best]))
+
+
+def _histogram(sizes: npt.NDArray[np.uint32]) -> npt.NDArray[np.intp]:
+    """Count the sizes in each bin: the few largest exactly, the many others by a sample."""
+    stride = sizes.size // SAMPLE | 1
+    sample = sizes[::stride] >> np.uint32(BIN_SHIFT)
+    if stride == 1:
+        return np.bincount(sample)
+    estimate = np.bincount(sample)
+    exact_from = max(1, estimate.size - int(np.searchsorted(np.cumsum(estimate[::-1]), RARE)))
+    rare = sizes[sizes >= np.uint32(exact_from << BIN_SHIFT)]
+    counts = np.bincount(rare >> np.uint32(BIN_SHIFT), minlength=exact_from)
+    counts[:exact_from] = stride * estimate[:exact_from]
+    return counts
 
 
 @kernel

@@ -19,7 +19,6 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.codecs import layer_passes as passes
@@ -33,11 +32,8 @@ MAX_FACTOR = 16.0  # by which an owner's weight grows, if its layers have little
 MAX_STRETCH = 1.5  # of an average; at 2 it would end as far beyond the true one as it began before
 MAX_HEAD_START = 2.0  # of a small slice; with more, the layers would not reach its largest values
 
-_BIN_SHIFT = 18  # a bin of the histogram has the exponent and five bits of the mantissa
-_SAMPLE = 8192  # columns from which the histogram of a larger layer is estimated
-_RARE = 64  # sampled columns; bins above so many are counted exactly
 _INFINITE = "layers whose sum is infinite"
-_SMALLEST, _LARGEST = float(np.finfo(np.float32).tiny), float(np.finfo(np.float32).max)
+_LARGEST = float(np.finfo(np.float32).max)
 
 
 class Progressive(LayeredCodec):
@@ -129,7 +125,7 @@ class _Writer:
         columns = _count_columns(self._size, bits)
         matrix = passes.as_matrix(self._rest, (1 << bits) - 1, columns)
         largest, picks = passes.pick_largest(matrix, self._work)
-        magnitude = _best_magnitude(largest)
+        magnitude = passes.best_magnitude(largest)
         planes = passes.subtract_picks(matrix, largest, picks, magnitude)
         return passes.Layer(magnitude, columns, planes)
 
@@ -154,37 +150,7 @@ def _scales(changes: Sequence[Vector], *buffers: Vector) -> Vector:
     most = max(counts, default=1.0)
     head_starts = (min(MAX_HEAD_START, math.sqrt(math.sqrt(most / count))) for count in counts)
     scales = (size / head_start for size, head_start in zip(typical, head_starts, strict=True))
-    return np.array([min(max(_SMALLEST, scale), _LARGEST) for scale in scales], np.float32)
-
-
-def _best_magnitude(largest: Vector) -> np.float32:
-    """Return the magnitude that removes the most squared error, given each column's largest size.
-
-    It is the mean of the k largest sizes, for the best k. A histogram makes sorting unnecessary.
-    """
-    counts = _histogram(largest.view(np.uint32))
-    bins = np.flatnonzero(counts[1:])[::-1] + 1  # the first bin has the zeros
-    if not bins.size:
-        return np.float32(_SMALLEST)
-    centres = ((2 * bins + 1) << (_BIN_SHIFT - 1)).astype(np.uint32).view(np.float32)
-    number = np.cumsum(counts[bins])
-    total = np.cumsum(counts[bins] * centres.astype(np.float64))
-    best = np.argmax(total * total / number)
-    return np.float32(max(_SMALLEST, total[best] / number[best]))
-
-
-def _histogram(sizes: npt.NDArray[np.uint32]) -> npt.NDArray[np.intp]:
-    """Count the sizes in each bin: the few largest exactly, the many others by a sample."""
-    stride = sizes.size // _SAMPLE | 1
-    sample = sizes[::stride] >> np.uint32(_BIN_SHIFT)
-    if stride == 1:
-        return np.bincount(sample)
-    estimate = np.bincount(sample)
-    exact_from = max(1, estimate.size - int(np.searchsorted(np.cumsum(estimate[::-1]), _RARE)))
-    rare = sizes[sizes >= np.uint32(exact_from << _BIN_SHIFT)]
-    counts = np.bincount(rare >> np.uint32(_BIN_SHIFT), minlength=exact_from)
-    counts[:exact_from] = stride * estimate[:exact_from]
-    return counts
+    return np.array([min(max(passes.SMALLEST, scale), _LARGEST) for scale in scales], np.float32)
 
 
 def _stretch(change_squares: float, overlap: float, coded_squares: float) -> float:
