@@ -892,8 +892,9 @@ class StorageSection:
     )
     keep_rounds: int = local_key(
         2,
-        "rounds whose updates are kept for slower peers, at least `federate.max_staleness`; 0 in "
-        "the mode `reduce`: only the last averages, and two checkpoints",
+        "rounds whose updates are kept for slower peers, at least `federate.max_staleness`. The "
+        "mode `reduce` deletes them sooner if confirmed averages replace them; with 0, it also "
+        "keeps no files for reuse",
         "late peers can still get them",
         Bounds(0, 1000),
     )

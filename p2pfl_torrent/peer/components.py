@@ -23,6 +23,7 @@ from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.plan import needs_only_own_start
 from p2pfl_torrent.core.routes import MODES, route_of
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -77,7 +78,8 @@ def open_store(
     resources.enter_context(store)
     save_genesis(local.state_dir, genesis)
     save_spec(local.state_dir, setup.spec)
-    return store, Checkpoints(local.state_dir, setup.spec, saves_space=store.saves_space)
+    saves_space = store.saves_space or needs_only_own_start(genesis.terms)
+    return store, Checkpoints(local.state_dir, setup.spec, saves_space=saves_space)
 
 
 def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:

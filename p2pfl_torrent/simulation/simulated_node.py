@@ -108,11 +108,15 @@ class SimulatedNode:
         held = [(self.manifests[update], chunks) for update, chunks in self.complete.items()]
         deleted = tuple(expired(held, round, keep_rounds, terms.fill_max_age))
         for update in deleted:
-            manifest = self.manifests.pop(update)
-            del self.complete[update]
-            for chunk in range(len(manifest.entries)):
-                self.blocks.pop((update, chunk), None)
+            self.delete_files(update)
+            del self.manifests[update], self.complete[update]
         return deleted
+
+    def delete_files(self, update: UpdateId) -> None:
+        """Delete an update's files, and keep its manifest."""
+        self.complete[update] = set()
+        for chunk in range(len(self.manifests[update].entries)):
+            self.blocks.pop((update, chunk), None)
 
     def restore_from(self, old: SimulatedNode) -> Iterator[ev.Restarted | ev.Restored]:
         """Take over the disk of the peer's previous process, and yield the machine's events."""

@@ -33,6 +33,8 @@ class Updates(Protocol):
 
     def keep(self, manifest: Manifest, files: Sequence[bytes]) -> None: ...
 
+    def delete_files(self, update: UpdateId) -> None: ...
+
     @property
     def manifests(self) -> Mapping[UpdateId, Manifest]: ...
 
@@ -177,6 +179,10 @@ class SimulatedStorage:
         self, manifest: Manifest, averages: Mapping[int, AveragedChunk]
     ) -> None:
         self._updates.keep(manifest, [bytes(averages[chunk].file) for chunk in manifest.sources])
+
+    def delete_files(self, updates: Collection[UpdateId]) -> None:
+        for update in filter(self._updates.manifests.__contains__, updates):
+            self._updates.delete_files(update)
 
 
 def _empty(spec: ModelSpec) -> tuple[dict[str, Array], SliceWriter]:

@@ -104,6 +104,7 @@ class UpdateFiles:
         self._open: OrderedDict[UpdateId, FileIO] = OrderedDict()
         self._spares: dict[str, int] = {}  # files of pruned updates, with their sizes
         self._packed_spares: list[str] = []
+        self._growth = 0  # bytes of new files that spares have not made room for
         self._spare_names = (f"{directory}/spare-{number}" for number in count())
 
     def close(self) -> None:
@@ -268,7 +269,7 @@ class UpdateFiles:
         """Delete the files that were kept for reuse."""
         for spare in (*self._spares, *self._packed_spares):
             _discard(spare)
-        self._spares, self._packed_spares = {}, []
+        self._spares, self._packed_spares, self._growth = {}, [], 0
 
     def _remove(self, update: UpdateId) -> _UpdateFile:
         self._close(update)
@@ -277,7 +278,8 @@ class UpdateFiles:
     def _reuse_spare(self, file: _UpdateFile) -> None:
         """Give the file of a pruned update to a new one, if there is one of about its size.
 
-        The old bytes in it do no harm: they do not match the new update's hashes.
+        The old bytes in it do no harm: they do not match the new update's hashes. Spares that fit
+        nothing are deleted as other files grow, so they do not raise the directory's peak size.
         """
         with suppress(FileNotFoundError, PermissionError):  # deleted or in use: create a new one
             if file.is_packed:
@@ -285,9 +287,14 @@ class UpdateFiles:
                     replace(self._packed_spares.pop(), file.path)
                 return
             size, sizes = file.size, self._spares
+            self._growth += size
             if fitting := [spare for spare in sizes if size / 2 <= sizes[spare] <= 2 * size]:
                 spare = min(fitting, key=lambda spare: abs(sizes[spare] - size))
-                del sizes[spare]
+                self._growth -= sizes.pop(spare)
                 if os.stat(spare).st_size > size:
                     os.truncate(spare, size)
                 replace(spare, file.path)
+            for spare in sorted(sizes, key=sizes.__getitem__):
+                if sizes[spare] <= self._growth:
+                    self._growth -= sizes.pop(spare)
+                    _discard(spare)

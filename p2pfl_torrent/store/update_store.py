@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
-from p2pfl_torrent.core.exchange.update_retention import averaged, expired
+from p2pfl_torrent.core.exchange.update_retention import expired
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -45,8 +45,7 @@ class Store:
         keep_rounds: finished rounds whose updates are kept for other peers; at least max_staleness,
             so that a late update can still be merged.
         fill_max_age: rounds for which an owner's last received chunk may replace a missing one.
-        saves_space: whether to delete updates when their round's averages are stored, and to keep
-            no files for reuse.
+        saves_space: whether to keep no files for reuse.
         is_packed: whether this peer fetches only a share of an update; see ``UpdateFiles``.
 
     Raises:
@@ -339,8 +338,6 @@ class Store:
         """
         updates = [(manifest, self._complete[u]) for u, manifest in self._manifests.items()]
         pruned = expired(updates, round, self._keep_rounds, self._fill_max_age)
-        if self.saves_space:
-            pruned = list(dict.fromkeys([*pruned, *averaged(updates, round)]))
         self._files.delete_spares()  # they were not needed for a whole round
         self._db.enqueue(  # updates in downloaded weights, which were never stored here
             "DELETE FROM counted WHERE round < ? AND manifest NOT IN (SELECT id FROM manifests)",
@@ -348,6 +345,19 @@ class Store:
         )
         self._forget(pruned, reuses_files=not self.saves_space)
         return pruned
+
+    def delete_files(self, updates: Iterable[UpdateId]) -> None:
+        """Delete the chunks of updates, and keep their manifests."""
+        known = [update for update in updates if update in self._manifests]
+        for update in known:
+            self._db.enqueue("DELETE FROM chunks WHERE manifest = ?", update)
+        self._release_files(known, reuses_files=not self.saves_space)
+        for update in known:
+            self._load_update(self._manifests[update])
+
+    def delete_spares(self) -> None:
+        """Delete the files that were kept for reuse."""
+        self._files.delete_spares()
 
     def forget(self, updates: Iterable[UpdateId]) -> None:
         """Delete updates, for instance one of this peer that was never published."""
@@ -358,6 +368,12 @@ class Store:
         for update in known:
             self._db.enqueue("DELETE FROM manifests WHERE id = ?", update)
             self._db.enqueue("DELETE FROM counted WHERE manifest = ?", update)
+        self._release_files(known, reuses_files=reuses_files)
+        for update in known:
+            del self._manifests[update], self._complete[update]
+
+    def _release_files(self, known: Iterable[UpdateId], *, reuses_files: bool) -> None:
+        """Write the index first, so that it never lists chunks of a file that is gone."""
         try:
             self.flush()
         except DiskFullError:  # deleting the files makes room; the rows are deleted later
@@ -368,4 +384,3 @@ class Store:
                 self._files.keep_for_reuse(update, self._complete[update])
             else:
                 self._files.delete(update)
-            del self._manifests[update], self._complete[update]

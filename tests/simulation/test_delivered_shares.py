@@ -65,7 +65,10 @@ def test_a_lead_that_is_killed_during_a_delivery_is_replaced(after):
     )
 
 
-def test_a_member_cannot_make_others_store_more_than_their_shares():
+def test_a_member_cannot_make_others_store_more_than_their_shares(monkeypatch):
+    # Keep the files after the round, to see which were stored.
+    monkeypatch.setattr("p2pfl_torrent.core.round.round_runner.superseded", lambda *_: [])
+
     def deliver_everything(run):
         route = run.world.nodes[LEAD].machine.route
         share_of = route.share_of

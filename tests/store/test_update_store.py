@@ -401,6 +401,21 @@ def test_the_file_of_a_pruned_update_is_reused(tmp_path: Path) -> None:
     assert files_in(tmp_path) == {new.id.hex()}
 
 
+def test_an_update_without_files_keeps_its_manifest_after_a_restart(tmp_path: Path) -> None:
+    with opened(tmp_path) as store:
+        old = Update("anna", 1).put(store)
+        inode = (tmp_path / "updates" / old.id.hex()).stat().st_ino
+        store.delete_files([old.id])
+        new = Update("anna", 2).put(store)
+        assert files_in(tmp_path) == {new.id.hex()}
+        assert (tmp_path / "updates" / new.id.hex()).stat().st_ino == inode
+    with opened(tmp_path) as store:
+        assert [each.update for each in store.manifests()] == [old.id, new.id]
+        assert not store.recorded_chunks(old.id)
+        assert not store.verified_blocks(old.id, 0).count
+        assert old.id in store.prune(10)
+
+
 def test_a_kill_loses_no_average_that_has_arrived(tmp_path: Path) -> None:
     update = Update("anna", 1)
     averages = make_average_manifest(

@@ -145,6 +145,12 @@ class RoundOpened(msgspec.Struct, frozen=True):
     contained: tuple[bytes, ...] = ()
 
 
+class FilesDeleted(msgspec.Struct, frozen=True):
+    """The store keeps only the manifests of these updates and averages of finished rounds."""
+
+    updates: frozenset[UpdateId]
+
+
 class Restarted(msgspec.Struct, frozen=True):
     """This peer had finished the rounds before ``next_round`` when it was started.
 
@@ -249,6 +255,7 @@ ExchangeEvent = (
     | RosterUpdated
     | ActivityChanged
     | RoundOpened
+    | FilesDeleted
     | Restarted
     | Restored
     | UpdateReady

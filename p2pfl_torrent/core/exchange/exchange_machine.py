@@ -101,6 +101,7 @@ class ExchangeMachine:
             ev.RosterUpdated: self._members_now,
             ev.ActivityChanged: self._activity_changed,
             ev.RoundOpened: self._round_opened,
+            ev.FilesDeleted: self._files_deleted,
             ev.Restarted: self._restarted,
             ev.Restored: self._restored,
             ev.UpdateReady: self._update_ready,
@@ -197,6 +198,12 @@ class ExchangeMachine:
         return self.registry.contained(
             range(self.round - self.round_terms.max_staleness, self.round)
         )
+
+    def _files_deleted(self, event: ev.FilesDeleted, now: float) -> list[TransferEffect]:
+        self.announcer.remove_chunks(event.updates)
+        for update in event.updates:
+            self.registry.remove_files(update)
+        return []
 
     def _restarted(self, event: ev.Restarted, now: float) -> list[TransferEffect]:
         self.state.restart_round = event.next_round

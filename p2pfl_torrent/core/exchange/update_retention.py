@@ -1,12 +1,14 @@
-"""Finds the updates to delete when a round begins."""
+"""Finds the stored updates and averages that nobody can need any longer."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
 
+from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 
 
 def expired(
@@ -41,25 +43,25 @@ def expired(
     ]
 
 
-def averaged(held: Iterable[tuple[Manifest, Iterable[int]]], round: int) -> list[UpdateId]:
-    """The updates from before ``round`` whose stored chunks are all in stored averages.
+def superseded(
+    registry: UpdateRegistry, close: CloseRound, num_chunks: int, carried: UpdateId | None
+) -> list[UpdateId]:
+    """The updates and averages whose files a closed round makes useless before they expire.
 
-    In the mode ``reduce``, a slower member can take those averages instead.
+    Once two members have signed the average of every chunk, a slower member takes these averages,
+    and needs no update. If the round has missed no member, none needs earlier averages either.
+    Manifests stay, since they show what has counted.
 
     Args:
-        held: as in ``expired``.
+        carried: this peer's update, if a part of it is carried over. A restart reads it again.
     """
-    held = list(held)
-    in_averages = {
-        (update, chunk)
-        for manifest, chunks in held
-        for chunk in chunks
-        for update in manifest.sources.get(chunk, ())
-    }
-    return [
-        manifest.update
-        for manifest, chunks in held
-        if manifest.round < round
-        and not manifest.has_averages
-        and all((manifest.update, chunk) in in_averages for chunk in chunks)
-    ]
+    if close.averages is None or len(close.averages) < num_chunks or close.unconfirmed:
+        return []
+
+    def is_useless(manifest: Manifest) -> bool:
+        if manifest.has_averages:
+            return manifest.round < close.round and not close.missing
+        return manifest.round <= close.round and manifest.update != carried
+
+    stored = (known.manifest for known in registry if known.has_files)
+    return [manifest.update for manifest in stored if is_useless(manifest)]

@@ -126,6 +126,10 @@ class Storage(Protocol):
         """Store averages that this peer has signed."""
         ...
 
+    def delete_files(self, updates: Collection[UpdateId]) -> None:
+        """Delete the files of updates or averages, and keep their manifests."""
+        ...
+
 
 class Ranker(Protocol):
     """Ranks the chunks of this peer's updates by importance.
@@ -181,7 +185,7 @@ async def hold_chunks(
     context: Context, depths: Mapping[tuple[UpdateId, int], int]
 ) -> dict[tuple[UpdateId, int], File] | None:
     """Return stored chunks, each to a depth as one file; None if one was deleted already."""
-    if any(update not in context.registry for update, _ in depths):
+    if not all(context.registry.has_files(update) for update, _ in depths):
         return None
     files = {
         (update, chunk): context.registry[update].manifest.files(chunk, depth)

@@ -13,6 +13,7 @@ from functools import partial
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.state_votes import Derivation
+from p2pfl_torrent.core.exchange.update_retention import superseded
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import ModelCheck
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
@@ -25,7 +26,7 @@ from p2pfl_torrent.core.round.reports import RoundReporter
 from p2pfl_torrent.core.round.round_merger import MergedRound, RoundMerger
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
 from p2pfl_torrent.core.round_report import SOLO, TAKEN, RoundReport, report_without_merging
-from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.user_events import ImportanceSwitched, WarningIssued
 
 RecordRound = Callable[[RoundReport, ev.CloseRound | None, MergedRound | None], Awaitable[None]]
@@ -277,11 +278,19 @@ class RoundRunner:
             carried = await carry_over(
                 self.context, own, receipt, start, aggregate, is_last=is_last
             )
+        if close is not None:
+            self._delete_superseded(close, own.update if own and carried else None)
         if carried is None:
             return ExchangeResult(aggregate, report, self.own_controls())
         return ExchangeResult(
             carried, report, self.own_controls(), aggregate if has_average else None
         )
+
+    def _delete_superseded(self, close: ev.CloseRound, carried: UpdateId | None) -> None:
+        num_chunks = len(self._plan.layout.chunks)
+        if updates := superseded(self.context.registry, close, num_chunks, carried):
+            self.life.runtime.feed(ev.FilesDeleted(frozenset(updates)))
+            self._storage.delete_files(updates)
 
     def _stored_update(self, round: int) -> Manifest | None:
         known = self.context.registry.find(self.context.local, round)

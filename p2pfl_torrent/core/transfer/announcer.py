@@ -220,6 +220,12 @@ class Announcer:
 
     # --- chunks ------------------------------------------------------------------------------
 
+    def remove_chunks(self, updates: Container[UpdateId]) -> None:
+        """Drop the queued chunks of updates whose files were deleted."""
+        for fetcher in self._fetchers.values():
+            for update in filter(updates.__contains__, fetcher.pending):
+                fetcher.pending[update] = Bitfield(self._num_chunks)
+
     def add_chunk(self, update: UpdateId, chunk: int) -> None:
         """Queue a new chunk to be announced to every fetcher.
 

@@ -33,6 +33,7 @@ class KnownUpdate:
         merged_in: round into whose aggregate this peer merged the update; None if not merged yet.
         arrived_late: the manifest arrived after its round was over here.
         reported_dropped: the update was reported as too old to be merged.
+        has_files: False once its files are deleted, and only the manifest is kept.
     """
 
     manifest: Manifest
@@ -45,6 +46,7 @@ class KnownUpdate:
     merged_in: int | None = None
     arrived_late: bool = False
     reported_dropped: bool = False
+    has_files: bool = True
 
     @property
     def is_complete(self) -> bool:
@@ -255,12 +257,23 @@ class UpdateRegistry:
 
     def remove(self, update: UpdateId) -> None:
         """Remove an update that was deleted from the store."""
-        known = self._updates.pop(update, None)
-        if known is None:
-            return
+        if update in self._updates:
+            self._remove_from_latest(self._updates.pop(update))
+
+    def has_files(self, update: UpdateId) -> bool:
+        """Whether an update is known, and its files were not deleted."""
+        return update in self._updates and self._updates[update].has_files
+
+    def remove_files(self, update: UpdateId) -> None:
+        """Record that an update's files were deleted from the store."""
+        known = self._updates[update]
+        self._remove_from_latest(known)
+        known.held, known.has_files = Bitfield(self._num_chunks), False
+
+    def _remove_from_latest(self, known: KnownUpdate) -> None:
         for chunk in known.held:
             key = (known.manifest.owner, chunk)
-            if self._latest.get(key, (0, b""))[1] == update:
+            if self._latest.get(key, (0, b""))[1] == known.manifest.update:
                 del self._latest[key]
 
     def remove_headers_before(self, round: int) -> None:

@@ -108,7 +108,7 @@ class Uploader:
 
     def _requested(self, peer: PeerId, request: Request, now: float) -> list[TransferEffect]:
         known = self._registry.get(UpdateId(request.update))
-        if known is None:
+        if known is None or not known.has_files:
             return [ToFetcher(peer, Reject(request.number, REJECT_GONE))]
         entries = known.manifest.entries
         if (
@@ -156,7 +156,7 @@ class Uploader:
         if request is None or isinstance(request, Reject):
             return request
         known = self._registry.get(UpdateId(request.update))
-        if known is None:  # deleted while the request waited
+        if known is None or not known.has_files:  # deleted while the request waited
             self._uploads.finish_upload(peer, 0, now)
             return Reject(request.number, REJECT_GONE)
         offset, size = known.manifest.block_range(

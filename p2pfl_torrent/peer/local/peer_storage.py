@@ -125,6 +125,8 @@ class PeerStorage:
             return result
 
         await self._disk_writer.wait_until_written()
+        if self._plan.shares_averages:  # nothing more arrives that could reuse them
+            self._store.delete_spares()
         return await self.write(write)
 
     async def bases(
@@ -169,7 +171,7 @@ class PeerStorage:
         wanted = defaultdict(list)
         for update, chunk in chunks:
             wanted[update].append(chunk)
-        if not all(update in self._machine.registry for update in wanted):
+        if not all(map(self._machine.registry.has_files, wanted)):
             return None
         return {
             (update, chunk): file
@@ -220,6 +222,10 @@ class PeerStorage:
             self._store.flush()
 
         await self._disk_writer.retry(save)
+
+    def delete_files(self, updates: Collection[UpdateId]) -> None:
+        self._disk_writer.discard(updates)
+        self._store.delete_files(updates)
 
 
 def map_in_threads(

@@ -85,6 +85,16 @@ def test_a_cancelled_request_is_rejected_unless_its_piece_is_being_sent() -> Non
     assert machine.next_upload(B, world.now) is None
 
 
+def test_deleted_files_are_rejected_as_gone_which_is_no_offence() -> None:
+    world = exchanging()
+    machine, update = world["a"].machine, world["a"].updates[1]
+    ask(world, 5)
+    machine.handle(ev.FilesDeleted(frozenset([update])), world.now)
+    assert machine.next_upload(B, world.now) == m.Reject(5, m.REJECT_GONE)
+    assert ask(world, 6) == reject(6, m.REJECT_GONE)
+    assert not machine.registry[update].held.count
+
+
 def test_a_request_for_an_update_that_is_deleted_meanwhile_blocks_no_slot() -> None:
     world = exchanging()
     machine = world["a"].machine

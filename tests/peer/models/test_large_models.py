@@ -8,7 +8,7 @@ from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup, make_setup
 from p2pfl_torrent.store import spilled_arrays
-from tests.peer.swarms import all_done, config, swarm
+from tests.peer.swarms import LAYERS, all_done, config, swarm
 
 
 @pytest.mark.parametrize("mode", ["reduce", "neighbour", "fragment"])
@@ -42,14 +42,18 @@ def test_groups_with_layers_have_a_chunk_for_each_section_unless_the_swarm_is_ol
     assert adapt_setup(config, new, old.terms).layout == old.layout
 
 
-async def test_keep_rounds_0_keeps_only_averages_and_two_checkpoints(tmp_path):
+@pytest.mark.parametrize("settings", [{}, {"storage": {"keep_rounds": 0}}, LAYERS])
+async def test_committees_keep_only_the_last_averages_and_two_checkpoints(tmp_path, settings):
     async def check(member, round):
-        store = member.swarm_member.store
-        earlier = [manifest for manifest in store.manifests() if manifest.round < round]
-        assert all(manifest.has_averages and manifest.round == round - 1 for manifest in earlier)
+        store, folder = member.swarm_member.store, tmp_path / str(member.number) / "updates"
+        on_disk = {path.stem for path in folder.iterdir()}
+        earlier = [each for each in store.manifests() if each.round < round]
+        kept = {(each.has_averages, each.round) for each in earlier if each.update.hex() in on_disk}
+        assert kept == ({(True, round - 1)} if round > 1 else set())
         assert len(member.swarm_member.checkpoints.rounds()) <= 2
 
-    sections = {"federate": {"mode": "reduce", "total_round_num": 4}, "storage": {"keep_rounds": 0}}
+    federate = {"mode": "reduce", "total_round_num": 4, **settings.get("federate", {})}
+    sections = {**settings, "federate": federate}
     async with swarm(3, before_exchange=check, state_dirs=tmp_path, **sections) as members:
         await all_done(members)
     for reports in zip(*(member.reports for member in members), strict=True):

@@ -35,7 +35,7 @@ from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.peer.adapters import open_stream
 from p2pfl_torrent.progress.event_text import describe_round
 from p2pfl_torrent.protocols.sum_protocol import request_sums
-from p2pfl_torrent.store import StoreError, load_dealt_round, save_dealt_round
+from p2pfl_torrent.store import Store, StoreError, load_dealt_round, save_dealt_round
 from tests.peer.round.test_differential_privacy import clipped, start_of
 from tests.peer.round.test_modes import Flat, flat
 from tests.peer.swarms import (
@@ -88,19 +88,23 @@ def machine_of(member: Member) -> SumMachine:
     return member.swarm_member.life.sums.machine
 
 
-def own_file(member: Member, round: int) -> bytes:
-    own = member.exchange_driver.machine.registry.find(member.id, round)
-    assert own is not None
-    return bytes(member.swarm_member.store.chunk(own.manifest.update, 0))
+@pytest.fixture
+def own_files(monkeypatch: pytest.MonkeyPatch) -> dict[tuple[str, int], bytes]:
+    """The first file of each published update, by owner and round."""
+    files, publish = {}, Store.publish
+
+    def keep_file(store: Store, manifest) -> None:
+        files[manifest.owner, manifest.round] = bytes(store.chunk(manifest.update, 0))
+        publish(store, manifest)
+
+    monkeypatch.setattr(Store, "publish", keep_file)
+    return files
 
 
-async def test_all_get_the_weighted_average_and_only_masked_files_travel(tmp_path: Path) -> None:
-    files: list[bytes] = []
-
-    async def keep_file(member: Member, round: int) -> None:
-        files.extend([own_file(member, 1)] if round == 2 else [])
-
-    training, sections = Training(keep_file), settings(tmp_path, 3, total_round_num=2)
+async def test_all_get_the_weighted_average_and_only_masked_files_travel(
+    tmp_path: Path, own_files
+) -> None:
+    training, sections = Training(), settings(tmp_path, 3, total_round_num=2)
     async with swarm(3, before_exchange=training, state_dirs=tmp_path, **sections) as members:
         await all_done(members)
     assert_average(training.starts[2], training.average(1, members))
@@ -109,7 +113,8 @@ async def test_all_get_the_weighted_average_and_only_masked_files_travel(tmp_pat
     assert len({report.model_hash for report in reports}) == 2
     assert {(r.closed_by, r.unsummed, r.values_cut) for r in reports} == {("complete", (), 0)}
     assert {event.num_samples for m in members for event in m.events_of(ManifestSeen)} == {1}
-    for file in files:  # unmasked words would be below 2**20
+    assert len(own_files) == 6
+    for file in own_files.values():  # unmasked words would be below 2**20
         words = np.frombuffer(file, "<u4", offset=HEADER.size)
         assert words.std() == pytest.approx(2**32 / np.sqrt(12), rel=0.15)
     assert load_dealt_round(tmp_path / "1", members[0].swarm_member.genesis.swarm_id) == 2
@@ -289,7 +294,9 @@ async def stream_to(sender: Member, receiver: Member) -> ByteStream:
 
 
 @pytest.mark.slow
-async def test_small_lists_second_lists_and_old_requests_are_refused(tmp_path: Path) -> None:
+async def test_small_lists_second_lists_and_old_requests_are_refused(
+    tmp_path: Path, own_files
+) -> None:
     async def hold(member: Member, round: int) -> None:
         if round == 2 and member.number == 4:  # so that round 2 stays open
             await trio.sleep_forever()
@@ -303,7 +310,7 @@ async def test_small_lists_second_lists_and_old_requests_are_refused(tmp_path: P
         stream, limit = await stream_to(members[0], members[1]), max_sum_message(1024)
 
         def statements(round: int) -> Any:
-            files = {machine_of(owner).number: own_file(owner, round) for owner in owners}
+            files = {machine_of(owner).number: own_files[owner.id, round] for owner in owners}
             return tuple(
                 read_statement(n, f, (len(f) - HEADER.size) // 4) for n, f in files.items()
             )

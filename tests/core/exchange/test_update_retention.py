@@ -1,0 +1,46 @@
+"""Which files a closed round makes useless."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from p2pfl_torrent.core.exchange.exchange_events import CloseRound
+from p2pfl_torrent.core.exchange.update_retention import superseded
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
+from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+from tests.store.test_update_store import LAYOUT, SWARM, Update
+
+AVERAGES = {0: ("anna", None, 1.0)}
+CLOSE = CloseRound(2, "complete", 3, (), (), (), 1.0, False, False, True, averages=AVERAGES)
+
+
+@pytest.mark.parametrize(
+    ("changes", "carried", "expected"),
+    [
+        ({}, None, ["update 1", "averages 1", "update 2"]),
+        ({}, "update 2", ["update 1", "averages 1"]),
+        ({"missing": ("ben",)}, None, ["update 1", "update 2"]),
+        ({"unconfirmed": 1}, None, []),
+        ({"averages": {}}, None, []),
+        ({"averages": None}, None, []),
+    ],
+)
+def test_only_files_that_nobody_can_need_are_superseded(changes, carried, expected) -> None:
+    registry, ids = UpdateRegistry(len(LAYOUT.chunks), 1.0), {}
+    for round in (1, 2, 3):
+        update = Update("anna", round)
+        averages = make_average_manifest(
+            {0: AveragedChunk(update.files[0], (update.id,))},
+            layout=LAYOUT,
+            swarm=SWARM,
+            round=round,
+            signer="anna",
+            base_hash=bytes(32),
+            sign=lambda message: b"signed by anna",
+        )
+        for kind, manifest in (("update", update.manifest), ("averages", averages)):
+            registry.add(manifest)
+            ids[f"{kind} {round}"] = manifest.update
+    found = superseded(registry, replace(CLOSE, **changes), 1, ids.get(carried))
+    assert found == [ids[name] for name in expected]
