@@ -27,7 +27,7 @@ def compile_loops() -> bytes:
     from p2pfl_torrent.kernels import loops
     from p2pfl_torrent.kernels.machine_code import MachineCode, Signature, target_machine
 
-    pointer = types.CPointer
+    pointer: Any = types.CPointer
     by_annotation = {
         "None": types.none,
         "int": types.int64,

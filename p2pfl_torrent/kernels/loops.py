@@ -29,7 +29,7 @@ _TRANSPOSE = np.uint64(0x8040_2010_0804_0201)  # multiplied by it, 8 bits become
 _MOST_DENSE_ROWS = 15  # with more, changing only the named values is faster than changing all
 
 # A call that is not inlined would need numba's handling of exceptions.
-_helper = njit(forceinline=True, no_cpython_wrapper=True, no_cfunc_wrapper=True)
+_helper = njit(forceinline=True)
 
 
 # --- changes and means -----------------------------------------------------------------------
@@ -61,7 +61,7 @@ def add_change(values: Floats, change: Floats, out: Floats, size: int, limit: Fl
 
 def add_weighted(change: Floats, sums: Doubles, weights: Doubles, size: int, weight: float) -> None:
     """Add a weighted change to the sums, and its weight where it is not 0."""
-    _add_weighted(change, np.int64(0), sums, weights, size, weight)
+    _add_weighted(change, 0, sums, weights, size, weight)
 
 
 @_helper
@@ -78,7 +78,7 @@ def add_mean(
     start: Floats, sums: Doubles, weights: Doubles, out: Floats, size: int, total: float
 ) -> int:
     """Write the start plus the mean change, and return whether all of that fits into float32."""
-    return _add_mean(start, np.int64(0), sums, weights, out, size, total)
+    return _add_mean(start, 0, sums, weights, out, size, total)
 
 
 @_helper
@@ -313,7 +313,7 @@ def subtract_picks(
         kept[k] = picks[k] * (largest[k] > least)
     if rows <= _MOST_DENSE_ROWS:
         for row in range(rows):
-            _add_row(matrix, row * columns, kept, np.int64(0), columns, row, -step)
+            _add_row(matrix, row * columns, kept, 0, columns, row, -step)
         return
     for k in range(columns):
         pick = np.int64(kept[k])

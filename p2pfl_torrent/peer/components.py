@@ -79,7 +79,9 @@ def open_store(
     save_genesis(local.state_dir, genesis)
     save_spec(local.state_dir, setup.spec)
     saves_space = store.saves_space or needs_only_own_start(genesis.terms)
-    return store, Checkpoints(local.state_dir, setup.spec, saves_space=saves_space)
+    return store, Checkpoints(
+        local.state_dir, setup.spec, saves_space=saves_space, is_durable=store.is_durable
+    )
 
 
 def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
@@ -107,6 +109,7 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
         fill_max_age=0 if is_reduced else local.config.bittorrent.fill_max_age,
         decode=decode,
         saves_space=is_reduced and not local.config.storage.keep_rounds,
+        is_durable=bool(local.config.storage.state_dir),
         is_packed=is_packed,
     )
 

@@ -28,8 +28,11 @@ def replace_file(path: Path, parts: Iterable[Part]) -> None:
 
 
 @contextmanager
-def atomic_file(path: Path) -> Iterator[FileIO]:
+def atomic_file(path: Path, *, is_durable: bool = True) -> Iterator[FileIO]:
     """Open a temporary file that replaces ``path`` at the end of the block.
+
+    Args:
+        is_durable: whether to wait for the disk, so that the file survives a power cut.
 
     Raises:
         StoreError: the disk is full or fails. After this or any other error in the block, an older
@@ -40,9 +43,11 @@ def atomic_file(path: Path) -> Iterator[FileIO]:
         try:
             with open_file(temporary, "w+") as file:
                 yield file
-                sync_file(file.fileno())
+                if is_durable:
+                    sync_file(file.fileno())
             replace(temporary, path)
-            sync_directory(path.parent)
+            if is_durable:
+                sync_directory(path.parent)
         except BaseException:
             remove(temporary)
             raise

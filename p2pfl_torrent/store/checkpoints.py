@@ -118,6 +118,7 @@ class Checkpoints:
 
     Args:
         saves_space: whether to delete all checkpoints but the newest before another is written.
+        is_durable: False in a temporary state directory, which nobody opens after a power cut.
 
     Attributes:
         directory: contains their files.
@@ -127,9 +128,17 @@ class Checkpoints:
         StoreError: the directory cannot be written.
     """
 
-    def __init__(self, state_dir: Path, spec: ModelSpec, *, saves_space: bool = False) -> None:
+    def __init__(
+        self,
+        state_dir: Path,
+        spec: ModelSpec,
+        *,
+        saves_space: bool = False,
+        is_durable: bool = True,
+    ) -> None:
         self.best_round: int | None = None
         self._saves_space = saves_space
+        self._is_durable = is_durable
         self.directory = state_dir / "checkpoints"
         self._layout = checkpoint_layout(spec)
         try:
@@ -177,7 +186,7 @@ class Checkpoints:
         if self._saves_space:
             for old in [each for each in self.rounds() if each < round][:-1]:
                 self._delete(old)
-        with atomic_file(self.path(round)) as file:
+        with atomic_file(self.path(round), is_durable=self._is_durable) as file:
             writer = CheckpointWriter(self._layout, file)
             yield writer
             writer.check_complete()

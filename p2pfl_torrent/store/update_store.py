@@ -46,6 +46,7 @@ class Store:
             so that a late update can still be merged.
         fill_max_age: rounds for which an owner's last received chunk may replace a missing one.
         saves_space: whether to keep no files for reuse.
+        is_durable: False in a temporary state directory, which nobody opens after a power cut.
         is_packed: whether this peer fetches only a share of an update; see ``UpdateFiles``.
 
     Raises:
@@ -63,10 +64,12 @@ class Store:
         fill_max_age: int,
         decode: Decode,
         saves_space: bool = False,
+        is_durable: bool = True,
         is_packed: Callable[[Manifest], bool] = lambda manifest: False,
     ) -> None:
         self.layout = layout
         self.saves_space = saves_space
+        self.is_durable = is_durable
         self._dir = state_dir
         self._is_packed = is_packed
         self._keep_rounds = max(1, keep_rounds)
@@ -188,6 +191,11 @@ class Store:
             DiskFullError: the disk is full.
             StoreError: the disk fails.
         """
+        if self.is_durable:
+            self._write_published(manifest)
+        self.published = manifest.update
+
+    def _write_published(self, manifest: Manifest) -> None:
         path, data = self._dir / PUBLISHED, manifest.encode()
         try:
             descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT, 0o644)
@@ -202,7 +210,6 @@ class Store:
                 self._is_published_durable = True
         except OSError as error:
             raise storage_error(path, error) from error
-        self.published = manifest.update
 
     def manifests(self) -> list[Manifest]:
         """All stored manifests, oldest round first."""

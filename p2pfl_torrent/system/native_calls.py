@@ -6,7 +6,11 @@ import ctypes
 from collections.abc import Callable, Sequence
 from typing import Any
 
-_NUMBERS = {"int64": ctypes.c_int64, "float32": ctypes.c_float, "float64": ctypes.c_double}
+_NUMBERS: dict[str, Any] = {
+    "int64": ctypes.c_int64,
+    "float32": ctypes.c_float,
+    "float64": ctypes.c_double,
+}
 
 
 def native_function(address: int, arguments: Sequence[str], result: str) -> Callable[..., Any]:

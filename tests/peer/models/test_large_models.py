@@ -7,7 +7,7 @@ from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup, make_setup
-from p2pfl_torrent.store import spilled_arrays
+from p2pfl_torrent.store import atomic_files, spilled_arrays
 from tests.peer.swarms import LAYERS, all_done, config, swarm
 
 
@@ -59,6 +59,19 @@ async def test_committees_keep_only_the_last_averages_and_two_checkpoints(tmp_pa
     for reports in zip(*(member.reports for member in members), strict=True):
         assert {(report.closed_by, len(report.counted)) for report in reports} == {("complete", 3)}
         assert len({report.model_hash for report in reports}) == 1
+
+
+@pytest.mark.parametrize("has_state_dir", [False, True])
+async def test_checkpoints_wait_for_the_disk_only_with_a_state_dir(
+    tmp_path, monkeypatch, has_state_dir
+):
+    synced = set()
+    monkeypatch.setattr(atomic_files, "sync_directory", lambda path: synced.add(path.name))
+    async with swarm(
+        1, state_dirs=tmp_path if has_state_dir else None, federate={"total_round_num": 1}
+    ) as members:
+        await all_done(members)
+    assert ("checkpoints" in synced) is has_state_dir
 
 
 async def test_a_large_models_start_weights_are_copied_to_the_disk(tmp_path, monkeypatch):
