@@ -33,6 +33,8 @@ WIRE = (
     "peer.joining.lan_search", "peer.joining.refusals",
     "core.value_sums.messages", "protocols.request_protocol", "core.record.entries",
     "core.record.record", "core.record.sync", "core.record.earlier_runs",
+    "core.transfer.checkpoint_pieces", "core.round.patches", "protocols.piece_protocol",
+    "peer.joining.shared_files",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
 

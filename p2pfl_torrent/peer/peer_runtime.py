@@ -124,7 +124,13 @@ class PeerRuntime:
         if base_hash == self._initial:
             with suppress(StoreError):  # unless they were downloaded before a restart
                 return await trio.to_thread.run_sync(self._checkpoints.load, 0, base_hash)
-        return await self._state_fetcher.fetch_from_all(holders, base_hash, until)
+        similar = None if self._start_weights is None else self._start_weights.weights
+        return await self._state_fetcher.fetch_from_all(holders, base_hash, until, similar)
+
+    async def fetch_by_patches(
+        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
+    ) -> dict[str, Array] | None:
+        return await self._state_fetcher.fetch_by_patches(holders, base_hash, patience)
 
     def bytes_sent(self) -> int:
         return self._bytes_sent()
@@ -171,6 +177,8 @@ class PeerRuntime:
         if weights is None:
             return None
         await trio.to_thread.run_sync(self._checkpoints.save, 0, weights)
+        if initial != self._start_weights.hash:
+            self._state_fetcher.delete_downloads()
         return OwnState(1, initial)
 
     def _holders_of_initial(self) -> list[PeerId]:
@@ -188,6 +196,7 @@ class PeerRuntime:
         await self._disk_writer.record(
             partial(self._store.finish_round, before, TAKEN, taken.base_hash, b"{}", contained)
         )
+        self._state_fetcher.delete_downloads()
 
     async def record_merged(self) -> None:
         await self._disk_writer.record(self._record_merged)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 
@@ -49,9 +49,9 @@ from p2pfl_torrent.peer.components import (
 )
 from p2pfl_torrent.peer.joining.refusals import Refusals
 from p2pfl_torrent.peer.joining.start_weights import warn_of_start_weights
-from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
+from p2pfl_torrent.peer.joining.weight_sharing import WeightSharing
 from p2pfl_torrent.peer.local.base_models import BaseModels
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource
 from p2pfl_torrent.peer.local.joint_decisions import JointDecisions
@@ -144,14 +144,9 @@ class SwarmMember:
         self.connection.membership.on_proposal = self._accept_later_model
         local.admission.on_refusal = self.refusals.not_admitted
         nursery.start_soon(self.refusals.run)
-        state_fetcher = StateFetcher(
-            setup.spec,
-            genesis.swarm_id,
-            self.checkpoints.directory,
-            self.connection.open_state_stream,
-            local.rng,
-            local.feed.emit,
-        )
+        initial = bytes.fromhex(genesis.initial_hash)
+        sharing = WeightSharing(local, plan, initial, self.store, self.checkpoints, self.connection)
+        self.shared_files = self._resources.enter_context(closing(sharing.files))
         self.runtime = PeerRuntime(
             genesis=genesis,
             start=setup.start,
@@ -161,7 +156,7 @@ class SwarmMember:
             store=self.store,
             checkpoints=self.checkpoints,
             connection=self.connection,
-            state_fetcher=state_fetcher,
+            state_fetcher=sharing.fetcher,
             emit=self._emit,
             bytes_sent=self._bytes_sent,
         )
@@ -176,9 +171,8 @@ class SwarmMember:
             sums = secure_sums.rounds
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
         self.value_sums = start_value_sums(local, genesis, self.life, self.connection, nursery)
-        initial = bytes.fromhex(genesis.initial_hash)
         timeout = transfer_seconds(self.life.round_terms, plan.state.nbytes, FETCH_SHARE)
-        bases = BaseModels(self.store, self.checkpoints, state_fetcher, initial, timeout)
+        bases = BaseModels(self.store, self.checkpoints, sharing.fetcher, initial, timeout)
         storage = PeerStorage(
             plan, local.state_dir, self.store, self.checkpoints, exchange, bases, local.feed.emit
         )
@@ -199,6 +193,8 @@ class SwarmMember:
         async def record_round(
             report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
         ) -> None:
+            if close is not None and merged is not None:
+                await sharing.round_merged(context, close, merged)
             await storage.record_round(report, close, merged)
             await self.keeper.sign_round(report, close, merged)
 
@@ -260,7 +256,7 @@ class SwarmMember:
         local, connection = self._local, self.connection
         # First, so that other peers can request them as soon as they connect.
         await restore_updates(self.store, connection.exchange, local.feed)
-        await connection.start(self._checkpoint_source)
+        await connection.start(self._checkpoint_source, self.shared_files)
         if self._swarm.via is not None:
             connection.membership.record_received(self._swarm.statements, self._swarm.via)
         num_members = len(connection.neighbourhood.members) + 1
@@ -469,7 +465,8 @@ class SwarmMember:
 
     def _bytes_sent(self) -> int:
         uploader = self.connection.exchange.machine.uploader
-        return uploader.bytes_uploaded + self._checkpoint_source.bytes_sent
+        weights = self.shared_files.bytes_sent + self._checkpoint_source.bytes_sent
+        return uploader.bytes_uploaded + weights
 
     # --- leaving -----------------------------------------------------------------------------
 
@@ -531,7 +528,7 @@ def _start_task(
 
 
 class CheckpointSource:
-    """Serves checkpoints to peers that join, return, or missed a round; see ``StateSource``.
+    """Answers for this peer's round, and serves earlier versions; see ``StateSource``.
 
     Attributes:
         bytes_sent: total of all checkpoints.

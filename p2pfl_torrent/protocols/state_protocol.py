@@ -1,9 +1,8 @@
 """The state protocol: the round of the swarm, and the weights from which that round starts.
 
 It serves peers that join, return or have missed a round (docs/specs/state.md). The response is a
-claim: a round, the hash of its initial weights, and their size. On request, a part of the
-checkpoint follows, which is a safetensors file. The requesting peer first collects the claims of
-several members.
+claim: a round, the hash of its initial weights, and their size. The weights travel by the piece
+protocol. Only between this and an earlier version does a part of the checkpoint follow the claim.
 """
 
 from __future__ import annotations
@@ -172,11 +171,11 @@ async def serve_state(
         RemoteProtocolError: the request is malformed.
         EdgeClosedError: the other peer closed the stream.
     """
-    request = await _read(stream, _decode_request)
+    request = await read_message(stream, _decode_request)
     response = _choose_response(request, swarm, source)
     if isinstance(response, State) and not request.send:
         response = msgspec.structs.replace(response, contained=contained())
-    await _write(stream, response)
+    await write_message(stream, response)
     if isinstance(response, State) and response.follows:
         stop = min(request.stop or response.size, response.size)
         if not await _send(stream, source, response, stop, rate_limit or RateLimit()):
@@ -225,15 +224,15 @@ async def _send(
 
 async def request_state(stream: ByteStream, swarm: bytes) -> State | None:
     """Request a member's claim; None if it has none."""
-    await _write(stream, GetState(swarm, send=False))
-    response = await _read(stream, _decode_response)
+    await write_message(stream, GetState(swarm, send=False))
+    response = await read_message(stream, _decode_response)
     return response if isinstance(response, State) else None
 
 
 async def request_derivation(stream: ByteStream, swarm: bytes, round: int) -> Derivation | None:
     """Request how a member got the model of a round; None if it does not say."""
-    await _write(stream, GetState(swarm, send=False, merged=round))
-    response = await _read(stream, _decode_response)
+    await write_message(stream, GetState(swarm, send=False, merged=round))
+    response = await read_message(stream, _decode_response)
     if not isinstance(response, Merged):
         return None
     return Derivation(response.sources, response.start_hash, response.model_hash)
@@ -261,8 +260,8 @@ async def fetch_state(
         RangeNotSupportedError: the member can only send whole checkpoints.
         EdgeClosedError: the member closed the stream, or has deleted the checkpoint.
     """
-    await _write(stream, GetState(swarm, True, expected, start, stop))
-    response = await _read(stream, _decode_response)
+    await write_message(stream, GetState(swarm, True, expected, start, stop))
+    response = await read_message(stream, _decode_response)
     if not isinstance(response, State) or not response.follows or response.base_hash != expected:
         return
     if response.size > max_bytes:
@@ -276,13 +275,17 @@ async def fetch_state(
         yield part
 
 
-async def _write(stream: ByteStream, message: msgspec.Struct) -> None:
+async def write_message(stream: ByteStream, message: msgspec.Struct) -> None:
+    """Send a message, preceded by its length."""
     body = _encode(message)
     await stream.write(_LENGTH.pack(len(body)) + body, TIMEOUT)
 
 
-async def _read(stream: ByteStream, decode: Callable[[bytes | bytearray], _T]) -> _T:
-    (size,) = _LENGTH.unpack(await stream.read_exactly(_LENGTH.size, TIMEOUT))
+async def read_message(
+    stream: ByteStream, decode: Callable[[bytes | bytearray], _T], timeout: float = TIMEOUT
+) -> _T:
+    """Receive a message that begins within ``timeout`` seconds."""
+    (size,) = _LENGTH.unpack(await stream.read_exactly(_LENGTH.size, timeout))
     if not 0 < size <= MAX_FRAME:
         raise RemoteProtocolError(f"state frame of {size} bytes", stream.remote)
     body = await stream.read_exactly(size, TIMEOUT)

@@ -309,7 +309,7 @@ class _LearningPeer(TrainingPeer):
     async def _answers(self, asked: Sequence[PeerId], patience: float) -> None:
         pass
 
-    async def _download(self, holder: PeerId, until: float) -> bool:
+    async def _download(self, holder: PeerId, size: int, until: float) -> bool:
         return True
 
     async def open_edges(self, until: float) -> None:

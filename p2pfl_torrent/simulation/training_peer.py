@@ -36,6 +36,7 @@ from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 from p2pfl_torrent.simulation.simulated_storage import FunctionRanker, SimulatedStorage
 
 PATIENCE = Patience(edges=30.0, members=120.0, linger=10.0)  # the configuration's defaults
+PATCH_SHARE = 0.25  # some rounds with layers
 
 
 class TrainingPeer(ABC):
@@ -140,8 +141,8 @@ class TrainingPeer(ABC):
         """Spend the time until these members have answered a request, ``patience`` at most."""
 
     @abstractmethod
-    async def _download(self, holder: PeerId, until: float) -> bool:
-        """Spend the time of a download of all weights; return whether it has ended in time."""
+    async def _download(self, holder: PeerId, size: int, until: float) -> bool:
+        """Spend the time of a download of ``size`` bytes; return whether it has ended in time."""
 
     # --- members -----------------------------------------------------------------------------
 
@@ -209,6 +210,15 @@ class TrainingPeer(ABC):
                     return dict(state)
         return None
 
+    async def fetch_by_patches(
+        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
+    ) -> dict[str, Array] | None:
+        """See ``Runtime.fetch_by_patches``. They are assumed to have ``PATCH_SHARE`` of a model."""
+        if not (self._plan.shares_averages and self._plan.layout.compression.is_layered):
+            return None
+        state = await self._fetch_from(holders()[0], base_hash, self.now() + patience, PATCH_SHARE)
+        return None if state is None else dict(state)
+
     async def _fetch_start(
         self, base_hash: bytes, owners: Collection[PeerId], is_patient: bool
     ) -> Arrays | None:
@@ -217,15 +227,18 @@ class TrainingPeer(ABC):
         others = [owner for owner in owners if owner != self.node.name]
         return await self.fetch_state(lambda: others, base_hash, self.now() + seconds)
 
-    async def _fetch_from(self, peer: PeerId, base_hash: bytes, until: float) -> Arrays | None:
+    async def _fetch_from(
+        self, peer: PeerId, base_hash: bytes, until: float, share: float = 1.0
+    ) -> Arrays | None:
         """Fetch weights from one member; None if it lacks them, or fails during the download."""
         network, local = self._network, self.node.name
         other = network.nodes[peer]
         state = other.disk.weights.find(base_hash)
-        is_in_time = await self._download(peer, until)
+        size = round(share * self._plan.state.nbytes)
+        is_in_time = await self._download(peer, size, until)
         if state is None or not is_in_time or not network.is_answering(local, peer):
             return None
-        other.state_bytes_sent += self._plan.state.nbytes
+        other.state_bytes_sent += size
         return state
 
     def bytes_sent(self) -> int:

@@ -181,12 +181,12 @@ class VirtualPeer(TrainingPeer):
         latency = max((network.links.latency(local, peer) for peer in asked), default=0.0)
         await self.sleep(patience if is_silent else min(patience, 4 * latency))
 
-    async def _download(self, holder: PeerId, until: float) -> bool:
+    async def _download(self, holder: PeerId, size: int, until: float) -> bool:
         network, local = self._network, self._process.name
         if not network.is_answering(local, holder):
             await self.sleep(4 * network.links.latency(local, holder))
             return False
-        _, arrives = network.links.carry(holder, local, self._plan.state.nbytes, network.now)
+        _, arrives = network.links.carry(holder, local, size, network.now)
         seconds, left = arrives - network.now, until - self.now()
         if not self.life.round_terms.has_deadline:  # a real download gets more time as it goes on
             left *= MAX_EXTENSIONS

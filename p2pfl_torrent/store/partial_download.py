@@ -1,14 +1,15 @@
-"""``<state>/checkpoints/download``: a checkpoint that is being downloaded.
+"""``<state>/checkpoints/download``: a checkpoint or a patch that is being downloaded.
 
-``download.json`` lists the bytes that are missing, so that a restart continues there. Neither file
-is synchronised: the hash of the complete checkpoint shows if a power cut has damaged them.
+``download.json`` names it, and lists the missing bytes. ``downloaded-HASH`` has verified weights
+with which no round has begun yet. No file is synchronised: hashes show if a power cut damaged them.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
@@ -18,10 +19,15 @@ import msgspec
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import storage_error
-from p2pfl_torrent.system.files import open_descriptor, remove, replace, resize
+from p2pfl_torrent.system.files import open_descriptor, read_at, remove, replace, resize
 
 Ranges = Sequence[tuple[int, int]]
 """(start, stop) of each range of bytes."""
+
+ReadAt = Callable[[int, int], bytes]
+"""Returns a file's bytes, given their offset and size; fewer if they cannot be read."""
+
+_DOWNLOADED = re.compile(r"downloaded-([0-9a-f]{64})")
 
 
 class _Record(msgspec.Struct):
@@ -34,11 +40,14 @@ class PartialDownload:
     """A file whose bytes arrive in any order. Its methods raise OSError if the disk fails.
 
     Attributes:
-        missing: the bytes that were missing when it was opened.
+        missing: the bytes that were missing when it was opened. Some of them may be there.
+        is_new: whether it was empty then.
     """
 
     def __init__(self, file: IO[bytes], size: int, record: Path | None, model_hash: str) -> None:
         self.size = size
+        self.is_new = not os.fstat(file.fileno()).st_size
+        self.read = reader_of(file)
         self._file = file
         self._record = record
         self._model_hash = model_hash
@@ -86,7 +95,7 @@ def open_download(
     Raises:
         StoreError: the disk is full or fails, also during the block.
     """
-    path = directory / "download"
+    path = download_path(directory)
     try:
         if model_hash is None:
             with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
@@ -98,7 +107,57 @@ def open_download(
         raise storage_error(path, error) from error
 
 
-def delete_download(directory: Path) -> None:
-    """Delete the directory's download, if it has one."""
+def delete_downloads(directory: Path, keep: bytes = b"") -> None:
+    """Delete the directory's download, and all downloaded weights but those with one hash."""
+    for model_hash, path in downloaded_weights(directory).items():
+        if model_hash != keep:
+            remove(path)
     for name in ("download.json", "download"):
         remove(directory / name)
+
+
+def download_path(directory: Path) -> Path:
+    """Return the path of the directory's download."""
+    return directory / "download"
+
+
+def unfinished_download(directory: Path, size: int) -> tuple[bytes, int] | None:
+    """Return the hash and the number of missing bytes of the download, if it has this size."""
+    path = download_path(directory)
+    with suppress(OSError, ValueError, *MALFORMED):
+        found = msgspec.json.decode(path.with_suffix(".json").read_bytes(), type=prepared(_Record))
+        model_hash = bytes.fromhex(found.model_hash)
+        if path.stat().st_size == size and len(model_hash) == 32:
+            return model_hash, sum(stop - start for start, stop in found.missing)
+    return None
+
+
+def downloaded_weights(directory: Path) -> dict[bytes, Path]:
+    """Return the files with downloaded weights, by their hash."""
+    matches = (_DOWNLOADED.fullmatch(path.name) for path in directory.glob("downloaded-*"))
+    return {bytes.fromhex(match[1]): directory / match[0] for match in matches if match}
+
+
+def finish_download(directory: Path, weights: Path, model_hash: bytes) -> None:
+    """Keep a file with verified weights, in place of the download and of older such weights.
+
+    Raises:
+        StoreError: the disk fails.
+    """
+    try:
+        replace(weights, directory / f"downloaded-{model_hash.hex()}")
+        delete_downloads(directory, keep=model_hash)
+    except OSError as error:
+        raise storage_error(weights, error) from error
+
+
+def reader_of(file: IO[bytes]) -> ReadAt:
+    """Return a function that reads from an open file, and raises no error."""
+
+    def read(offset: int, size: int) -> bytes:
+        try:
+            return read_at(file.fileno(), size, offset)
+        except OSError:
+            return b""
+
+    return read

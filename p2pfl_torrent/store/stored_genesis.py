@@ -65,6 +65,7 @@ def delete_swarm(state_dir: Path) -> None:
         "published.manifest",
         "updates/*",
         "checkpoints/*",
+        "patches/*",
         "unsent/checkpoints/*",
         "controls/checkpoints/*",
         "changes/checkpoints/*",

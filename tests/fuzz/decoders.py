@@ -44,6 +44,7 @@ from p2pfl_torrent.core.model.chunking import Layout, cut_model, decode_plain_ch
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.patches import decode_patch
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.average_manifest import (
     AverageHeader,
@@ -68,7 +69,7 @@ from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id
 from p2pfl_torrent.overlay.pubsub.gossip_packets import GossipPacketError, decode_packet
 from p2pfl_torrent.overlay.reach.lan_discovery import decode_announcement, encode_announcement
-from p2pfl_torrent.protocols import member_protocol, state_protocol
+from p2pfl_torrent.protocols import member_protocol, piece_protocol, state_protocol
 from tests.fuzz import admission, reachability, secure_sums, study
 
 VECTORS = Path(__file__).parents[1] / "vectors"
@@ -278,13 +279,25 @@ def framed_members(data: bytes) -> None:
 
 
 def state_question(data: bytes) -> None:
-    run_without_waiting(state_protocol._read(cast(Any, Pipe(data)), state_protocol._decode_request))
+    run_without_waiting(
+        state_protocol.read_message(cast(Any, Pipe(data)), state_protocol._decode_request)
+    )
 
 
 def state_answer(data: bytes) -> None:
     run_without_waiting(
-        state_protocol._read(cast(Any, Pipe(data)), state_protocol._decode_response)
+        state_protocol.read_message(cast(Any, Pipe(data)), state_protocol._decode_response)
     )
+
+
+def piece_message(data: bytes) -> None:
+    run_without_waiting(
+        state_protocol.read_message(cast(Any, Pipe(data)), piece_protocol.decode_message)
+    )
+
+
+def patch_file(data: bytes) -> None:
+    decode_patch(data, 3)
 
 
 def state_file(data: bytes) -> None:
@@ -464,6 +477,12 @@ def _decoders() -> dict[str, Decoder]:
         b"/dns/a.example/tcp/4001/p2p/" + PEER.encode(),
         b"/dns4/a.example/tcp/443/tls/sni/b.example/ws",
     )
+    pieces = vectors("pieces")
+    piece_frames = tuple(
+        bytes.fromhex(frame)
+        for stream in pieces["streams"]
+        for frame in stream["requests"] + stream["responses"]
+    )
     state_questions = [case for case in STATE["messages"] if case["name"] == "GetState"]
     state_answers = [case for case in STATE["messages"] if case["name"] != "GetState"]
     sizes = tuple(len(q).to_bytes(4, "big") + q for q in questions)
@@ -489,6 +508,8 @@ def _decoders() -> dict[str, Decoder]:
         "state_answer": Decoder(
             state_answer, (*remote, EOFError), from_hex(state_answers, "frame")
         ),
+        "piece_message": Decoder(piece_message, (*remote, EOFError), piece_frames),
+        "patch_file": Decoder(patch_file, remote, (bytes.fromhex(pieces["patch"]),)),
         "state_file": Decoder(state_file, remote, (FILES[0],)),
         "terms": Decoder(terms, remote, (GENESIS["terms"].encode(),)),
         "genesis": Decoder(genesis, remote, (GENESIS["genesis"].encode(),)),

@@ -156,10 +156,11 @@ class JoinProcedure:
                 "The run is under way, but no member gave the weights of its current round within "
                 f"{patience:g} s; try again, or enter through another member."
             )
+        current = taken.round + taken.behind
         # With sampling, the others run ahead until a round draws this peer, and then wait for it.
         is_awaited = (is_expected or self._was_ready) and self._life.round_terms.sample
-        if not is_awaited and (not is_expected or taken.round > furthest):
-            self._life.join_after(taken.round)
+        if not is_awaited and (not is_expected or current > furthest):
+            self._life.join_after(current)
         await self._life.take_over(taken)
 
     def _too_few(self, gatherer: Gatherer) -> str:

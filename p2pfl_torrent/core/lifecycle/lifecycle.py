@@ -6,8 +6,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
@@ -30,6 +31,8 @@ from p2pfl_torrent.core.user_events import WaitingForMembers
 
 FIRST_PAUSE = 0.2  # seconds between two attempts to find the weights of a later round
 MAX_PAUSE = 5.0  # seconds; the pause doubles, because each attempt opens streams to several members
+QUICK_DOWNLOAD = 1.0  # seconds; after a longer one, the others may be in a later round
+CATCH_UP_PATIENCE = 2.0  # seconds for their answers then; a silent member must not widen the gap
 KEPT_DERIVATIONS = 4  # members that ask for one may be some rounds behind
 
 
@@ -164,7 +167,8 @@ class Lifecycle:
         while (left := until - runtime.now()) > 0:
             taken = await self._take_best_claimed(at_least, min(ASK_PATIENCE, left), until)
             if taken is not None:
-                return taken
+                is_quick = left - (until - runtime.now()) < QUICK_DOWNLOAD
+                return taken if is_quick else await self._catch_up(taken, patience)
             await runtime.sleep(min(pause, max(0.0, until - runtime.now())))
             pause = min(MAX_PAUSE, 2 * pause)
         return None
@@ -188,6 +192,34 @@ class Lifecycle:
             if arrays is not None:
                 return TakenState(round, base_hash, arrays, attested, contained)
         return None
+
+    async def _catch_up(self, taken: TakenState, patience: float) -> TakenState:
+        """Apply the patches of the rounds that have ended during a download, while the gap shrinks.
+
+        A peer that is still behind then misses its round, and downloads again while the others wait
+        for it. No round would wait at the end of the run, so there it downloads again at once.
+        """
+        runtime, terms, last_gap = self.runtime, self.round_terms, math.inf
+        while taken.round <= self.total:
+            asked = sorted(runtime.others())
+            claims = await runtime.ask_claims(asked, CATCH_UP_PATIENCE)
+            later = rank_states(claims, taken.round + 1, asked, terms.quorum)
+            if not later:
+                break
+            round, base_hash, attested = later[0]
+            holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
+            arrays, contained, gap = None, self.contained_at(holders), round - taken.round
+            if taken.attested and not attested and len(holders) == 1:
+                return replace(taken, behind=gap)  # one member must not overrule a quorum
+            if round >= self.total:
+                until = runtime.now() + patience
+                arrays = await runtime.fetch_state(holders.copy, base_hash, until)
+            elif gap < last_gap:
+                arrays = await runtime.fetch_by_patches(holders.copy, base_hash, patience)
+            if arrays is None:
+                return replace(taken, behind=gap)
+            taken, last_gap = TakenState(round, base_hash, arrays, attested, contained), gap
+        return taken
 
     def contained_at(self, holders: Iterable[PeerId]) -> tuple[bytes, ...]:
         """The short ids of the recent updates in the weights that these members have claimed.
@@ -429,7 +461,7 @@ class Lifecycle:
             taken = await self.take(missed + 1, self.round_terms.exchange_timeout)
             if taken is not None:
                 await self.take_over(taken)
-                self._rejoin(opened_at)
+                self._rejoin(opened_at, taken.behind)
                 return taken
             # No member has weights of a later round. What has arrived can still be averaged.
             self.runtime.feed(ev.CloseMissedRound())
@@ -444,7 +476,7 @@ class Lifecycle:
             del self.derivations[min(self.derivations)]
         self.begin(self.round + 1, derivation.model_hash)
 
-    def _rejoin(self, missed_since: float) -> None:
+    def _rejoin(self, missed_since: float, behind: int) -> None:
         """After a missed round, announce from which round on others should wait for this peer.
 
         Without a deadline they wait for it at once, and so they do for a peer that was only slow.
@@ -457,7 +489,7 @@ class Lifecycle:
         """
         was_away = self.activity.was_away_since(missed_since)
         if was_away and self.round_terms.has_deadline and self._awaited_from < float("inf"):
-            self.join_after(self.round)
+            self.join_after(self.round + behind)
 
     def join_after(self, round: int) -> None:
         """Announce that the others should wait for this peer only after this round.

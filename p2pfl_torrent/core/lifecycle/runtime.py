@@ -40,6 +40,7 @@ class TakenState:
     Attributes:
         attested: whether a quorum of the members that were asked has these weights.
         contained: the short ids of recent updates that they contain.
+        behind: rounds that the others had gone on from there when the download ended.
     """
 
     round: int
@@ -47,6 +48,7 @@ class TakenState:
     arrays: dict[str, Array]
     attested: bool
     contained: tuple[bytes, ...] = ()
+    behind: int = 0
 
 
 class Runtime(Protocol):
@@ -109,6 +111,12 @@ class Runtime(Protocol):
         self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
     ) -> dict[str, Array] | None:
         """Download the weights with this hash; None if they do not arrive in time."""
+        ...
+
+    async def fetch_by_patches(
+        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
+    ) -> dict[str, Array] | None:
+        """As ``fetch_state``, but only if patches lead there from the weights that it last got."""
         ...
 
     def bytes_sent(self) -> int:

@@ -1,49 +1,65 @@
 """Asks members which round they are in, and fetches a round's start weights from them.
 
-The weights are downloaded to the disk from several members at once. They are used only if their
-hash is right.
+It takes the shortest way: patches, if they lead there from weights that this peer has or has begun
+to download, and otherwise the missing pieces of the checkpoint. Weights are used only if their hash
+is right.
 """
 
 from __future__ import annotations
 
 import math
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import TypeVar
 
 import trio
 
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
-from p2pfl_torrent.core.exchange.state_votes import (
-    ASK_PATIENCE,
-    MAX_ASKED,
-    MAX_EXTENSIONS,
-    Derivation,
-)
-from p2pfl_torrent.core.model.chunking import checkpoint_layout, decode_plain_chunk
-from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED, Derivation
+from p2pfl_torrent.core.model.chunking import Layout, checkpoint_layout, decode_plain_chunk
+from p2pfl_torrent.core.model.server_optimizers import SliceWriter
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, array_bytes, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import block_hashes
-from p2pfl_torrent.core.transfer.range_scheduler import ReceivedRange
-from p2pfl_torrent.core.user_events import PeerDropped, PeerEvent, StateProgress, StorageChanged
+from p2pfl_torrent.core.round.patches import Patch
+from p2pfl_torrent.core.user_events import PeerEvent, StorageChanged
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
-from p2pfl_torrent.peer.joining.checkpoint_download import RETRY_DELAY, CheckpointDownload
-from p2pfl_torrent.protocols.state_protocol import (
-    State,
-    fetch_state,
-    request_derivation,
-    request_state,
-)
-from p2pfl_torrent.store.partial_download import PartialDownload, delete_download, open_download
+from p2pfl_torrent.learning.subnormals import call_with_subnormals
+from p2pfl_torrent.peer.joining.download_progress import Progress
+from p2pfl_torrent.peer.joining.file_fetcher import FileFetcher
+from p2pfl_torrent.peer.joining.piece_download import OpenStream, Peers, WantedFile
+from p2pfl_torrent.peer.joining.shared_files import SharedFiles
+from p2pfl_torrent.protocols import piece_protocol, state_protocol
+from p2pfl_torrent.protocols.state_protocol import State, request_derivation, request_state
+from p2pfl_torrent.store import StoreError
+from p2pfl_torrent.store import partial_download as downloads
+from p2pfl_torrent.store.checkpoints import CheckpointWriter, checkpoint_files, read_checkpoint
+from p2pfl_torrent.system.files import open_file, remove
 
-PROGRESS_INTERVAL = 5.0  # seconds between two events about a download; shorter ones report nothing
+RETRY_DELAY = 5.0  # seconds before a download is tried again
 
 _T = TypeVar("_T")
 
-OpenState = Callable[[PeerId], Awaitable[ByteStream]]
-"""Opens a stream of the state protocol to a member; raises EdgeClosedError if that fails."""
+Weights = dict[str, Array]
+
+
+@dataclass(frozen=True, slots=True)
+class Patching:
+    """What a peer needs in order to catch up by patches.
+
+    Attributes:
+        own: returns the checkpoint of this peer's last round, by its hash; empty without one.
+        apply: as ``apply_patch``, with the swarm's plan.
+    """
+
+    own: Callable[[], Mapping[bytes, Path]]
+    apply: Callable[[memoryview, Arrays, SliceWriter], None]
 
 
 class StateFetcher:
@@ -52,8 +68,11 @@ class StateFetcher:
     Args:
         spec: of the tensors in a checkpoint.
         swarm: the swarm's id.
-        directory: for the files that are being downloaded.
+        directory: of this peer's checkpoints, which also gets the downloads.
+        shared: passes downloaded pieces on.
         emit: called with events for the user.
+        helpers: the peers that may be downloading the same weights.
+        patching: None if the swarm's rounds have no patches.
     """
 
     def __init__(
@@ -61,19 +80,24 @@ class StateFetcher:
         spec: ModelSpec,
         swarm: bytes,
         directory: Path,
-        open_state: OpenState,
+        open_stream: OpenStream,
+        shared: SharedFiles,
         rng: random.Random,
         emit: Callable[[PeerEvent], object] = lambda event: None,
+        helpers: Peers = tuple,
+        patching: Patching | None = None,
     ) -> None:
         self._layout = checkpoint_layout(spec)
-        self._size = len(self._layout.plain_header(0)[0]) + spec.nbytes
+        self._size = self._layout.plain_size(0)
         self._swarm = swarm
         self._directory = directory
-        self._open = open_state
+        self._open = open_stream
+        self._shared = shared
         self._rng = rng
         self._emit = emit
-        self._failed: set[PeerId] = set()  # members whose last download from them failed
-        self._dishonest: set[PeerId] = set()  # members that sent other weights than announced
+        self._helpers = helpers
+        self._patching = patching
+        self._files = FileFetcher(swarm, directory, open_stream, shared, emit)
 
     async def ask_claims(
         self, members: Sequence[PeerId], timeout: float = ASK_PATIENCE
@@ -98,13 +122,14 @@ class StateFetcher:
         members: Sequence[PeerId],
         request: Callable[[ByteStream], Awaitable[_T | None]],
         timeout: float,
+        protocol: str = state_protocol.PROTOCOL_ID,
     ) -> dict[PeerId, _T]:
         answers: dict[PeerId, _T] = {}
 
         async def ask(peer: PeerId) -> None:
             with trio.move_on_after(timeout):
                 try:
-                    stream = await self._open(peer)
+                    stream = await self._open(peer, protocol)
                     try:
                         answer = await request(stream)
                     finally:
@@ -119,16 +144,20 @@ class StateFetcher:
                 nursery.start_soon(ask, peer)
         return answers
 
+    # --- checkpoints -------------------------------------------------------------------------
+
     async def fetch_from_all(
-        self, members: Callable[[], Sequence[PeerId]], base_hash: bytes, deadline: float
-    ) -> dict[str, Array] | None:
+        self, members: Peers, base_hash: bytes, deadline: float, similar: Arrays | None = None
+    ) -> Weights | None:
         """Fetch the weights with this hash from several members at once; faster ones send more.
 
-        A download that is interrupted, also by a kill, is continued by the next call for this hash.
+        The next call continues a download that is interrupted, also by a kill. Call
+        ``delete_downloads`` when the weights are stored.
 
         Args:
-            members: returns the members to ask; called repeatedly during the download.
-            deadline: trio's time at which to give up. Progress postpones it; see `_Progress`.
+            members: those that have the weights.
+            deadline: trio's time at which to give up. Progress postpones it; see `Progress`.
+            similar: weights that may have some of the pieces, beside this peer's checkpoints.
 
         Returns:
             The weights as views of a mapped file; None if no member has them, or they did not
@@ -137,149 +166,86 @@ class StateFetcher:
         Raises:
             StoreError: the disk fails.
         """
-        with trio.move_on_at(deadline) as scope:
-            progress, was_full = _Progress(scope, self._emit), False
-            while True:
-                num_dishonest = len(self._dishonest)
-                try:
-                    arrays = await self._try_to_fetch(members, base_hash, progress)
-                except DiskFullError as error:
-                    if not was_full:
-                        self._emit(StorageChanged("full", str(error)))
-                    was_full = True
-                    with progress.paused():
-                        await trio.sleep(RETRY_DELAY)
-                    continue
-                if was_full:
-                    was_full = False
-                    self._emit(StorageChanged("usable"))
-                if arrays is not None:
-                    return arrays
-                if len(self._dishonest) > num_dishonest:
-                    if self._dishonest.issuperset(members()):
-                        break
-                elif trio.current_time() < deadline:
-                    break  # the caller has time to ask for other weights or members
-                else:
+        patience = deadline - trio.current_time()
+        stored = downloads.downloaded_weights(self._directory).get(base_hash)
+        weights = await self._load(stored, base_hash)
+        weights = weights or await self.fetch_by_patches(members, base_hash, patience, similar)
+        progress = Progress(patience, self._size, self._emit)
+        deadline = progress.scope.deadline
+        with progress.scope:
+            while weights is None:
+                weights = await self._fetch_checkpoint(members, base_hash, progress, similar)
+                if weights is None:
+                    if trio.current_time() < deadline or not self._files.honest(members()):
+                        break  # the caller may ask for other weights or members
                     await trio.sleep(RETRY_DELAY)
+        return weights
+
+    async def fetch(self, peer: PeerId, base_hash: bytes) -> Weights | None:
+        """Fetch weights from one member, beside any other download; None if that fails."""
+        with suppress(DiskFullError), self._similar_files(None) as files:
+            wanted = WantedFile(base_hash, self._size, lambda: [peer], similar=files)
+            check, progress = partial(self._decode, base_hash), Progress(math.inf, self._size)
+            return await self._files.fetch(wanted, check, progress, is_kept=False)
         return None
 
-    async def _try_to_fetch(
-        self, members: Callable[[], Sequence[PeerId]], base_hash: bytes, progress: _Progress
-    ) -> dict[str, Array] | None:
-        """Download once from several members. If the result is wrong, find out who caused it.
+    def delete_downloads(self) -> None:
+        """Free the space of finished and unfinished downloads."""
+        with suppress(OSError):
+            downloads.delete_downloads(self._directory)
+        self._shared.trim()
 
-        For that, the senders are asked one after the other for the whole file. As soon as one file
-        is right, the parts of the first download are compared with it.
-        """
-        with open_download(self._directory, self._size, base_hash) as partial:
-            download = self._make_download(partial, base_hash, progress)
-            is_complete = await download.run(lambda: self._by_reliability(members()))
-            first = partial.view()
-        senders = download.fastest_first()
-        self._failed.difference_update(senders)
-        self._failed.update(download.failed)
-        suspects = list(download.whole_only)
-        if is_complete:
-            with progress.paused():
-                arrays = await self._decode(first, base_hash)
-            delete_download(self._directory)
-            if arrays is not None:
-                return arrays
-            if download.received < self._size:  # the wrong bytes may be from an earlier download
-                return await self._try_to_fetch(members, base_hash, progress)
-            if len(senders) == 1:
-                self._report_dishonest(senders.pop())
-            suspects += senders
-        received = [(part, _hash_of(part, first)) for part in download.parts if suspects]
-        del first  # frees its space on the disk
-        for peer in suspects:
-            timeout = progress.seconds_left if peer != suspects[-1] else math.inf
-            file = await self._download_from(peer, base_hash, timeout, progress)
-            if file is None:
-                continue
-            with progress.paused():
-                arrays = await self._decode(file, base_hash)
-            if arrays is not None:
-                delete_download(self._directory)
-                for part, received_hash in received:
-                    if _hash_of(part, file) != received_hash:
-                        self._report_dishonest(part.peer)
-                return arrays
-            self._report_dishonest(peer)
-        return None
+    async def _fetch_checkpoint(
+        self, members: Peers, base_hash: bytes, progress: Progress, similar: Arrays | None
+    ) -> Weights | None:
+        with self._similar_files(similar) as files:
+            wanted = WantedFile(base_hash, self._size, members, self._helpers, files)
+            fetch = partial(self._files.fetch, wanted, partial(self._decode, base_hash), progress)
+            weights = await self._when_disk_has_room(fetch, progress)
+        if weights is not None:
+            path = downloads.download_path(self._directory)
+            downloads.finish_download(self._directory, path, base_hash)
+        return weights
 
-    def _by_reliability(self, members: Sequence[PeerId]) -> Sequence[PeerId]:
-        """Return the honest members (all members if there are none), recent failures last."""
-        honest = [peer for peer in members if peer not in self._dishonest]
-        return sorted(honest or members, key=self._failed.__contains__)
+    @contextmanager
+    def _similar_files(self, weights: Arrays | None) -> Iterator[list[downloads.ReadAt]]:
+        """Open what may have pieces of a checkpoint: the latest stored weights, and these."""
+        latest = sorted(checkpoint_files(self._directory.parent).items())[-1:]
+        with ExitStack() as stack:
+            files = []
+            for _, path in (*downloads.downloaded_weights(self._directory).items(), *latest):
+                with suppress(OSError):
+                    files.append(downloads.reader_of(stack.enter_context(open_file(path))))
+            yield files if weights is None else [*files, _as_checkpoint(self._layout, weights)]
 
-    def _report_dishonest(self, peer: PeerId) -> None:
-        if peer not in self._dishonest:
-            self._dishonest.add(peer)
-            self._emit(PeerDropped(peer, "sent other weights than it had announced", 0.0))
-
-    async def fetch(
-        self, peer: PeerId, base_hash: bytes, timeout: float = math.inf
-    ) -> dict[str, Array] | None:
-        """Fetch the weights with this hash from one member; None if it does not send them.
-
-        Args:
-            timeout: seconds for the download, if other members can be asked instead. The member
-                gets half of this time, and of the other half the share that it has sent of the
-                file. So one that is too slow to finish in time is given up early.
-        """
-        try:
-            file = await self._download_from(peer, base_hash, timeout)
-        except DiskFullError:
-            return None
-        return None if file is None else await self._decode(file, base_hash)
-
-    async def _download_from(
-        self,
-        peer: PeerId,
-        base_hash: bytes,
-        timeout: float,
-        on_progress: Callable[[CheckpointDownload], object] = lambda download: None,
-    ) -> memoryview | None:
-        """Download a member's checkpoint file, which is not verified. Args: as ``fetch``."""
-        started_at = trio.current_time()
-
-        def extend_deadline(download: CheckpointDownload) -> None:
-            share = 1 - download.missing / self._size
-            scope.deadline = started_at + timeout * (1 + share) / 2
-            on_progress(download)
-
-        self._failed.add(peer)
-        with (
-            trio.move_on_at(started_at + timeout / 2) as scope,
-            open_download(self._directory, self._size) as file,
-        ):
-            if await self._make_download(file, base_hash, extend_deadline).run(lambda: [peer]):
-                self._failed.discard(peer)
-                return file.view()
-        return None
-
-    def _make_download(
-        self,
-        file: PartialDownload,
-        base_hash: bytes,
-        on_progress: Callable[[CheckpointDownload], object],
-    ) -> CheckpointDownload:
-        async def request(peer: PeerId, start: int, stop: int) -> AsyncGenerator[bytearray, None]:
-            stream = await self._open(peer)
+    async def _when_disk_has_room(
+        self, fetch: Callable[[], Awaitable[Weights | None]], progress: Progress
+    ) -> Weights | None:
+        """Repeat a download while the disk is full."""
+        was_full = False
+        while True:
             try:
-                async with aclosing(
-                    fetch_state(stream, self._swarm, base_hash, self._size, start, stop)
-                ) as parts:
-                    async for part in parts:
-                        yield part
-            finally:
-                await stream.reset()
+                weights = await fetch()
+            except DiskFullError as error:
+                if not was_full:
+                    self._emit(StorageChanged("full", str(error)))
+                was_full = True
+                with progress.paused():
+                    await trio.sleep(RETRY_DELAY)
+            else:
+                if was_full:
+                    self._emit(StorageChanged("usable"))
+                return weights
 
-        return CheckpointDownload(file, request, on_progress)
+    async def _load(self, path: Path | None, base_hash: bytes) -> Weights | None:
+        """Return stored weights; None if they are missing or damaged."""
+        if path is not None:
+            with suppress(StoreError):
+                spec = self._layout.spec
+                return await trio.to_thread.run_sync(read_checkpoint, path, spec, base_hash)
+        return None
 
-    async def _decode(self, file: memoryview, base_hash: bytes) -> dict[str, Array] | None:
+    async def _decode(self, base_hash: bytes, file: memoryview) -> dict[str, Array] | None:
         """Return the weights in a checkpoint file; None if they do not have this hash."""
         try:
             values = decode_plain_chunk(self._layout, 0, file)
@@ -294,49 +260,98 @@ class StateFetcher:
         actual_hash = await trio.to_thread.run_sync(model_hash, spec, arrays)
         return arrays if actual_hash == base_hash else None
 
+    # --- patches -----------------------------------------------------------------------------
 
-class _Progress:
-    """Postpones the deadline of a download that makes progress, and emits events about it.
+    async def fetch_by_patches(
+        self, members: Peers, base_hash: bytes, patience: float, similar: Arrays | None = None
+    ) -> Weights | None:
+        """As ``fetch_from_all``, but only by patches, and only if that takes fewer bytes.
 
-    The download's *patience* is the time until its first deadline. Each 1 / ``MAX_EXTENSIONS`` of
-    the file earns that time again, but the deadline is never further away than the patience. So a
-    member that stops is given up in time, and one that trickles cannot hold this peer for ever.
-    """
+        Args:
+            patience: seconds until the first deadline.
+        """
+        if self._patching is None:
+            return None
+        stored = {**downloads.downloaded_weights(self._directory), **self._patching.own()}
+        missing = dict.fromkeys(stored, 0)  # bytes of each possible start
+        if (begun := downloads.unfinished_download(self._directory, self._size)) is not None:
+            missing.setdefault(*begun)
+        direct = missing.pop(base_hash, self._size)
+        progress = Progress(patience, self._size, self._emit)
+        with progress.scope:
+            for start, lacking in missing.items():
+                chain, holders = await self._ask_chain(members, start, base_hash, direct - lacking)
+                if not chain:
+                    continue
+                if start in stored:
+                    with progress.paused():
+                        weights = await self._load(stored[start], start)
+                else:
+                    weights = await self._fetch_checkpoint(holders.copy, start, progress, similar)
+                for patch in chain:
+                    if weights is not None:
+                        weights = await self._fetch_patch(holders.copy, patch, weights, progress)
+                if weights is not None:
+                    return weights
+        return None
 
-    def __init__(self, scope: trio.CancelScope, emit: Callable[[PeerEvent], object]) -> None:
-        self._scope = scope
-        self._emit = emit
-        self._started_at = trio.current_time()
-        self._next_at = self._started_at + PROGRESS_INTERVAL
-        self._patience = self.seconds_left
-        self._least_missing = math.inf  # bytes that are received a second time earn nothing
+    async def _ask_chain(
+        self, members: Peers, start: bytes, result: bytes, max_bytes: int
+    ) -> tuple[Sequence[Patch], list[PeerId]]:
+        """Return the most common chain of patches below a size, and the members that have it."""
+        request = partial(
+            piece_protocol.request_chain, swarm=self._swarm, start=start, result=result
+        )
+        asked = self._files.honest(members())
+        if len(asked) >= MAX_ASKED // 2:  # a sample, which may lack the members that keep patches
+            asked = [*sorted(self._files.last_senders)[: MAX_ASKED // 2], *asked]
+        asked = list(dict.fromkeys(asked))[:MAX_ASKED]
+        answers = await self._ask(asked, request, ASK_PATIENCE, piece_protocol.PROTOCOL_ID)
+        for chain, _ in Counter(answers.values()).most_common():
+            if sum(patch.size for patch in chain) < max_bytes:
+                return chain, [peer for peer, theirs in answers.items() if theirs == chain]
+        return (), []
 
-    @property
-    def seconds_left(self) -> float:
-        """Seconds until the deadline."""
-        return self._scope.deadline - trio.current_time()
+    async def _fetch_patch(
+        self, holders: Peers, patch: Patch, start: Arrays, progress: Progress
+    ) -> Weights | None:
+        """Download and apply a patch, and keep the result in place of earlier downloads."""
+        draft = self._directory / "patched.tmp"
 
-    def __call__(self, download: CheckpointDownload) -> None:
-        now, size, missing = trio.current_time(), download.size, download.missing
-        gained = min(download.received, self._least_missing - missing)
-        if gained > 0:
-            self._least_missing = missing
-            earned = self._patience * MAX_EXTENSIONS * gained / size
-            self._scope.deadline = min(self._scope.deadline + earned, now + self._patience)
-        if now >= self._next_at:
-            self._next_at = now + PROGRESS_INTERVAL
-            seconds = now - self._started_at
-            self._emit(StateProgress(size - missing, size, download.senders, seconds))
+        def apply(file: memoryview) -> Weights | None:
+            assert self._patching is not None
+            with suppress(RemoteProtocolError), open_file(draft, "w+") as out:
+                writer = CheckpointWriter(self._layout, out)
+                self._patching.apply(file, start, writer.write_slice)
+                if writer.model_hash() == patch.result:
+                    return read_checkpoint(draft, self._layout.spec, None)
+            return None
 
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Do not count the time of the block, for which no other member is responsible."""
-        left, self._scope.deadline = self.seconds_left, math.inf
+        async def check(file: memoryview) -> Weights | None:
+            return await trio.to_thread.run_sync(call_with_subnormals, partial(apply, file))
+
+        wanted = WantedFile(patch.file_id, patch.size, holders, self._helpers)
+        fetch = partial(self._files.fetch, wanted, check, progress, is_patch=True)
         try:
-            yield
+            if (weights := await self._when_disk_has_room(fetch, progress)) is not None:
+                downloads.finish_download(self._directory, draft, patch.result)
         finally:
-            self._scope.deadline = trio.current_time() + left
+            with suppress(OSError):
+                remove(draft)
+        return weights
 
 
-def _hash_of(part: ReceivedRange, file: memoryview) -> bytes:
-    return block_hashes(file[part.start : part.stop], part.stop - part.start)
+def _as_checkpoint(layout: Layout, weights: Arrays) -> downloads.ReadAt:
+    """Return a function that reads the checkpoint which these weights would have."""
+    header, slices = layout.plain_header(0)
+    names = (layout.spec.tensors[part.tensor].name for part in slices)
+    parts = [header, *(array_bytes(weights[name]) for name in names)]
+    offsets = list(accumulate(map(len, parts[:-1]), initial=0))
+
+    def read(offset: int, size: int) -> bytes:
+        touched = range(bisect_right(offsets, offset) - 1, bisect_right(offsets, offset + size))
+        return b"".join(
+            parts[k][max(0, offset - offsets[k]) : offset + size - offsets[k]] for k in touched
+        )
+
+    return read

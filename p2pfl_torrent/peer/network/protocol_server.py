@@ -15,7 +15,13 @@ from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.adapters import StreamAdapter
 from p2pfl_torrent.peer.network.neighbourhood import Neighbourhood
-from p2pfl_torrent.protocols import chunk_protocol, member_protocol, probe_protocol, state_protocol
+from p2pfl_torrent.protocols import (
+    chunk_protocol,
+    member_protocol,
+    piece_protocol,
+    probe_protocol,
+    state_protocol,
+)
 from p2pfl_torrent.protocols.member_protocol import RequestLimit
 from p2pfl_torrent.protocols.state_protocol import RateLimit, StateSource
 
@@ -23,7 +29,7 @@ MIN_PROBE_PAUSE = 5.0  # seconds from one probe of a member to its next
 
 
 class ProtocolServer:
-    """Answers streams of the chunk, member, probe and state protocols.
+    """Answers streams of the chunk, member, piece, probe and state protocols.
 
     Args:
         swarm_id: checked in requests for checkpoints.
@@ -39,6 +45,7 @@ class ProtocolServer:
         membership: MembershipDriver,
         neighbourhood: Neighbourhood,
         checkpoints: StateSource,
+        pieces: piece_protocol.PieceSource,
     ) -> None:
         self._host = host
         self._swarm_id = swarm_id
@@ -47,6 +54,7 @@ class ProtocolServer:
         self._membership = membership
         self._neighbourhood = neighbourhood
         self._checkpoints = checkpoints
+        self._pieces = pieces
         self._checkpoint_rate = RateLimit()
         self._member_limits: dict[PeerId, RequestLimit] = {}  # a swarm has a limited size
         self._stranger_limit = RequestLimit()
@@ -56,6 +64,7 @@ class ProtocolServer:
             member_protocol.PROTOCOL_ID: self._serve_members,
             probe_protocol.PROTOCOL_ID: self._serve_probe,
             state_protocol.PROTOCOL_ID: self._serve_state,
+            piece_protocol.PROTOCOL_ID: self._serve_state,
         }
 
     def start(self) -> None:
@@ -108,13 +117,12 @@ class ProtocolServer:
             await stream.reset()
             return
         try:
-            await state_protocol.serve_state(
-                StreamAdapter(stream),
-                self._swarm_id,
-                self._checkpoints,
-                self._checkpoint_rate,
-                self._exchange.machine.contained_updates,
-            )
+            adapter, swarm, rate = StreamAdapter(stream), self._swarm_id, self._checkpoint_rate
+            if stream.protocol == piece_protocol.PROTOCOL_ID:
+                await piece_protocol.serve_pieces(adapter, swarm, self._pieces, rate)
+            else:
+                contained = self._exchange.machine.contained_updates
+                await state_protocol.serve_state(adapter, swarm, self._checkpoints, rate, contained)
         except EdgeClosedError:
             pass  # the other peer has closed the stream
         except RemoteProtocolError as error:

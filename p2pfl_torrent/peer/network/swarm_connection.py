@@ -41,7 +41,7 @@ from p2pfl_torrent.peer.network.protocol_server import ProtocolServer
 from p2pfl_torrent.peer.network.reconnection import Reconnection
 from p2pfl_torrent.peer.network.uplink_meter import UplinkMeter
 from p2pfl_torrent.peer.outputs.event_rate_limiter import EventRateLimiter
-from p2pfl_torrent.protocols import state_protocol
+from p2pfl_torrent.protocols.piece_protocol import PieceSource
 from p2pfl_torrent.protocols.state_protocol import StateSource
 from p2pfl_torrent.store import Store
 
@@ -98,10 +98,10 @@ class SwarmConnection:
         self.connectivity = Connectivity(
             local, self.exchange, self.membership, dialer, local.feed.emit
         )
-        self.uplink_meter = UplinkMeter(self.exchange, self._open_stream)
+        self.uplink_meter = UplinkMeter(self.exchange, self.open_stream)
         self._server: ProtocolServer | None = None
 
-    async def start(self, checkpoints: StateSource) -> None:
+    async def start(self, checkpoints: StateSource, pieces: PieceSource) -> None:
         """Start all tasks, and serve other peers from now on."""
         self._server = ProtocolServer(
             self._local.host,
@@ -111,6 +111,7 @@ class SwarmConnection:
             self.membership,
             self.neighbourhood,
             checkpoints,
+            pieces,
         )
         self._server.start()
         self._local.gossip.set_peer_filters(
@@ -142,11 +143,8 @@ class SwarmConnection:
             await self._local.host.disconnect(peer)
         self.neighbourhood.members = {}
 
-    async def open_state_stream(self, peer: PeerId) -> ByteStream:
-        """Open a stream of the state protocol to a member; EdgeClosedError if that fails."""
-        return await self._open_stream(peer, state_protocol.PROTOCOL_ID)
-
-    async def _open_stream(self, peer: PeerId, protocol: str) -> ByteStream:
+    async def open_stream(self, peer: PeerId, protocol: str) -> ByteStream:
+        """Open a stream of a protocol to a member; EdgeClosedError if that fails."""
         return await open_stream(
             self._local.host, peer, self.membership.machine.addrs(peer), protocol
         )

@@ -224,3 +224,42 @@ async def test_a_round_passes_through_the_phases_and_a_stopped_peer_stays_stoppe
 def test_a_peer_can_stop_in_every_phase():
     for phase in set(get_args(PeerPhase)) - {"stopped"}:
         assert TRANSITIONS[phase, PhaseEvent.PEER_STOPS] == "stopped"
+
+
+class MovingSwarm(FakeRuntime):
+    """Members that reach the next of these rounds during each download."""
+
+    def __init__(self, rounds: Sequence[int], *, has_patches: bool) -> None:
+        super().__init__()
+        self._rounds, self._has_patches = iter(rounds), has_patches
+        self._go_on()
+
+    def _go_on(self) -> dict[str, Array]:
+        round, self.time = next(self._rounds), self.time + 30.0
+        self.claims = dict.fromkeys(OTHERS, (round, bytes([round])))
+        return WEIGHTS
+
+    async def fetch_state(self, *args: Any, **kwargs: Any) -> dict[str, Array]:
+        return self._go_on()
+
+    async def fetch_by_patches(self, *args: Any) -> dict[str, Array] | None:
+        return self._go_on() if self._has_patches else None
+
+
+@pytest.mark.parametrize(
+    ("rounds", "has_patches", "expected"),
+    [
+        pytest.param([1, 7, 9, 10, 10], True, (10, 0), id="the gap closes"),
+        pytest.param([1, 4, 8], True, (4, 4), id="the gap grows"),
+        pytest.param([1, 4], False, (1, 3), id="no patches"),
+        pytest.param([1, 20, 21, 21], False, (21, 0), id="the run ends"),
+    ],
+)
+async def test_a_slow_download_follows_the_swarm(
+    rounds: list[int], has_patches: bool, expected: tuple[int, int]
+) -> None:
+    life = lifecycle(MovingSwarm(rounds, has_patches=has_patches))
+    life.total = 20
+    taken = await life.take(1, 60.0)
+    assert taken is not None
+    assert (taken.round, taken.behind) == expected

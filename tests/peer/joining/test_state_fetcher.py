@@ -1,244 +1,298 @@
-"""Which members a peer asks for the swarm's state, and how often."""
+"""Fetches weights from other sites, in virtual time: few bytes, and never wrong ones."""
 
 from __future__ import annotations
 
-import math
-import random
-from contextlib import asynccontextmanager, suppress
-from pathlib import Path
+import json
 
-import numpy as np
 import pytest
 import trio
-import trio.testing
 
 from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED
-from p2pfl_torrent.core.model.chunking import checkpoint_layout, encode_plain_chunk
-from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec, model_hash
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import PeerDropped, PeerEvent, StateProgress, StorageChanged
-from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
-from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
-from p2pfl_torrent.protocols.state_protocol import RateLimit, serve_state
-from tests.core.swarm_world import MODEL
+from p2pfl_torrent.core.transfer.checkpoint_pieces import PIECE_UNIT
+from p2pfl_torrent.core.user_events import StateProgress, StorageChanged
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
+from p2pfl_torrent.peer.joining.shared_files import MAX_ABSENCE
 from tests.peer.disks import Disk
-from tests.protocols.test_state_protocol import pair
+from tests.peer.joining.weight_sites import (
+    CHANGE,
+    RATE,
+    SIZE,
+    hash_after,
+    open_sites,
+    run_here,
+    weights_after,
+)
 
-MEMBERS = [PeerId(f"member {number:02}") for number in range(20)]
-
-
-class Unreachable:
-    """Members that cannot be reached."""
-
-    def __init__(self) -> None:
-        self.requests: list[tuple[float, PeerId]] = []
-
-    async def open(self, peer: PeerId) -> ByteStream:
-        self.requests.append((trio.current_time(), peer))
-        raise EdgeClosedError("gone")
+EVERYWHERE = range(1000, SIZE, PIECE_UNIT)  # an offset in each piece
+both_versions = pytest.mark.parametrize("knows_pieces", [True, False], ids=["pieces", "earlier"])
 
 
-def make_fetcher(unreachable: Unreachable) -> StateFetcher:
-    return StateFetcher(MODEL, bytes(32), Path(), unreachable.open, random.Random(0))
+@pytest.fixture
+async def sites(tmp_path, monkeypatch):
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_here)
+    async with open_sites(tmp_path) as opened:
+        yield opened
 
 
-async def test_a_random_sample_of_eight_members_is_asked() -> None:
-    unreachable = Unreachable()
-    assert await make_fetcher(unreachable).ask_claims(MEMBERS) == {}
-    first = {peer for _, peer in unreachable.requests}
-    assert len(unreachable.requests) == len(first) == MAX_ASKED
-    assert first != set(MEMBERS[:MAX_ASKED])
-    unreachable.requests.clear()
-    await make_fetcher(unreachable).ask_claims(MEMBERS[:3])
-    assert {peer for _, peer in unreachable.requests} == set(MEMBERS[:3])
+def damage(path, offsets):
+    with path.open("r+b") as file:
+        for offset in offsets:
+            file.seek(offset)
+            file.write(b"damaged")
 
 
-class Holder:
-    """A member that has the state of round 3, or sends wrong bytes instead."""
-
-    def __init__(self, file: bytes, *, is_honest: bool = True) -> None:
-        self._file = file if is_honest else file[:-1] + bytes([file[-1] ^ 1])
-
-    def current_state(self) -> tuple[int, bytes, int]:
-        return 3, STATE_HASH, len(self._file)
-
-    def kept_state(self, base_hash: bytes) -> None:
-        return None
-
-    def read_state(self, round: int, offset: int, size: int) -> bytes:
-        return self._file[offset : offset + size]
+async def interrupted(fetching, seconds=8.0):
+    with trio.move_on_after(seconds) as scope:
+        await fetching
+    assert scope.cancelled_caught
+    await trio.sleep(1.0)  # for the senders to notice
 
 
-class NeverSends(RateLimit):
-    """The rate limit of a member that never sends the announced data."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.was_asked = trio.Event()
-
-    async def wait(self, size: int, taker: PeerId, whole: int) -> None:
-        self.was_asked.set()
-        await trio.sleep_forever()
+async def test_a_random_sample_of_eight_members_is_asked(sites, autojump_clock):
+    members, fetcher = [f"member {number}" for number in range(20)], sites.start("z").fetcher
+    assert await fetcher.ask_claims(members) == {}
+    assert len(sites.dialled) == len(set(sites.dialled)) == MAX_ASKED
+    assert set(sites.dialled) != set(members[:MAX_ASKED])
+    sites.dialled.clear()
+    await fetcher.ask_claims(members[:3])
+    assert set(sites.dialled) == set(members[:3])
 
 
-LAYOUT = checkpoint_layout(MODEL)
-STATE = {each.name: np.zeros(each.shape, NUMPY_DTYPES[each.dtype]) for each in MODEL.tensors}
-STATE_HASH = model_hash(MODEL, STATE)
+# --- only what is missing, from all that have it -------------------------------------------------
 
 
-async def test_a_member_that_sends_nothing_or_wrong_bytes_is_replaced_in_time(
-    mock_clock: trio.testing.MockClock, tmp_path: Path
-) -> None:
-    """The first member to answer never sends its state, the second sends wrong bytes."""
-    never_sends, sends_wrong_bytes = MEMBERS[:2]
-    file, never = encode_plain_chunk(LAYOUT, 0, STATE), NeverSends()
+async def test_a_site_with_the_same_body_fetches_only_the_head(sites, autojump_clock):
+    holder = sites.start("a").finish(1)
+    assert await sites.start("z").fetch("a", similar=weights_after(1, head=5.0))
+    assert 0 < holder.sent <= PIECE_UNIT
 
-    async def open_state(peer: PeerId) -> ByteStream:
-        if peer != never_sends:
-            await trio.testing.wait_all_tasks_blocked()
-        client, server = pair()
-        source = Holder(file, is_honest=peer != sends_wrong_bytes)
-        pace = never if peer == never_sends else None
-        nursery.start_soon(serve_state, server, bytes(32), source, pace)
-        return client
 
-    async def skip_time() -> None:
-        await never.was_asked.wait()
-        mock_clock.jump(25.0)
+async def test_a_base_is_completed_from_the_last_checkpoint(sites, autojump_clock):
+    holder, site = sites.start("a").finish(1), sites.start("z").finish(1)
+    damage(site.checkpoints.path(1), [0, SIZE // 2])
+    found = await site.fetcher.fetch("a", hash_after(1))
+    assert (found["body"] == weights_after(1)["body"]).all()
+    assert holder.sent == 2 * PIECE_UNIT
 
+
+async def test_sites_pass_pieces_on_while_they_download(sites, autojump_clock):
+    async def fetch(site):
+        assert await site.fetch("a")
+
+    first = sites.start("a").finish(1)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(skip_time)
-        fetcher = StateFetcher(MODEL, bytes(32), tmp_path, open_state, random.Random(0))
-        for _ in range(2):  # the second time, the silent member is asked last, so no time passes
-            until = trio.current_time() + 40.0
-            assert await fetcher.fetch_from_all(lambda: MEMBERS[:3], STATE_HASH, until) is not None
-        nursery.cancel_scope.cancel()
+        for name in "bcdef":
+            nursery.start_soon(fetch, sites.start(name))
+    assert first.sent < 1.3 * SIZE
+    assert trio.current_time() < 1.3 * SIZE / RATE
 
 
-LARGE = ModelSpec((TensorSpec("w", "F32", (4000, 1000)),))
-WEIGHTS: dict[str, Array] = {"w": np.arange(4_000_000, dtype=np.float32).reshape(4000, 1000)}
-LARGE_HASH = model_hash(LARGE, WEIGHTS)
-LARGE_FILE = encode_plain_chunk(checkpoint_layout(LARGE), 0, WEIGHTS)  # 16 MB
+async def test_fast_members_send_most_of_the_file(sites, autojump_clock):
+    slow, fast = sites.start("a", RATE / 4).finish(1), sites.start("b", 2 * RATE).finish(1)
+    assert await sites.start("z").fetch("ab")
+    assert trio.current_time() < 1.1 * SIZE / (2.25 * RATE) + 1.0
+    assert 4 * slow.sent < fast.sent < 1.05 * SIZE - slow.sent
 
 
-class Large(Holder):
-    """A member with the large model, of which some bytes may be damaged."""
+async def test_a_member_that_gets_the_file_later_joins_in(sites, autojump_clock):
+    async def finish_later(site):
+        await trio.sleep(10.0)
+        site.finish(1)
 
-    def __init__(self, *damaged: int) -> None:
-        file = bytearray(LARGE_FILE)
-        for offset in damaged:
-            file[offset] ^= 1
-        super().__init__(bytes(file))
-        self.was_asked = False
-        self.rate, self.sent = 1e6, 0
-
-    def current_state(self) -> tuple[int, bytes, int]:
-        return 3, LARGE_HASH, len(LARGE_FILE)
-
-    def read_state(self, round: int, offset: int, size: int) -> bytes:
-        self.was_asked = True
-        self.sent += size
-        return super().read_state(round, offset, size)
+    sites.start("a", RATE / 4).finish(1)
+    sites.nursery.start_soon(finish_later, sites.start("b", 8 * RATE))
+    assert await sites.start("z").fetch("ab")
+    assert trio.current_time() < 22.0
 
 
-@asynccontextmanager
-async def large_fetcher(members, folder):
-    """Yield a function that fetches the large model with a time-out, and the list of events."""
-    events: list[PeerEvent] = []
-
-    async def serve(stream: ByteStream, member: Large) -> None:
-        with suppress(EdgeClosedError):  # another member sends the rest
-            await serve_state(stream, bytes(32), member, RateLimit(member.rate))
-
-    async def open_state(peer: PeerId) -> ByteStream:
-        client, server = pair()
-        nursery.start_soon(serve, server, members[peer])
-        return client
-
-    async def fetch(timeout=math.inf):
-        until = trio.current_time() + timeout
-        found = await fetcher.fetch_from_all(lambda: list(members), LARGE_HASH, until)
-        assert found is None or np.array_equal(found["w"], WEIGHTS["w"])
-        return found is not None
-
-    async with trio.open_nursery() as nursery:
-        fetcher = StateFetcher(
-            LARGE, bytes(32), folder, open_state, random.Random(0), events.append
-        )
-        yield fetch, events
-        nursery.cancel_scope.cancel()
-
-
-async def events_while_fetching(members, folder, times=1):
-    """Fetch the large model from these members, at 1 MB/s each, and return the events."""
-    async with large_fetcher(members, folder) as (fetch, events):
-        for _ in range(times):
-            for member in members.values():
-                member.was_asked = False
-            assert await fetch()
-    return events
-
-
-@pytest.mark.parametrize("names", ["abc", "cab", "bca"])
-async def test_only_the_member_that_sent_wrong_bytes_is_reported(
-    names: str, autojump_clock: trio.testing.MockClock, tmp_path: Path
-) -> None:
-    """The wrong file consists of parts from several members."""
-    members = {name: Large() for name in names}
-    members["b"] = Large(*range(0, len(LARGE_FILE), 1_000_000))
-    events = await events_while_fetching(members, tmp_path, times=2)
-    assert [event.peer for event in events if isinstance(event, PeerDropped)] == ["b"]
-    assert [name for name in names if not members[name].was_asked] == ["b"]
-
-
-async def test_progress_is_reported(autojump_clock: trio.testing.MockClock, tmp_path: Path) -> None:
-    events = await events_while_fetching({"a": Large(), "b": Large()}, tmp_path)
-    [event] = [event for event in events if isinstance(event, StateProgress)]
-    assert event.members == ("a", "b")
-    assert event.total == len(LARGE_FILE)
+async def test_progress_is_reported(sites, autojump_clock):
+    sites.start("a").finish(1), sites.start("b").finish(1)
+    site = sites.start("z")
+    assert await site.fetch("ab")
+    [event] = [event for event in site.events if isinstance(event, StateProgress)]
+    assert (event.members, event.total) == (("a", "b"), SIZE)
     assert 0.5 < event.done / event.total < 1
     assert 5.0 <= event.seconds < 7.0
 
 
-@pytest.mark.parametrize("damage", [None, "download", "download.json"])
-async def test_a_long_download_is_continued_after_a_restart(damage, autojump_clock, tmp_path):
-    member = Large()  # takes 16 s, five times the time-out
-    async with large_fetcher({"a": member}, tmp_path) as (fetch, _):
-        with trio.move_on_after(8.0):
-            await fetch(3.2)
-    assert 0.4 < member.sent / len(LARGE_FILE) < 0.6
-    if damage is not None:
-        with (tmp_path / damage).open("r+b") as file:
-            file.write(b"damaged")
-    async with large_fetcher({"a": member}, tmp_path) as (fetch, events):
-        assert await fetch(60.0 if damage else 3.2)
-    assert (member.sent < 1.1 * len(LARGE_FILE)) == (damage is None)
-    assert not [event for event in events if isinstance(event, PeerDropped)]
-    assert not list(tmp_path.iterdir())
+# --- members that fail ---------------------------------------------------------------------------
 
 
-async def test_a_member_that_trickles_is_given_up(autojump_clock, tmp_path):
-    member = Large()
-    member.rate = 5e3  # 0.3 % of the file for each time-out
-    async with large_fetcher({"a": member}, tmp_path) as (fetch, _):
-        assert not await fetch(10.0)
+async def test_a_member_that_sends_nothing_or_wrong_bytes_is_replaced_in_time(
+    sites, autojump_clock
+):
+    sites.start("a", 1e-3).finish(1)
+    wrong, honest = sites.start("b").finish(1), sites.start("c").finish(1)
+    wrong.alter = lambda data: data[::-1]
+    site = sites.start("z")
+    assert await site.fetch("abc", timeout=5.0)
+    assert trio.current_time() < 1.1 * SIZE / RATE
+    assert (site.blamed, honest.sent) == (["b"], SIZE)
+    assert wrong.sent <= 2 * PIECE_UNIT
+
+
+async def test_other_members_replace_broken_streams(sites, autojump_clock):
+    def break_after_a_tenth(data):
+        if unsteady.sent > SIZE / 10:
+            raise EdgeClosedError("gone")
+        return data
+
+    unsteady, steady = sites.start("a").finish(1), sites.start("b").finish(1)
+    unsteady.alter = break_after_a_tenth
+    assert await sites.start("z").fetch("ab")
+    assert steady.sent + unsteady.sent == SIZE
+    assert not await sites.start("y").fetch("a")
+
+
+@pytest.mark.parametrize("offsets", [EVERYWHERE, [1000]], ids=["all pieces", "one piece"])
+async def test_a_wrong_piece_list_costs_only_its_wrong_pieces(offsets, sites, autojump_clock):
+    """Two sites pass the wrong pieces on to each other, and are not blamed for them."""
+
+    async def fetch(site):
+        assert await site.fetch("ab", timeout=5.0)
+        assert site.blamed == ["a"]
+
+    wrong, honest = sites.start("a").finish(1), sites.start("b").finish(1)
+    damage(wrong.checkpoints.path(1), offsets)
+    async with trio.open_nursery() as nursery:
+        for name in "yz":
+            nursery.start_soon(fetch, sites.start(name))
+    assert honest.sent <= 2 * len(offsets) * PIECE_UNIT
+    before = wrong.sent
+    sites.by_name["z"].fetcher.delete_downloads()
+    await fetch(sites.by_name["z"])
+    assert wrong.sent == before
+
+
+@pytest.mark.parametrize("timeout", [5.0, 60.0])
+async def test_a_wrong_piece_list_whose_pieces_never_come_is_replaced(
+    timeout, sites, autojump_clock
+):
+    damage(sites.start("a", 1e-3).finish(1).checkpoints.path(1), [1000])
+    sites.start("b").finish(1)
+    assert await sites.start("z").fetch("ab", timeout=timeout)
     assert trio.current_time() < 30.0
 
 
-async def test_a_download_waits_while_the_disk_is_full(autojump_clock, tmp_path, monkeypatch):
-    disk = Disk(tmp_path, monkeypatch)
+@both_versions
+async def test_wrong_weights_of_the_only_member_are_not_used(knows_pieces, sites, autojump_clock):
+    wrong, site = sites.start("a").finish(1), sites.start("z")
+    wrong.knows_pieces = knows_pieces
+    damage(wrong.checkpoints.path(1), [1000])
+    assert not await site.fetch("a")
+    assert (site.blamed, wrong.sent) == (["a"], SIZE)
+    wrong.finish(1)  # it repairs its file
+    assert await site.fetch("a")
+
+
+@both_versions
+async def test_a_member_that_trickles_is_given_up(knows_pieces, sites, autojump_clock):
+    sites.start("a", SIZE / 10_000).finish(1).knows_pieces = knows_pieces
+    assert not await sites.start("z").fetch("a", timeout=85.0)  # 0.85 % for each time-out
+    assert trio.current_time() < 400.0
+
+
+# --- restarts and the disk -----------------------------------------------------------------------
+
+
+@both_versions
+@pytest.mark.parametrize("damaged", [None, "download", "download.json"])
+async def test_a_long_download_is_continued_after_a_restart(
+    damaged, knows_pieces, sites, autojump_clock
+):
+    holder = sites.start("a").finish(1)  # takes five times the time-out
+    holder.knows_pieces = knows_pieces
+    await interrupted(sites.start("z").fetch("a", timeout=3.2))
+    assert 0.4 < holder.sent / SIZE < 0.6
+    site = sites.start("z")
+    if damaged is not None:
+        damage(site.directory / damaged, [0])
+    is_continued = knows_pieces or damaged is None
+    assert await site.fetch("a", timeout=3.2 if is_continued else 60.0)
+    assert (holder.sent < 1.05 * SIZE) == is_continued
+    assert not site.blamed
+    site.fetcher.delete_downloads()
+    assert not list(site.directory.iterdir())
+
+
+async def test_a_download_that_an_earlier_version_has_stored_is_continued(sites, autojump_clock):
+    holder, site = sites.start("a").finish(1), sites.start("z")
+    start, stop = 10 * PIECE_UNIT, 30 * PIECE_UNIT
+    file = bytearray(holder.checkpoints.path(1).read_bytes())
+    file[start:stop] = bytes(stop - start)
+    record = {"version": 1, "model_hash": hash_after(1).hex(), "missing": [[start, stop]]}
+    (site.directory / "download").write_bytes(file)
+    (site.directory / "download.json").write_text(json.dumps(record), "utf-8")
+    assert await site.fetch("a")
+    assert holder.sent == stop - start
+
+
+@pytest.mark.parametrize("has_start", [False, True], ids=["checkpoint", "patches"])
+async def test_a_download_waits_while_the_disk_is_full(
+    has_start, sites, monkeypatch, autojump_clock
+):
+    sites.start("a").finish(1, 2, 3)
+    site = sites.start("z").finish(*[1] * has_start)
+    disk = Disk(site.directory, monkeypatch)
 
     async def fill_the_disk():
-        await trio.sleep(4.0)
+        await trio.sleep(0.5)
         disk.full = True
         await trio.sleep(30.0)
         disk.full = False
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(fill_the_disk)
-        async with large_fetcher({"a": Large()}, tmp_path) as (fetch, events):
-            assert await fetch(10.0)
-    assert [each.change for each in events if isinstance(each, StorageChanged)] == [
-        "full",
-        "usable",
-    ]
+    sites.nursery.start_soon(fill_the_disk)
+    assert await site.fetch("a", 3, timeout=10.0)
+    changes = [each.change for each in site.events if isinstance(each, StorageChanged)]
+    assert changes == ["full", "usable"]
+
+
+# --- a swarm that goes on ------------------------------------------------------------------------
+
+
+async def test_a_restarted_site_finishes_its_old_checkpoint_and_applies_patches(
+    sites, autojump_clock
+):
+    holder = sites.start("a").finish(1)
+    await interrupted(sites.start("z").fetch("a"))
+    holder.finish(2, 3, 4)
+    assert await sites.start("z").fetch("a", 4)
+    assert holder.sent < 1.02 * SIZE + 3 * CHANGE.nbytes
+
+
+async def test_patches_are_not_used_if_the_checkpoint_is_shorter(sites, autojump_clock):
+    holder = sites.start("a").finish(1)
+    await interrupted(sites.start("z").fetch("a"), 1.0)
+    before = holder.finish(2, 3, 4).sent
+    assert await sites.start("z").fetch("a", 4)
+    assert holder.sent - before == SIZE
+
+
+@pytest.mark.parametrize("holders", ["a", "ab"])
+async def test_a_wrong_patch_is_replaced_by_another_or_by_the_checkpoint(
+    holders, sites, autojump_clock
+):
+    wrong, honest = sites.start("a").finish(2, change=2 * CHANGE), sites.start("b").finish(2)
+    assert await sites.start("z").finish(1).fetch(holders, 2)
+    assert (wrong.sent + honest.sent < SIZE / 8) == (holders == "ab")
+
+
+async def test_deleted_checkpoints_are_pinned_within_bounds(sites, autojump_clock):
+    async def served():
+        found = []
+        for round in (1, 2, 3):
+            async with holder.files.open(hash_after(round), "x") as file:
+                found += [round] * (file is not None)
+        return found
+
+    holder = sites.start("a").finish(1)
+    for round, name in enumerate("xyz", 1):
+        await interrupted(sites.start(name).fetch("a", round), 1.0)
+        holder.finish(round + 1)
+    assert await served() == [2, 3]
+    holder.files.trim(caught_up="xy")
+    assert await served() == [3]
+    await trio.sleep(MAX_ABSENCE)
+    holder.files.trim()
+    assert await served() == []
+    assert not holder.files.has_takers

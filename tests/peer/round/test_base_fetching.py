@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import random
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,7 +16,6 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest, make_manifest
-from p2pfl_torrent.drivers.interfaces import ByteStream
 from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.local.base_models import MAX_FETCHED, BaseModels
 from p2pfl_torrent.simulation.simulated_network import sign_as
@@ -34,15 +31,9 @@ class Owners(StateFetcher):
     """Owners of which some send the requested base, while the others never answer."""
 
     def __init__(self, responsive: Set[str]) -> None:
-        async def unused(peer: PeerId) -> ByteStream:
-            raise AssertionError(peer)
-
-        super().__init__(SPEC, b"", Path(), unused, random.Random(0))
         self._responsive = responsive
 
-    async def fetch(
-        self, peer: PeerId, base_hash: bytes, patience: float = math.inf
-    ) -> dict[str, Array] | None:
+    async def fetch(self, peer: PeerId, base_hash: bytes) -> dict[str, Array] | None:
         if peer not in self._responsive:
             await trio.sleep_forever()
         return {"base": np.frombuffer(base_hash, np.uint8)}

@@ -1,0 +1,220 @@
+"""Downloads a checkpoint or a patch until it passes a check, whatever single members send."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
+
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.checkpoint_pieces import PieceRequests
+from p2pfl_torrent.core.user_events import PeerDropped, PeerEvent
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
+from p2pfl_torrent.peer.joining.download_progress import Progress
+from p2pfl_torrent.peer.joining.piece_download import (
+    PROGRESS_SHARE,
+    OpenStream,
+    PieceDownload,
+    WantedFile,
+)
+from p2pfl_torrent.peer.joining.shared_files import SharedFile, SharedFiles
+from p2pfl_torrent.protocols import state_protocol
+from p2pfl_torrent.store.partial_download import PartialDownload, download_path, open_download
+
+FIRST_PATIENCE = 10.0  # seconds for which a disputed piece list may stall; doubles with each list
+
+_T = TypeVar("_T")
+
+Check = Callable[[memoryview], Awaitable[_T | None]]
+"""Returns what a downloaded file contains; None if the file is wrong."""
+
+
+class FileFetcher:
+    """Tries the holders' piece lists one after the other, and remembers who sent wrong bytes.
+
+    Args:
+        directory: for the files that are being downloaded.
+        shared: passes their pieces on.
+
+    Attributes:
+        last_senders: of the latest download. They keep patches for this peer.
+    """
+
+    def __init__(
+        self,
+        swarm: bytes,
+        directory: Path,
+        open_stream: OpenStream,
+        shared: SharedFiles,
+        emit: Callable[[PeerEvent], object],
+    ) -> None:
+        self.last_senders: Collection[PeerId] = ()
+        self._swarm = swarm
+        self._directory = directory
+        self._open_stream = open_stream
+        self._shared = shared
+        self._emit = emit
+        self._dishonest: set[PeerId] = set()
+
+    def honest(self, peers: Sequence[PeerId]) -> list[PeerId]:
+        """Return the peers that have not sent wrong bytes."""
+        return [peer for peer in peers if peer not in self._dishonest]
+
+    async def fetch(
+        self,
+        wanted: WantedFile,
+        check: Check[_T],
+        progress: Progress,
+        *,
+        is_kept: bool = True,
+        is_patch: bool = False,
+    ) -> _T | None:
+        """Download a file, and return the result of its check; None if all holders have failed.
+
+        Args:
+            is_kept: whether it is the directory's download, which is passed on and survives a
+                restart. There is one at a time.
+            is_patch: nobody is blamed for a failed check, since this peer may have miscalculated.
+
+        Raises:
+            StoreError: the disk is full or fails.
+        """
+        refuted: set[PeerId] = set()
+        postponed: set[PeerId] = set()  # their list has made no progress
+        patience = min(FIRST_PATIENCE, progress.patience / 4)
+
+        def holders() -> list[PeerId]:
+            found = wanted.holders()
+            return [p for p in self.honest(found) or found if p not in refuted | postponed]
+
+        attempt = replace(wanted, holders=holders, helpers=lambda: self.honest(wanted.helpers()))
+        progress.begin_file()
+        while True:
+            with _Destination(self._directory, wanted, self._shared if is_kept else None) as target:
+                download = PieceDownload(
+                    attempt, self._swarm, self._open_stream, target.open, progress
+                )
+                try:
+                    file = await download.run(patience, has_rivals=bool(postponed))
+                finally:
+                    self._blame(download.corrupt)
+                if file is not None:
+                    with progress.paused():
+                        result = await check(file.view())
+                    if result is not None:
+                        target.confirm()
+                        self.last_senders = download.senders | download.vouchers
+                        return result
+            refuted |= download.corrupt
+            if file is not None:
+                refuted |= download.vouchers
+                self._blame(() if is_patch else download.vouchers)
+                postponed.clear()
+            elif download.rivals or download.has_stalled:
+                postponed = (postponed if download.rivals else set()) | download.vouchers
+                patience *= 2
+            else:
+                break
+        for peer in () if is_patch else holders():
+            if peer in download.unreached - download.vouchers:
+                result = await self._fetch_whole(peer, wanted, check, progress, is_kept=is_kept)
+                if result is not None:
+                    return result
+        return None
+
+    def _blame(self, peers: Collection[PeerId]) -> None:
+        for peer in self.honest(sorted(peers)):
+            self._dishonest.add(peer)
+            self._emit(PeerDropped(peer, "sent other weights than it had announced", 0.0))
+
+    # --- members of earlier versions -----------------------------------------------------------
+
+    async def _fetch_whole(
+        self,
+        peer: PeerId,
+        wanted: WantedFile,
+        check: Check[_T],
+        progress: Progress,
+        *,
+        is_kept: bool,
+    ) -> _T | None:
+        """Download a checkpoint by the state protocol, from a member that knows no pieces."""
+        everything, file_id = [(0, wanted.size)], wanted.file_id if is_kept else None
+        with suppress(EdgeClosedError, RemoteProtocolError):
+            # A member that is gone must not replace the download of another checkpoint.
+            await (await self._open_stream(peer, state_protocol.PROTOCOL_ID)).reset()
+            with open_download(self._directory, wanted.size, file_id) as file:
+                for missing in (file.missing, everything):
+                    with suppress(state_protocol.RangeNotSupportedError):
+                        await self._fetch_ranges(peer, wanted, file, list(missing), progress)
+                        with progress.paused():
+                            result = await check(file.view())
+                        if result is not None:
+                            return result
+                    if missing == everything:  # so the wrong bytes are not from an earlier download
+                        file.record(everything)
+                        self._blame([peer])
+                        break
+        return None
+
+    async def _fetch_ranges(
+        self,
+        peer: PeerId,
+        wanted: WantedFile,
+        file: PartialDownload,
+        ranges: list[tuple[int, int]],
+        progress: Progress,
+    ) -> None:
+        """Download these ranges of a checkpoint; EdgeClosedError if the member lacks it."""
+        missing = recorded = sum(stop - start for start, stop in ranges)
+        while ranges:
+            start, stop = ranges.pop()
+            stream = await self._open_stream(peer, state_protocol.PROTOCOL_ID)
+            parts = state_protocol.fetch_state(
+                stream, self._swarm, wanted.file_id, wanted.size, start, stop
+            )
+            try:
+                async with aclosing(parts):
+                    async for part in parts:
+                        file.write(start, part)
+                        start, missing = start + len(part), missing - len(part)
+                        progress.update(wanted.file_id, wanted.size, missing, [peer])
+                        if recorded - missing >= PROGRESS_SHARE * wanted.size:
+                            recorded = missing
+                            file.record([*ranges, (start, stop)])
+            finally:
+                await stream.reset()
+            if start < stop:
+                raise EdgeClosedError(f"{peer} does not have the checkpoint")
+
+
+class _Destination(ExitStack):
+    """The file of one attempt. It is opened late, since that replaces an unfinished download."""
+
+    def __init__(self, directory: Path, wanted: WantedFile, shared: SharedFiles | None) -> None:
+        super().__init__()
+        self._directory = directory
+        self._wanted = wanted
+        self._shared = shared
+        self._served: SharedFile | None = None
+
+    def open(self, requests: PieceRequests) -> PartialDownload:
+        """Open the file, and pass its pieces on from now."""
+        directory, file_id, size = self._directory, self._wanted.file_id, self._wanted.size
+        if self._shared is None:
+            return self.enter_context(open_download(directory, size))
+        file = self.enter_context(open_download(directory, size, file_id))
+        self._served = self.enter_context(
+            self._shared.share_download(
+                file_id, download_path(directory), requests.pieces, requests.held
+            )
+        )
+        return file
+
+    def confirm(self) -> None:
+        """Record that the file has passed its check."""
+        if self._served is not None:
+            self._served.is_complete = True

@@ -1,0 +1,120 @@
+"""Connects the downloading and serving of weights to one peer's store, members and rounds."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.model.chunking import checkpoint_layout
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.context import Context
+from p2pfl_torrent.core.round.patches import apply_patch, encode_patch
+from p2pfl_torrent.core.round.plan import Plan
+from p2pfl_torrent.core.round.round_merger import SMALL_BYTES, MergedRound
+from p2pfl_torrent.peer.joining.piece_download import MAX_SENDERS
+from p2pfl_torrent.peer.joining.shared_files import SharedFiles
+from p2pfl_torrent.peer.joining.state_fetcher import Patching, StateFetcher
+from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.store import Checkpoints, Store
+from p2pfl_torrent.store.patch_files import PatchFiles
+
+IDLE_SHARE = 1 / 3  # of the model's size, kept in patches for members that may return
+
+
+class WeightSharing:
+    """One peer's part in spreading checkpoints and patches.
+
+    Args:
+        initial: hash of the swarm's start weights.
+
+    Attributes:
+        files: what this peer serves. Close it at the end.
+        fetcher: downloads weights.
+    """
+
+    def __init__(
+        self,
+        local: LocalPeer,
+        plan: Plan,
+        initial: bytes,
+        store: Store,
+        checkpoints: Checkpoints,
+        connection: SwarmConnection,
+    ) -> None:
+        self._local = local.id
+        self._initial = initial
+        self._store = store
+        self._checkpoints = checkpoints
+        self._connection = connection
+        self._idle_share = IDLE_SHARE if local.config.storage.keep_rounds else 0.0
+        self._lots: defaultdict[PeerId, float] = defaultdict(local.rng.random)
+        self._patches = PatchFiles(local.state_dir)
+        size = checkpoint_layout(plan.state).plain_size(0)
+        self.files = SharedFiles(size, self._find_checkpoint, self._patches, local.rng)
+        patching = Patching(self._last_checkpoint, partial(apply_patch, plan))
+        self.fetcher = StateFetcher(
+            plan.state,
+            plan.swarm,
+            checkpoints.directory,
+            connection.open_stream,
+            self.files,
+            local.rng,
+            local.feed.emit,
+            self._helpers,
+            patching if plan.shares_averages else None,
+        )
+
+    def _find_checkpoint(self, base_hash: bytes) -> Path | None:
+        round = self._store.find_round(base_hash)
+        if round is None and base_hash != self._initial:
+            return None
+        return self._checkpoints.path(round or 0)
+
+    def _last_checkpoint(self) -> dict[bytes, Path]:
+        round, base_hash = self._store.last_round() or (0, self._initial)
+        path = self._checkpoints.path(round)
+        return {base_hash: path} if path.exists() else {}
+
+    def _helpers(self) -> list[PeerId]:
+        """Return a fixed random sample of the joining peers, then members that may be behind."""
+        joining = self._connection.membership.machine.joining() - {self._local}
+        sample = sorted(sorted(joining), key=self._lots.__getitem__)
+        return [*sample, *self._connection.neighbourhood.others()][: 2 * MAX_SENDERS]
+
+    async def round_merged(
+        self, context: Context, close: ev.CloseRound, merged: MergedRound
+    ) -> None:
+        """Free the files that nobody needs any more, and store the round's patch."""
+        self.files.trim([c.manifest.owner for c in close.contributions if c.status != "late"])
+        if close.closed_by == "complete":  # so this peer is not behind
+            self.fetcher.delete_downloads()
+        if close.averages and merged.start_hash != merged.model_hash:
+            await self._store_patch(context, close, merged)
+
+    async def _store_patch(
+        self, context: Context, close: ev.CloseRound, merged: MergedRound
+    ) -> None:
+        """Store a patch if it is small enough, in place of the oldest ones.
+
+        While a peer is catching up, the patches may together be as large as the model. Beyond that,
+        the latest checkpoint is the shorter download.
+        """
+        averages = [(update, k) for k, (_, update, _) in (close.averages or {}).items() if update]
+        size = sum(context.registry[update].manifest.entries[k].size for update, k in averages)
+        share = 1.0 if self.files.has_takers else self._idle_share
+        room = share * context.plan.state.nbytes - size
+        self._patches.make_room(room)
+        if room <= 0 or (held := await context.storage.hold(averages)) is None:
+            return
+        by_chunk = {chunk: file for (_, chunk), file in held.items()}
+        files = [by_chunk.get(chunk.index, b"") for chunk in context.plan.layout.chunks]
+        parts = encode_patch(merged.start_hash, merged.model_hash, files)
+        if size <= SMALL_BYTES:
+            self._patches.save(close.round, parts)
+        else:
+            await trio.to_thread.run_sync(self._patches.save, close.round, parts)

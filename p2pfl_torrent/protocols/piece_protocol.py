@@ -1,0 +1,282 @@
+"""The piece protocol: checkpoints and patches, in pieces that are verified one by one.
+
+A stream opens one file, and then requests batches of its pieces. Each response begins with an offer
+for the next batch, so the next request is on its way while the pieces arrive
+(docs/specs/pieces.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from itertools import islice
+from typing import Annotated, Protocol
+
+import msgspec
+import numpy as np
+
+from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.patches import HEADER, MAX_PATCHES, Patch
+from p2pfl_torrent.core.transfer.checkpoint_pieces import (
+    HASH_BYTES,
+    MAX_BATCH,
+    MAX_PIECES,
+    PIECE_UNIT,
+    Mask,
+    PieceList,
+    PieceOffers,
+    piece_offsets,
+)
+from p2pfl_torrent.core.transfer.manifest import Hash
+from p2pfl_torrent.drivers.interfaces import ByteStream
+from p2pfl_torrent.protocols.state_protocol import (
+    PART_BYTES,
+    PART_TIMEOUT,
+    READ_BYTES,
+    RateLimit,
+    read_message,
+    write_message,
+)
+
+PROTOCOL_ID = "/p2pfl-torrent/pieces/1.0.0"
+MAX_IDLE = 600.0  # seconds until the next request; the pieces before it may be on a slow link
+
+Indices = Annotated[
+    tuple[Annotated[int, msgspec.Meta(ge=0, lt=MAX_PIECES)], ...],
+    msgspec.Meta(max_length=MAX_BATCH),
+]
+
+
+class OpenFile(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Request for a ``FileInfo``. A checkpoint's id is the hash of its weights."""
+
+    swarm: Hash
+    file_id: Hash
+    with_hashes: bool
+
+
+class FileInfo(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The sender has pieces of the file. Their hashes follow if they were requested.
+
+    Attributes:
+        digest: of the sender's ``PieceList``.
+        is_complete: False while the sender downloads the file, and cannot vouch for that list.
+    """
+
+    size: Annotated[int, msgspec.Meta(ge=0)]
+    digest: Hash
+    is_complete: bool
+
+
+class NoFile(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The sender is in another swarm, or has no piece list of the file."""
+
+
+class GetPieces(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Request for some pieces, and for an offer of up to ``count`` of the ``wanted`` ones."""
+
+    indices: Indices
+    wanted: Annotated[bytes, msgspec.Meta(max_length=MAX_PIECES // 8)]
+    count: Annotated[int, msgspec.Meta(ge=0, le=MAX_BATCH)]
+
+
+class Offered(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Pieces that may be requested next. The bytes of the requested pieces follow."""
+
+    indices: Indices
+
+
+class GetChain(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Request for the patches that lead from one model to another."""
+
+    swarm: Hash
+    start: Hash
+    result: Hash
+
+
+class Chain(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """The hash of each patch's result and the size of its file; empty if a patch is missing."""
+
+    patches: Annotated[
+        tuple[tuple[Hash, Annotated[int, msgspec.Meta(ge=HEADER.size)]], ...],
+        msgspec.Meta(max_length=MAX_PATCHES),
+    ]
+
+
+Message = OpenFile | FileInfo | NoFile | GetPieces | Offered | GetChain | Chain
+decode_message: Callable[[bytes | bytearray], Message]
+decode_message = msgspec.msgpack.Decoder(prepared(Message)).decode
+
+
+class ServedFile(Protocol):
+    """A file of which this peer has the ``held`` pieces."""
+
+    pieces: PieceList
+    held: Mask
+    offers: PieceOffers
+    is_complete: bool
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Return exactly these bytes; OSError if they are no longer served."""
+        ...
+
+
+class PieceSource(Protocol):
+    """Provides the files that a peer serves.
+
+    Attributes:
+        checkpoint_size: bytes of a checkpoint's file.
+        bytes_sent: increased by ``serve_pieces``.
+    """
+
+    checkpoint_size: int
+    bytes_sent: int
+
+    def open(self, file_id: bytes, peer: PeerId) -> AbstractAsyncContextManager[ServedFile | None]:
+        """Keep a file for a peer that downloads it; None if it is not here."""
+        ...
+
+    def chain(self, start: bytes, result: bytes) -> Sequence[Patch]:
+        """As ``find_chain``, with the stored patches."""
+        ...
+
+
+# --- sending -------------------------------------------------------------------------------------
+
+
+async def serve_pieces(
+    stream: ByteStream, swarm: bytes, source: PieceSource, rate_limit: RateLimit
+) -> None:
+    """Answer the requests on one stream.
+
+    Raises:
+        RemoteProtocolError: a request is malformed.
+        EdgeClosedError: the other peer closed the stream, as it does at the end of a download.
+    """
+
+    async def wait_for_turn(size: int) -> None:
+        await rate_limit.wait(max(size, PIECE_UNIT), stream.remote, source.checkpoint_size)
+
+    request = await read_message(stream, decode_message)
+    if not isinstance(request, OpenFile | GetChain):
+        raise _unexpected(request, stream)
+    if request.swarm != swarm:
+        await write_message(stream, NoFile())
+    elif isinstance(request, GetChain):
+        chain = source.chain(request.start, request.result)
+        await write_message(stream, Chain(tuple((each.result, each.size) for each in chain)))
+    else:
+        async with source.open(request.file_id, stream.remote) as file:
+            if file is None:
+                await write_message(stream, NoFile())
+            else:
+                pieces = file.pieces
+                await write_message(stream, FileInfo(pieces.size, pieces.digest, file.is_complete))
+                if request.with_hashes:
+                    await wait_for_turn(len(pieces.hashes))
+                    await stream.write(pieces.hashes, PART_TIMEOUT)
+                await _serve_batches(stream, source, file, wait_for_turn)
+    await stream.close()
+
+
+async def _serve_batches(
+    stream: ByteStream,
+    source: PieceSource,
+    file: ServedFile,
+    wait_for_turn: Callable[[int], Awaitable[None]],
+) -> None:
+    """Answer ``GetPieces`` until the file can no longer be read."""
+    count = file.pieces.count
+    while True:
+        request = await read_message(stream, decode_message, MAX_IDLE)
+        if not isinstance(request, GetPieces):
+            raise _unexpected(request, stream)
+        if len(request.wanted) != (count + 7) // 8:
+            raise RemoteProtocolError("a bitfield for another number of pieces", stream.remote)
+        if not all(index < count and file.held[index] for index in request.indices):
+            raise RemoteProtocolError("a request for a piece that was not offered", stream.remote)
+        wanted = np.unpackbits(np.frombuffer(request.wanted, np.uint8), count=count).view(np.bool_)
+        await write_message(stream, Offered(file.offers.choose(wanted & file.held, request.count)))
+        for spans in _parts(file.pieces, request.indices):
+            await wait_for_turn(sum(size for _, size in spans))
+            try:
+                part = b"".join(file.read(*span) for span in spans)
+            except OSError:
+                return
+            # An offer counts too, since a peer that searches its disk still needs this member.
+            source.bytes_sent += len(part) or int(file.is_complete)
+            if part:
+                await stream.write(part, PART_TIMEOUT)
+
+
+def _parts(pieces: PieceList, indices: Sequence[int]) -> Iterator[list[tuple[int, int]]]:
+    """Yield the spans to send at a time. Without pieces, an empty span checks the file."""
+    spans = (
+        (begin, min(PIECE_UNIT, offset + size - begin))
+        for offset, size in map(pieces.span, indices)
+        for begin in range(offset, offset + size, PIECE_UNIT)
+    )
+    while part := list(islice(spans, PART_BYTES // PIECE_UNIT)):
+        yield part
+    if not indices:
+        yield [(0, 0)]
+
+
+# --- receiving: each function raises EdgeClosedError or RemoteProtocolError ----------------------
+
+
+async def request_chain(
+    stream: ByteStream, swarm: bytes, start: bytes, result: bytes
+) -> tuple[Patch, ...] | None:
+    """Request the patches that lead from one model to another; None if the member lacks any."""
+    await write_message(stream, GetChain(swarm, start, result))
+    response = await read_message(stream, decode_message)
+    if not isinstance(response, Chain):
+        return None
+    hashes = [start, *(each for each, _ in response.patches)]
+    if hashes[-1] != result or len(set(hashes)) < len(hashes):
+        return None
+    return tuple(Patch(hashes[k], *patch) for k, patch in enumerate(response.patches))
+
+
+async def request_file(
+    stream: ByteStream, request: OpenFile, size: int
+) -> tuple[FileInfo, PieceList | None] | None:
+    """Open a file, with its piece list if requested; None if the peer has no file of this size."""
+    await write_message(stream, request)
+    info = await read_message(stream, decode_message, PART_TIMEOUT)  # the file is hashed first
+    if not isinstance(info, FileInfo) or info.size != size:
+        return None
+    if not request.with_hashes:
+        return info, None
+    pieces = PieceList(size, await read_bytes(stream, HASH_BYTES * len(piece_offsets(size))))
+    if pieces.digest != info.digest:
+        raise RemoteProtocolError("a piece list with another digest", stream.remote)
+    return info, pieces
+
+
+async def request_pieces(
+    stream: ByteStream, indices: Sequence[int], wanted: Mask, count: int
+) -> None:
+    """Send ``GetPieces``. Then call ``read_offer``, and ``read_bytes`` for each piece."""
+    await write_message(stream, GetPieces(tuple(indices), np.packbits(wanted).tobytes(), count))
+
+
+async def read_offer(stream: ByteStream, pieces: PieceList) -> Sequence[int]:
+    """Return the offered pieces at the beginning of a response."""
+    response = await read_message(stream, decode_message, PART_TIMEOUT)
+    if not isinstance(response, Offered) or max(response.indices, default=0) >= pieces.count:
+        raise _unexpected(response, stream)
+    return response.indices
+
+
+async def read_bytes(stream: ByteStream, size: int) -> bytes:
+    """Read bytes that follow a message, with a time-out for each ``READ_BYTES``."""
+    sizes = (min(READ_BYTES, size - offset) for offset in range(0, size, READ_BYTES))
+    return b"".join([await stream.read_exactly(each, PART_TIMEOUT) for each in sizes])
+
+
+def _unexpected(message: Message, stream: ByteStream) -> RemoteProtocolError:
+    return RemoteProtocolError(f"unexpected {type(message).__name__}", stream.remote)
