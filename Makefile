@@ -1,8 +1,8 @@
 # `make demo` and `make test` are all that a fresh clone needs; both set up .venv first.
 
-# The first Python that libp2p supports. If there is none, check_machine.py says how to get one.
-SUITS := -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 13))'
-PYTHON ?= $(shell for one in python3 python3.13 python3.12 python3.11 python3.10; do \
+# The first supported Python. If there is none, check_machine.py says how to get one.
+SUITS := -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 14))'
+PYTHON ?= $(shell for one in python3 python3.13 python3.12 python3.11 python3.10 python3.14; do \
 	$$one $(SUITS) 2>/dev/null && echo $$one && exit; done; echo python3)
 VENV := .venv
 BIN := $(VENV)/bin

@@ -1,7 +1,8 @@
 """Installs packages into this Python's environment, at the versions in constraints.txt.
 
-Takes the arguments of ``pip install``. pip must build fastecdsa, which libp2p pins. Where it
-cannot, uv installs the packages, since only uv can take a version of fastecdsa that has a wheel.
+Takes the arguments of ``pip install``. libp2p pins fastecdsa, which pip must build, and coincurve,
+which has no wheel for Python 3.14. Where pip would fail, uv installs the packages, since only uv
+can override these pins (overrides.txt).
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ def uv_variables(settings: dict[str, str]) -> dict[str, str]:
 
 def install(arguments: list[str]) -> int:
     """Install with pip if it can, and otherwise with uv. Returns the exit code."""
-    if can_build_fastecdsa():
+    if sys.version_info < (3, 14) and can_build_fastecdsa():
         return subprocess.run([*PIP, "install", *CONSTRAINTS, *arguments]).returncode
     if code := subprocess.run([*PIP, "install", "--quiet", *CONSTRAINTS, "uv"]).returncode:
         return code

@@ -11,6 +11,8 @@ from collections.abc import Generator
 import pytest
 from hypothesis import settings
 
+import p2pfl_torrent.overlay  # noqa: F401 - on Python 3.14, libp2p cannot be imported before it
+
 if sys.platform == "win32":
     pytest_plugins = ["tests.environments.windows_skips"]
 

@@ -32,6 +32,7 @@ INPUTS = (
     OLDEST,
     ROOT / "constraints.txt",
     ROOT / "pyproject.toml",
+    ROOT / "scripts" / "overrides.txt",
     HERE / "wine" / "random_bytes.c",
     HERE / "wine" / "sitecustomize.py",
 )
@@ -108,7 +109,9 @@ def build(name: str) -> None:
 def _check_libraries(built: Environment) -> None:
     """Raise BuildError unless the libraries work, whatever is wrong with this package."""
     program = "import numpy, pytest, trio; trio.run(trio.sleep, 0)"
-    program += "" if built.name == "arm" else "; import libp2p, torch; torch.ones(2).numpy()"
+    program += "" if built.name == "arm" else "; import torch; torch.ones(2).numpy()"
+    # On Python 3.14, libp2p can only be imported through this package.
+    program += "" if built.name in ("arm", "conda") else "; import libp2p"
     _run(*built.python, "-c", program, variables=built.variables)
 
 
@@ -169,8 +172,8 @@ def _build_oldest(folder: Path) -> None:
 
 
 def _build_conda(folder: Path) -> None:
-    """The newest Python that libp2p supports, with a NumPy and a torch newer than the pinned."""
-    _conda(folder, "linux-64", "python=3.13", "pytorch=2.14=cpu*", "numpy=2.5")
+    """The newest supported Python, with a NumPy and a torch newer than the pinned."""
+    _conda(folder, "linux-64", "python=3.14", "pytorch=2.14=cpu*", "numpy=2.5")
     kept = folder / "from-conda.txt"
     kept.write_text("numpy\ntorch\n")
     _install_pinned("--python", folder / "bin" / "python", "--excludes", kept)

@@ -8,7 +8,6 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any, TypeVar
 
-import miniupnpc
 import trio
 
 from p2pfl_torrent.core.errors import P2PFLError, quoted
@@ -91,6 +90,12 @@ class PortMapping:
         raise PortMappingError("the router has no free port")
 
     def _find_router(self) -> Any:
+        try:
+            import miniupnpc
+        except ImportError:
+            raise PortMappingError(
+                "miniupnpc is missing (`pip install miniupnpc` builds it with a C compiler)"
+            ) from None
         interface = next(iter(self._ports)) if len(self._ports) == 1 else None  # else the default
         router = miniupnpc.UPnP(multicastif=interface, discoverdelay=DISCOVERY_MILLISECONDS)
         try:
