@@ -353,6 +353,17 @@ class Lifecycle:
         return not (self._is_last_round and self._has_others_update())
 
     @property
+    def has_run_ended(self) -> bool:
+        """Whether the last round is over, and no further one is possible.
+
+        Without committees, members whose loops are longer than the run keep averaging.
+        """
+        if not self.is_networked or self.round <= self.total:
+            return False
+        has_stopped_early = self.total < self.round_terms.total
+        return self.machine.route.has_committees or has_stopped_early or self._is_alone
+
+    @property
     def _is_last_round(self) -> bool:
         return self.round >= self.total
 

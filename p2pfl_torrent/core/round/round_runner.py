@@ -76,6 +76,7 @@ class RoundRunner:
         self._record_round = record_round
         self._model_check = ModelCheck(life)
         self._is_called = False
+        self._spare_calls = 0  # a loop of fixed length has one left for each round that was skipped
         self._lacked_averages = False  # in the round before
         self._reporter: RoundReporter | None = None  # set while an exchange is under way
 
@@ -156,7 +157,10 @@ class RoundRunner:
             The result, if there are too few members or the run is over; None otherwise.
         """
         life, ranker = self.life, self.context.ranker
-        if life.is_networked and self.round > life.total:
+        if life.has_run_ended:
+            return self._final_result(metrics, began)
+        if self.round > life.total and self._spare_calls:
+            self._spare_calls -= 1
             return self._final_result(metrics, began)
         if (last := await self._skip_missed_rounds(num_samples, began)) is not None:
             self._hand_in.finish()
@@ -187,7 +191,10 @@ class RoundRunner:
         """
         life, reporter, start = self.life, self._reporter, self._storage.checkpoint(self.round - 1)
         assert reporter is not None
+        round, began = self.round, self.now()
         outcome = await life.wait_for_close()
+        if life.has_run_ended and not isinstance(outcome, TakenState):  # no other loop has gone on
+            return self._final_result(metrics, began)
         if isinstance(outcome, TakenState):
             close, report = None, reporter.report_taken(outcome, metrics)
         else:
@@ -198,6 +205,7 @@ class RoundRunner:
             life.finish(Derivation(merged.sources_hash, merged.start_hash, merged.model_hash))
         result = await self._carry_over(start, close, report)
         self._reporter = None
+        self._spare_calls += self.round - round - (not self._is_skipping)
         if not self._is_skipping:
             self._hand_in.finish(was_lost=report.late)
         return result

@@ -75,6 +75,25 @@ async def test_an_exchange_after_the_last_round_loads_the_final_model(tmp_path, 
     assert len(sites.warned("The run has ended after round 2")) == len(sites.warnings) == 1
 
 
+@pytest.mark.parametrize("federate", [{}, {"overlap": True}, {"mode": "neighbour"}], ids=str)
+async def test_loops_that_all_go_past_the_last_round_keep_averaging(tmp_path, federate):
+    sites = Sites(tmp_path, 2, {"federate": federate})
+
+    async def program(site):
+        for round in range(1, 5):
+            await nudge(site, round)
+            site.trained[round] = site.final
+            site.reports[round] = await site.peer.exchange(1)
+
+    one, two = await sites.run(MODEL, program=program)
+
+    assert (one.reports[4].round, len(one.reports[4].counted)) == (4, 2)
+    assert are_equal(one.final, two.final)
+    for name, average in mean([one.trained[4], two.trained[4]], [1, 1]).items():
+        assert one.final[name].allclose(average.float())
+    assert not sites.warnings
+
+
 @pytest.fixture
 def slow_to_begin(monkeypatch):
     """A peer that waits for members looks for them so seldom that the last one begins first."""
