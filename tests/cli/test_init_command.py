@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 import runpy
 import shlex
@@ -232,6 +233,22 @@ def test_sigterm_ends_the_program_through_its_with_block(program: dict[str, Any]
         program["main"]()
     assert stopped.value.code == 130
     assert not Path("model-1.safetensors").exists()
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        *({"chunk": {"importance_method": name}} for name in ("snip", "fisher", "adaptive")),
+        {"federate": {"aggregator": "scaffold"}},
+        {"chunk": {"norm_policy": "recalibrate"}},
+    ],
+    ids=str,
+)
+def test_the_program_passes_what_the_settings_need(program: dict[str, Any], keys: dict) -> None:
+    Path("more.yaml").write_text(json.dumps(keys))
+    sys.argv.append("more.yaml")
+    program["main"]()
+    assert Path("model-1.safetensors").exists()
 
 
 def test_sites_start_with_the_same_weights_and_train_with_other_random_numbers(
