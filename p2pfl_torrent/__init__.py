@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     )
     from p2pfl_torrent.integrations.huggingface import HuggingFaceCallback
     from p2pfl_torrent.integrations.lightning import LightningCallback
+    from p2pfl_torrent.integrations.site import Site, attach
     from p2pfl_torrent.peer import (
         AsyncPeer,
         DistributedPeer,
@@ -85,6 +86,8 @@ __all__ = [
     "LightningCallback",
     "Peer",
     "PeerConfig",
+    "Site",
+    "attach",
     "join",
     # importance, control variates, aggregators
     "AggregationTerms",
@@ -176,6 +179,8 @@ def _load(name: str) -> Any:
         "join",
     ):
         from p2pfl_torrent import peer as home
+    elif name in ("Site", "attach"):
+        from p2pfl_torrent.integrations import site as home
     elif name == "SumResult":
         from p2pfl_torrent.peer import sum_result as home
     elif name == "PeerConfig":

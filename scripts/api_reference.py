@@ -19,6 +19,7 @@ PACKAGE = "p2pfl_torrent"
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 GROUPS = {
+    "In a loop that you already have": ("attach", "Site"),
     "A peer in your program": (
         "join",
         "Peer",

@@ -1,6 +1,8 @@
-"""Callbacks that exchange the model from other libraries' training loops.
+"""Exchanges the model from training loops that belong to a program or to another library.
 
 exchange_schedule  counts steps into rounds, and keeps the trainer in step with the swarm
+loop_schedule      the same for a loop that cannot be stopped
+site               `attach`, for a program's own loop
 sample_counts      finds out how many samples a data loader trains on
 forked_reports     brings a worker process's reports back to the program
 huggingface        a callback for transformers' Trainer

@@ -94,7 +94,7 @@ class ExchangeSchedule:
         self._rounds: Iterator[int]
         self._has_doubted = False
         self._round = self._round_begin = self._round_end = 0
-        self._steps = 1
+        self._steps = steps_per_round or 1
         self._evaluated: dict[str, float] = {}
         self._has_finished_before = False
         self.reports: list[RoundReport] = []
@@ -194,26 +194,36 @@ class ExchangeSchedule:
 
     def _check_steps_left(self, round: int, steps: float) -> None:
         rounds = self.config.federate.total_round_num - round + 1
-        if steps < rounds * self._steps:
+        if steps < (needed := self.planned_steps - self._steps_until(round - 1)):
             raise ConfigError(
                 f"The trainer would stop after {steps:g} steps, but the swarm's {rounds} rounds "
-                f"take {rounds * self._steps}: let it train longer. It stops after the last round."
+                f"take {needed}: let it train longer. It stops after the last round."
             )
+
+    def _check_late_start(self, round: int) -> None:
+        """Check a trainer that does not begin within the steps of the swarm's round."""
+        self._check_steps_left(round, self._training.total - self.step_count)
+
+    def _steps_until(self, round: int) -> int:
+        """Return the steps of all rounds up to and including this one."""
+        return round * self._steps
 
     def _join(self) -> None:
         if self._peer is not None and self._peer.model is self._training.model:
             return  # the trainer begins again after an error, for instance with a smaller batch
         self.close()
         _close_abandoned()
+        self._peer = self._make_peer().__enter__()
+        _joined[self] = os.getpid(), threading.current_thread()
+        atexit.register(self._close_at_exit)  # not every trainer tells its callbacks of an error
+
+    def _make_peer(self) -> Peer | DistributedPeer:
         config = self.config
         if config.chunk.frozen == "auto":
             config = config.with_values(chunk__frozen="compare")
-        peer = DistributedPeer(
+        return DistributedPeer(
             config, self._training.model, optimizer=self._training.optimizer, **self._options
         )
-        self._peer = peer.__enter__()
-        _joined[self] = os.getpid(), threading.current_thread()
-        atexit.register(self.close)  # not every trainer tells its callbacks of an error
 
     def _restore_start(self) -> None:
         """Undo what was loaded into the model since the peer joined."""
@@ -240,19 +250,19 @@ class ExchangeSchedule:
         self._evaluated = {}
         if round is None:
             return
-        last = self.config.federate.total_round_num
-        plans_all = total >= last * steps
+        plans_all, planned_end = total >= self.planned_steps, self._steps_until(round)
         end: float = self.step_count + steps
-        if plans_all and self.step_count < round * steps:
-            if (missed := (round - 1) * steps - self.step_count) > 0:
+        if plans_all and self.step_count < planned_end:
+            if (missed := self._steps_until(round - 1) - self.step_count) > 0:
                 self._training.skip(missed)
                 self.step_count += missed
-            end = round * steps
+            end = planned_end
         elif not is_repeated:
             # With federate.overlap, a restart can be one round behind its checkpoint.
-            if is_first and not (plans_all and self.step_count < (round + 1) * steps):
-                self._check_steps_left(round, total - self.step_count)
-            end = min(end, total - (last - round) * steps)  # leaves steps for the later rounds
+            if is_first and not (plans_all and self.step_count < self._steps_until(round + 1)):
+                self._check_late_start(round)
+            later_steps = self.planned_steps - planned_end
+            end = min(end, total - later_steps)
         self._round_begin, self._round_end = self.step_count, max(int(end), self.step_count + 1)
 
     # --- rounds ------------------------------------------------------------------------------
@@ -265,7 +275,7 @@ class ExchangeSchedule:
     @property
     def planned_steps(self) -> int:
         """The steps of all rounds."""
-        return self.config.federate.total_round_num * self._steps
+        return self._steps_until(self.config.federate.total_round_num)
 
     @property
     def is_last_step(self) -> bool:
@@ -285,11 +295,14 @@ class ExchangeSchedule:
         self.step_count += 1
         self.peer.progress(self.step_count - self._round_begin, self._round_end - self._round_begin)
         if self.step_count >= self._round_end:
-            value = loss()
-            metrics = self._evaluated | ({} if value is None else {"loss": value})
-            self.reports.append(self.peer.exchange(self._count_samples(), metrics))
-            self._begin_round()
+            self._end_round(loss)
         return self.is_over
+
+    def _end_round(self, loss: Callable[[], float | None]) -> None:
+        value = loss()
+        metrics = self._evaluated | ({} if value is None else {"loss": value})
+        self.reports.append(self.peer.exchange(self._count_samples(), metrics))
+        self._begin_round()
 
     def evaluated(self, metrics: Mapping[str, Any]) -> None:
         """Keep the shared metrics of a validation, if it was of the swarm's model."""
@@ -324,13 +337,19 @@ class ExchangeSchedule:
 
     def close(self) -> None:
         """Leave the swarm at once, if this schedule has joined it and not left."""
-        atexit.unregister(self.close)
-        _joined.pop(self, None)
+        self._unregister()
         if self._peer is not None:
             self._peer._origins.trainer = TrainerPhase.ENDED
         if self._joins and self._peer is not None:
             peer, self._peer = self._peer, None
             peer.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
+
+    def _close_at_exit(self) -> None:
+        self.close()
+
+    def _unregister(self) -> None:
+        atexit.unregister(self._close_at_exit)
+        _joined.pop(self, None)
 
 
 def _close_abandoned() -> None:

@@ -16,8 +16,12 @@ class RunningLoss:
 
     def add(self, loss: torch.Tensor | float) -> None:
         """Add the loss of one batch."""
-        self._sum += loss.detach().float().mean() if isinstance(loss, torch.Tensor) else loss
+        self._sum += loss.detach().float().mean() if isinstance(loss, torch.Tensor) else float(loss)
         self._count += 1
+
+    def take_own_mean(self) -> float | None:
+        """Return the mean at this rank; None without a loss."""
+        return self.take_mean(torch.device("cpu"), lambda own: own)
 
     def take_mean(
         self, device: torch.device, sum_ranks: Callable[[torch.Tensor], torch.Tensor]

@@ -310,7 +310,8 @@ class Peer:
         has learned since. The last round is always waited for.
 
         If this peer is too slow for a deadline, the call hands in its weights in the round that is
-        open by then, and reports that round. After the last round, it only loads the final model.
+        open by then, and reports that round. After the last round, it only loads the final model,
+        unless other members call it too and the mode is ``swarm``, ``neighbour`` or ``fragment``.
 
         Args:
             num_samples: number of training samples behind the update: its weight in the average.
@@ -393,6 +394,8 @@ class Peer:
             Whether the model was changed.
         """
         self._running_token()
+        if (final := self._inner.final_weights) is not None:  # a temporary state directory is gone
+            return self._model.restore(final.weights, None)
         return self._model.restore(self._inner.start_weights(), self._inner.own_controls())
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> None:

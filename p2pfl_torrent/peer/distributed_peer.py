@@ -116,14 +116,19 @@ class DistributedPeer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if kind is None:
+            self._leave_swarm()
+        self._close(error)
+
+    def _leave_swarm(self) -> None:
+        """Leave in order. The ranks stay connected, so ``restore_weights`` still works."""
+
         def leave() -> None:
             self._is_running = False
             self._peer.__exit__(None, None, None)
 
-        if kind is None:
-            with self._closed_on_error():
-                self._call("__exit__", leave, None)
-        self._close(error)
+        with self._closed_on_error():
+            self._call("__exit__", leave, None)
 
     @contextmanager
     def _closed_on_error(self) -> Iterator[None]:

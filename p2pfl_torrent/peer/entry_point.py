@@ -5,7 +5,8 @@ from __future__ import annotations
 import difflib
 import inspect
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
@@ -61,14 +62,52 @@ def join(
     Raises:
         ConfigError: a key or an argument is wrong.
     """
+    options.update(peers=peers, rounds=rounds, listen=listen, config=config)
+    return plan_peer(join, model, address, {}, **options).make_peer()
+
+
+@dataclass(frozen=True, slots=True)
+class PeerPlan:
+    """The class and the checked arguments of a peer that is yet to be created."""
+
+    kind: type[Peer | DistributedPeer]
+    config: PeerConfig
+    model: Module
+    options: Mapping[str, Any]
+
+    def make_peer(self) -> Peer | DistributedPeer:
+        return self.kind(self.config, self.model, **self.options)
+
+
+def plan_peer(
+    caller: Callable[..., object],
+    model: Module,
+    address: str | Sequence[str] | None,
+    defaults: Mapping[str, Any],
+    /,
+    *,
+    peers: int | None = None,
+    rounds: int | None = None,
+    listen: str | Sequence[str] | None = None,
+    config: ConfigSource | Sequence[ConfigSource] = (),
+    **options: Any,
+) -> PeerPlan:
+    """Check the arguments of `join`, and combine them into a configuration.
+
+    Args:
+        caller: the public function, which errors name.
+        defaults: keys that ``config`` and the other arguments replace.
+    """
+    function = caller.__name__
     if options.setdefault("show_progress", True):
         print_errors_briefly()
     options.setdefault("on_address", _print_address)
     if not isinstance(model, Module):
-        raise ConfigError(f"The model is {quoted(model)}: give join a torch.nn.Module first.")
+        raise ConfigError(f"The model is {quoted(model)}: give {function} a torch.nn.Module first.")
     if _is_configuration(address):
         raise ConfigError(
-            "The second argument of join is another peer's address: pass a file or keys as config=."
+            f"The second argument of {function} is another peer's address: pass a file or keys as "
+            "config=."
         )
     kind = DistributedPeer if count_ranks() > 1 else Peer
     known = inspect.signature(kind).parameters
@@ -76,11 +115,13 @@ def join(
         raise ConfigError(f"{min(unusable)}= does not work with several ranks: leave it out.")
     keys = {name: options.pop(name) for name in list(options) if name not in known}
     if unknown := [name for name in keys if "__" not in name and "." not in name]:
-        raise ConfigError(f"join takes no {unknown[0]}=; {_suggestion(unknown[0], known)}")
+        advice = _suggestion(unknown[0], function, [*known, *inspect.signature(caller).parameters])
+        raise ConfigError(f"{function} takes no {unknown[0]}=; {advice}")
     given = {"address": address or None, "listen": listen, "peers": peers, "rounds": rounds}
     combined = combine_sources(
         DEFAULTS,
         keys_from_environment(DEFAULTS_VARIABLE),
+        defaults,
         *(config if isinstance(config, (list, tuple)) else [config]),
         dotted(keys),
         {KEYS[name]: value for name, value in given.items() if value is not None},
@@ -90,15 +131,17 @@ def join(
             "peers=1 leaves nobody to average with: count this peer and the others. To train "
             "alone, pass bittorrent__enable=False."
         )
-    return kind(combined, model, **options)
+    return PeerPlan(kind, combined, model, options)
 
 
-def _suggestion(name: str, arguments: Iterable[str]) -> str:
+def _suggestion(name: str, function: str, arguments: Iterable[str]) -> str:
     close = difflib.get_close_matches(name, [*KEYS, *arguments], 1, 0.8)
     if not close and (key := similar_key(PeerConfig, name)):
         close = [each for each in KEYS if KEYS[each] == key] or [key.replace(".", "__")]
     return (
-        f"did you mean {close[0]}=?" if close else "help(p2pfl_torrent.join) lists its arguments."
+        f"did you mean {close[0]}=?"
+        if close
+        else f"help(p2pfl_torrent.{function}) lists its arguments."
     )
 
 

@@ -28,11 +28,21 @@ from p2pfl_torrent import (
     P2PFLError,
     Peer,
     PeerConfig,
+    attach,
 )
 from tests.peer.sites import mean, weights
 
 ROUNDS, STEPS, LR, COUNTS = 2, 2, 0.1, (4, 8)  # each step takes all samples of a site
-TRAINED = ("ddp", "fsdp2", "fsdp2 beside plain", "lora", "late", "huggingface", "lightning")
+TRAINED = (
+    "ddp",
+    "fsdp2",
+    "fsdp2 beside plain",
+    "lora",
+    "late",
+    "attach",
+    "huggingface",
+    "lightning",
+)
 FAILING = ("nan", "other sum", "other call", "raises", "dies")
 FORK = multiprocessing.get_context("fork")
 
@@ -157,6 +167,16 @@ class Rank:
                 return report
 
             peer.exchange = exchange_once
+
+    def attach(self, case):
+        model, x = fully_shard(make_model(case, self.site)), samples(self.site)[self.rank :: 2]
+        options = {"config": self.config(case), "on_address": self.announce, "show_progress": False}
+        site = attach(model, num_samples=COUNTS[self.site], **options)
+        for step in range(1, ROUNDS + 1 + self.site):  # one site's loop is too long
+            train(model, x)
+            assert site.step() == step
+        self.reports = site.reports
+        return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
 
     def huggingface(self, case):
         model, x = make_model(case, self.site), samples(self.site)

@@ -23,7 +23,8 @@ def test_two_sites_of_two_ranks(tmp_path):
     def results(case):
         return [json.loads(path.read_text()) for path in sorted(tmp_path.glob(f"{case}-*"))]
 
-    for case in ("ddp", "fsdp2", "fsdp2 beside plain", "lora", "late", "huggingface", "lightning"):
+    loops = ("ddp", "fsdp2", "fsdp2 beside plain", "lora", "late", "attach")
+    for case in (*loops, "huggingface", "lightning"):
         found = results(case)
         assert len(found) == (3 if case in ("fsdp2 beside plain", "lora") else 4), case
         for result in found:

@@ -1,0 +1,169 @@
+"""The schedule of a loop that, unlike a trainer, cannot be stopped and does not report its end."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable
+
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.value_sums.origins import TrainerPhase
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.entry_point import PeerPlan
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+
+UNDONE = (
+    "The swarm's last round is over, so site.step() undoes further training. To save that time, "
+    "leave the loop when site.is_finished. To tune the model at this site, call site.close() first."
+)
+
+
+class LoopSchedule(ExchangeSchedule):
+    """Ends the last round with the loop's last step, and leaves the swarm in that step.
+
+    A peer may adopt the others' final model while it leaves, so it must leave before the program
+    saves its last checkpoint.
+
+    Args:
+        peer: a peer that has joined, or the plan of one to run until the last round.
+        steps_per_round, total_steps, num_samples: as ``attach``.
+
+    Raises:
+        ConfigError: the loop does not fit the swarm's rounds.
+    """
+
+    def __init__(
+        self,
+        peer: Peer | DistributedPeer | PeerPlan,
+        steps_per_round: int | None,
+        total_steps: int | None,
+        num_samples: int,
+    ) -> None:
+        rounds = peer.config.federate.total_round_num
+        self._total = total_steps or rounds * (steps_per_round or 1)
+        self._divides_evenly = steps_per_round is None
+        if (possible := math.ceil(self._total / (steps_per_round or 1))) < rounds:
+            raise ConfigError(
+                f"The loop would end in round {possible} of the swarm's {rounds}: raise "
+                f"total_steps{', lower steps_per_round' if steps_per_round else ''}, or pass "
+                f"rounds={possible} at every site."
+            )
+        if steps_per_round and possible > rounds:
+            raise ConfigError(
+                f"The swarm's last round would end at step {rounds * steps_per_round} of the "
+                f"loop's {self._total}: leave out steps_per_round, or pass rounds={possible} at "
+                "every site."
+            )
+        self._plan = peer if isinstance(peer, PeerPlan) else None
+        source = peer.config if isinstance(peer, PeerPlan) else peer
+        super().__init__(source, steps_per_round or self._total // rounds, num_samples)
+        self._has_left = self._has_undone = False
+
+    @property
+    def has_peer(self) -> bool:
+        """False after ``close``, which a later schedule in the same thread calls too."""
+        return self._peer is not None
+
+    @property
+    def is_in_swarm(self) -> bool:
+        """Whether this schedule has not left the swarm."""
+        return self.has_peer and not self._has_left
+
+    def _make_peer(self) -> Peer | DistributedPeer:
+        assert self._plan is not None
+        return self._plan.make_peer()
+
+    def _steps_until(self, round: int) -> int:
+        rounds = self.config.federate.total_round_num
+        round = min(round, rounds)
+        if self._divides_evenly:
+            return round * self._total // rounds
+        return min(round * self._steps, self._total)
+
+    def _check_late_start(self, round: int) -> None:
+        if self.step_count >= self.planned_steps:
+            raise ConfigError(
+                f"The loop begins after step {self.step_count} of {self.planned_steps}, but the "
+                f"swarm is only in round {round}: count this run's steps from 0, or start with the "
+                "storage.state_dir of the run that the checkpoint is from."
+            )
+        warn_user(
+            f"The loop begins after step {self.step_count}, but the swarm is only in round "
+            f"{round}, so this site's rounds are shorter until the swarm has caught up. To "
+            "continue a run after all sites have stopped, give each a storage.state_dir."
+        )
+
+    def begin(self, training: Training) -> None:
+        super().begin(training)
+        self.peer._origins.trainer = TrainerPhase.NONE  # sums are told apart by their lines
+        self._leave_if_over()
+
+    def step(self, loss: Callable[[], float | None]) -> bool:
+        if self.is_over:
+            is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
+            if is_undone and not self._has_undone:
+                self._has_undone = True
+                warn_user(UNDONE)
+            return True
+        is_last = self.step_count + 1 == self.planned_steps
+        super().step(loss)
+        if is_last:
+            self._finish_rounds(loss)
+        self._leave_if_over()
+        return self.is_over
+
+    def _finish_rounds(self, loss: Callable[[], float | None]) -> None:
+        """Exchange the rounds for which a repeated round or a restart has left no steps."""
+        while not self.is_over:
+            round = self._round
+            self._end_round(loss)
+            if self._round == round:
+                warn_user(
+                    f"The loop has done its {self.planned_steps} steps, but too few members are "
+                    f"left for round {round}, so its model is not the swarm's final one. Start all "
+                    "sites again, from an earlier checkpoint or from step 0."
+                )
+                return
+
+    def _leave_if_over(self) -> None:
+        if self.is_over:
+            self._leave()
+
+    def _leave(self) -> None:
+        """Leave a swarm that this schedule has joined, but keep the peer for its final weights."""
+        if not self._joins or self._has_left:
+            return
+        self._has_left = True
+        self._unregister()
+        if isinstance(self.peer, DistributedPeer):
+            self.peer._leave_swarm()
+        else:
+            self.peer.__exit__(None, None, None)
+
+    def end(self) -> None:
+        """Leave in order, with a warning if rounds are left."""
+        try:
+            if self.has_peer and not self.is_over:
+                self._warn_of_early_end()
+                self._leave()
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        if self._has_left and isinstance(self._peer, Peer):
+            self._peer = None  # a second exit would undo the site's own tuning if there is noise
+        super().close()
+
+    def _close_at_exit(self) -> None:
+        self.close()
+        if getattr(sys, "last_value", None) is None:  # an uncaught error tells the user enough
+            self._warn_of_early_end()
+
+    def _warn_of_early_end(self) -> None:
+        warn_user(
+            f"The loop has ended after step {self.step_count} of {self.planned_steps}, in round "
+            f"{self._round} of {self.config.federate.total_round_num}, so its model and "
+            "checkpoints are not the swarm's final model. Start it again to continue. If the loop "
+            "is complete, correct total_steps, and call site.step() after each step."
+        )

@@ -1,0 +1,190 @@
+"""`attach`: federates a training loop that the program already has."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pfl_torrent.config.config_schema import FederateSection
+from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, UpdateError, quoted
+from p2pfl_torrent.core.number_conversion import as_int
+from p2pfl_torrent.integrations.exchange_schedule import Training
+from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
+from p2pfl_torrent.learning.rank_group import count_ranks
+from p2pfl_torrent.learning.running_loss import RunningLoss
+from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.entry_point import KEYS, PeerPlan, plan_peer
+from p2pfl_torrent.peer.inputs import metric_values
+from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
+
+
+def attach(
+    model: Module | Peer | DistributedPeer,
+    address: str | Sequence[str] | None = None,
+    *,
+    num_samples: int,
+    total_steps: int | None = None,
+    steps_per_round: int | None = None,
+    steps_done: int = 0,
+    **options: Any,
+) -> Site:
+    """Join a swarm now, and return a `Site` that exchanges the model from your own loop::
+
+        site = attach(model, address, num_samples=len(data), total_steps=epochs)
+        for epoch in range(epochs):
+            train(model)
+            site.step()
+            save(model)
+
+    Call it after you have loaded your checkpoint, and at every rank. The model then holds the
+    swarm's weights. A *step* is whatever you call ``Site.step`` after: a batch or an epoch.
+
+    Args:
+        model: any ``torch.nn.Module``. Or a peer inside its ``with`` block, which then stays in the
+            swarm after the last round, for example for a ``sum``.
+        address: as ``join``.
+        num_samples: this site's training samples, over all ranks: its weight in the average.
+        total_steps: the length of the whole loop. The last round ends with its last step.
+        steps_per_round: by default, ``total_steps`` is divided evenly among the rounds; without
+            ``total_steps``, each step is a round. If you pass both, they give the number of rounds.
+        steps_done: the steps that the loaded checkpoint has done.
+        options: further arguments of `join`, such as ``peers``, ``rounds`` and ``config``.
+
+    Raises:
+        ConfigError: an argument is wrong, or the loop does not fit the swarm's rounds.
+        JoinError: the swarm cannot be joined.
+    """
+    if isinstance(model, Module) and options.get("show_progress", True):
+        print_errors_briefly()
+    num_samples = _count("num_samples", num_samples, least=0)
+    steps_done = _count("steps_done", steps_done, least=0)
+    if steps_per_round is not None:
+        steps_per_round = _count("steps_per_round", steps_per_round, least=1)
+    defaults = {}
+    if total_steps is not None:
+        total_steps = _count("total_steps", total_steps, least=1)
+        defaults[KEYS["rounds"]] = _default_rounds(total_steps, steps_per_round)
+    peer: Peer | DistributedPeer | PeerPlan
+    if isinstance(model, (Peer, DistributedPeer)):
+        if address or options:
+            name = min(options, default="address")
+            raise ConfigError(f"attach got a peer, so it takes no {name}: pass that to join.")
+        peer, processes = model, 1
+    else:
+        peer, processes = plan_peer(attach, model, address, defaults, **options), count_ranks()
+    schedule = LoopSchedule(peer, steps_per_round, total_steps, num_samples)
+    training = Training(
+        peer.model,
+        samples=lambda: None,
+        epoch=math.inf,
+        total=schedule.planned_steps,
+        processes=processes,
+        step=steps_done,
+    )
+    schedule.begin(training)
+    return Site(schedule, steps_done)
+
+
+class Site:
+    """A training loop's part in a swarm. `attach` creates it.
+
+    Attributes:
+        reports: the reports of all rounds so far.
+    """
+
+    def __init__(self, schedule: LoopSchedule, steps_done: int) -> None:
+        self._schedule = schedule
+        self._steps_done = steps_done if schedule.is_over else schedule.step_count
+        self._loss = RunningLoss()
+        self._is_closed = False
+        self.reports = schedule.reports
+
+    @property
+    def steps_done(self) -> int:
+        """The steps so far, with those of the rounds that this site has skipped."""
+        return self._steps_done
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the last round is over, so that the loop can end."""
+        return self._schedule.is_over
+
+    @property
+    def peer(self) -> Peer | DistributedPeer:
+        """The peer, for calls such as ``sum``; `PeerStoppedError` once it has left the swarm."""
+        if not self._schedule.is_in_swarm:
+            raise PeerStoppedError(
+                "This site has left the swarm. For calls after the last round, join in a with "
+                "block, and give attach that peer in place of the model."
+            )
+        return self._schedule.peer
+
+    def step(self, loss: Any = None) -> int:
+        """Count a step, and exchange the model if the step ends a round.
+
+        Call it after each step, before you validate or save. In the last round, it loads the final
+        model and leaves the swarm. Each later call loads that model again, until ``close``.
+
+        Args:
+            loss: a number or a tensor. A round's report has the mean over its steps, at rank 0.
+
+        Returns:
+            ``steps_done``. It jumps ahead if this site has missed rounds or was not drawn for them,
+            or if the run has stopped early. Set your loop's counter to it if you can.
+
+        Raises:
+            P2PFLError: as ``Peer.exchange``.
+        """
+        schedule, count = self._schedule, self._steps_done + 1
+        if not self._is_closed:
+            if not schedule.has_peer:
+                raise PeerStoppedError(
+                    "This site has left the swarm, because attach was called again in its thread. "
+                    "To exchange several models, attach one torch.nn.ModuleList of them."
+                )
+            self._add_loss(loss)
+            is_over = schedule.step(self._loss.take_own_mean)
+            count = max(count, schedule.planned_steps if is_over else schedule.step_count)
+        self._steps_done = count
+        return count
+
+    def _add_loss(self, loss: Any) -> None:
+        try:
+            if loss is not None:
+                self._loss.add(loss)
+        except (TypeError, ValueError):
+            raise UpdateError(
+                f"The loss is {quoted(loss)}: give site.step a number, a tensor or nothing."
+            ) from None
+
+    def share_metrics(self, metrics: Mapping[str, float]) -> None:
+        """Share the results of a validation that ``federate.shared_metrics`` names.
+
+        They count only between two rounds, while the model is the swarm's.
+        """
+        self._schedule.evaluated(metric_values(metrics))
+
+    def close(self) -> None:
+        """Leave the swarm, with a warning if rounds are left. From now on, ``step`` only counts.
+
+        You need this only if the program goes on after it has left the loop early, or if it tunes
+        the final model in a loop that calls ``step``.
+        """
+        if not self._is_closed:
+            self._is_closed = True
+            self._schedule.end()
+
+
+def _default_rounds(total_steps: int, steps_per_round: int | None) -> int:
+    if steps_per_round is None:
+        return min(total_steps, FederateSection().total_round_num)
+    return math.ceil(total_steps / steps_per_round)
+
+
+def _count(name: str, value: object, *, least: int) -> int:
+    count = as_int(value)
+    if count is None or count < least:
+        raise ConfigError(f"{name} is {quoted(value)}: pass a whole number, {least} or more.")
+    return count

@@ -1,0 +1,248 @@
+"""A loop with `attach` and `step` saves the swarm's model, however it begins and ends."""
+
+import atexit
+import gc
+import sys
+import warnings
+import weakref
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import nn
+
+from p2pfl_torrent import (
+    ConfigError,
+    P2PFLWarning,
+    Peer,
+    PeerStoppedError,
+    UpdateError,
+    attach,
+    join,
+)
+from tests.peer.swarms import TEST_TIMEOUT
+
+QUIET = {"show_progress": False, "on_address": None}
+ALONE = {"peers": 1, "bittorrent__enable": False, **QUIET}
+undoing_is_expected = pytest.mark.filterwarnings("ignore:The swarm's last round is over")
+
+
+class Counter(nn.Module):
+    """A model whose only weight is the sum of its training."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(1))
+
+    def learn(self, amount=1):
+        self.weight.data += amount
+
+    @property
+    def value(self):
+        return self.weight.item()
+
+
+def alone(model=None, **options):
+    return attach(model or Counter(), **{"num_samples": 1, **ALONE, **options})
+
+
+def round_ends(site):
+    """Step until the last round is over, and return the step at which each round has ended."""
+    ends = []
+    while not site.is_finished:
+        step = site.step()
+        ends += [step] * (len(site.reports) - len(ends))
+    return ends
+
+
+def together(program, count=2, **options):
+    """Run ``program(number, model, options)`` at each site, and return the results."""
+    address = Future()
+    options |= {**QUIET, "peers": count, "federate__join_timeout": TEST_TIMEOUT}
+    with ThreadPoolExecutor(count) as pool:
+        runs = [pool.submit(program, 0, Counter(), options | {"on_address": address.set_result})]
+        options["address"] = address.result(TEST_TIMEOUT)
+        runs += [pool.submit(program, number, Counter(), options) for number in range(1, count)]
+        return [run.result() for run in runs]
+
+
+@pytest.mark.parametrize(
+    ("options", "ends"),
+    [
+        ({"rounds": 2}, [1, 2]),
+        ({"rounds": 2, "steps_per_round": 3}, [3, 6]),
+        ({"total_steps": 3}, [1, 2, 3]),
+        ({"total_steps": 20}, list(range(2, 21, 2))),
+        ({"total_steps": 11, "rounds": 3}, [3, 7, 11]),
+        ({"total_steps": 5, "config": {"federate.total_round_num": 2}}, [2, 5]),
+        ({"total_steps": 7, "steps_per_round": 3}, [3, 6, 7]),
+        ({"total_steps": 2, "steps_per_round": 3}, [2]),
+    ],
+    ids=str,
+)
+def test_the_last_round_ends_with_the_last_step(options, ends):
+    assert round_ends(alone(**options)) == ends
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"total_steps": 2, "rounds": 3}, "would end in round 2 of the swarm's 3"),
+        ({"total_steps": 8, "steps_per_round": 4, "rounds": 3}, "or pass rounds=2"),
+        ({"total_steps": 9, "steps_per_round": 4, "rounds": 2}, "would end at step 8 of the"),
+        ({"total_steps": 0}, "total_steps is 0"),
+        ({"steps_per_round": 2.5}, "steps_per_round is 2.5"),
+        ({"num_samples": [1]}, "num_samples is"),
+        ({"steps_done": -1}, "steps_done is -1"),
+        ({"steps_done": 10}, "count this run's steps from 0"),
+        ({"total_step": 3}, "attach takes no total_step=; did you mean total_steps="),
+        ({"model": "net"}, "give attach a torch.nn.Module"),
+    ],
+    ids=str,
+)
+def test_wrong_arguments_are_refused_before_the_training(options, error):
+    with pytest.raises(ConfigError, match=error):
+        alone(**options)
+
+
+def test_a_report_has_the_mean_loss_of_its_round():
+    site = alone(total_steps=3, steps_per_round=2)
+    with pytest.raises(UpdateError, match="a number, a tensor or nothing"):
+        site.step({"loss": 1})
+    for loss in (1, torch.tensor(2.0, requires_grad=True), None):
+        site.step(loss)
+    assert [report.metrics for report in site.reports] == [{"loss": 1.5}, {}]
+
+
+@pytest.mark.parametrize(
+    ("steps_done", "begins_after", "ends"),
+    [(0, 3, [6, 9]), (3, 3, [6, 9]), (4, 4, [6, 9]), (6, 6, [7, 9])],
+    ids=["no checkpoint", "between rounds", "within a round", "a round ahead"],
+)
+def test_a_restarted_loop_continues_the_swarms_round(tmp_path, steps_done, begins_after, ends):
+    options = {"total_steps": 9, "rounds": 3, "storage__state_dir": str(tmp_path)}
+    site = alone(model := Counter(), **options)
+    for _ in range(4):
+        model.learn()
+        site.step()
+    with pytest.warns(P2PFLWarning, match="ended after step 4 of 9, in round 2 of 3"):
+        site.close()
+    site = alone(model, steps_done=steps_done, **options)
+    assert (model.value, site.steps_done) == (3, begins_after)
+    assert round_ends(site) == ends
+
+
+def test_a_loop_that_restarts_after_the_last_round_still_comes_to_its_last_step(tmp_path):
+    options = {"total_steps": 6, "rounds": 2, "storage__state_dir": str(tmp_path)}
+    round_ends(alone(**options))
+    with pytest.warns(P2PFLWarning, match="All 2 rounds of this run are done"):
+        site = alone(steps_done=3, **options)
+    assert (site.steps_done, site.step(), site.step()) == (3, 6, 7)
+
+
+def test_a_loop_that_is_ahead_of_the_swarm_finishes_all_rounds_in_its_last_step():
+    with pytest.warns(P2PFLWarning, match="the swarm is only in round 1"):
+        site = alone(total_steps=4, steps_done=2)
+    assert round_ends(site) == [3, 4, 4, 4]
+
+
+def test_a_loop_does_not_hang_in_its_last_step_if_a_round_keeps_repeating(monkeypatch):
+    monkeypatch.setattr(Peer, "rounds", lambda peer: iter(lambda: 1, None))
+    site = alone(total_steps=2)
+    site.step()
+    with pytest.warns(P2PFLWarning, match="too few members are left for round 1"):
+        site.step()
+    with pytest.warns(P2PFLWarning, match="not the swarm's final model"):
+        site.close()
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_program_that_ends_early_leaves_with_a_warning(monkeypatch, has_failed):
+    handlers = []
+    monkeypatch.setattr(atexit, "register", handlers.append)
+    monkeypatch.setattr(sys, "last_value", ValueError() if has_failed else None, raising=False)
+    peer = alone().peer
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        handlers[-1]()
+    assert ["step 0 of 10" in str(each.message) for each in caught] == [True] * (not has_failed)
+    assert peer.snapshot() is None
+
+
+def test_a_second_attach_takes_the_place_of_the_first(tmp_path):
+    first, second = (alone(rounds=1, storage__state_dir=str(tmp_path)) for _ in range(2))
+    with pytest.raises(PeerStoppedError, match="attach was called again"):
+        first.step()
+    assert round_ends(second) == [1]
+
+
+def test_a_finished_site_does_not_keep_its_model_alive():
+    round_ends(alone(model := Counter(), rounds=1))
+    reference = weakref.ref(model)
+    del model
+    gc.collect()
+    assert reference() is None
+
+
+def test_a_site_that_trains_alone_keeps_what_it_learns_after_the_last_round():
+    site = alone(model := Counter(), rounds=1)
+    site.step()
+    model.learn()
+    assert (site.step(), model.value) == (2, 1)
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_steps_after_the_last_round_are_undone_until_the_site_is_closed(overlap):
+    def program(number, model, options):
+        site, saved = attach(model, num_samples=1 + 2 * number, total_steps=4, **options), []
+        for step in range(1, 8):
+            if step == 7:
+                site.close()
+            model.learn(1 + 4 * number)
+            site.step()
+            saved.append(model.value)
+        return saved[3:]
+
+    with pytest.warns(P2PFLWarning, match="undoes further training") as caught:
+        saved = together(program, rounds=2, federate__overlap=overlap)
+    assert saved == [[16, 16, 16, 17], [16, 16, 16, 21]]
+    assert [each.filename for each in caught] == [__file__] * 2
+
+
+@undoing_is_expected
+def test_sampled_sites_end_with_one_model_whether_or_not_they_use_the_count():
+    def program(number, model, options):
+        site, step = attach(model, num_samples=1, total_steps=8, **options), 0
+        while step < 8:
+            model.learn()
+            count = site.step()
+            step = count if number else step + 1
+        return step, model.value, site.is_finished
+
+    assert together(program, 3, rounds=4, federate__sample=2) == [(8, 8, True)] * 3
+
+
+def test_the_count_jumps_to_the_end_when_the_swarm_stops_early():
+    def program(number, model, options):
+        site, counts = attach(model, num_samples=1, total_steps=9, **options), []
+        while site.steps_done < 9:
+            model.learn()
+            counts.append(site.step())
+            site.share_metrics({"error": model.value})
+        with pytest.raises(PeerStoppedError, match="give attach that peer"):
+            site.peer.sum({"sites": 1})
+        return counts
+
+    federate = {"shared_metrics": ["error"], "best_metric": "error", "patience": 1}
+    assert together(program, config={"federate": federate}) == [[1, 2, 9]] * 2
+
+
+def test_an_attached_peer_stays_in_the_swarm_after_the_last_round():
+    def program(number, model, options):
+        with join(model, **options) as peer:
+            with pytest.raises(ConfigError, match="takes no rounds"):
+                attach(peer, num_samples=1, rounds=2)
+            ends = round_ends(attach(peer, num_samples=1, total_steps=4 + 2 * number))
+            return ends, peer.sum({"sites": 1})["sites"]
+
+    assert together(program, rounds=2) == [([2, 4], 2), ([3, 6], 2)]
