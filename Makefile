@@ -48,7 +48,7 @@ test-slow: setup
 test-alone: setup
 	$(PYTEST) -m "slow and ($(ALONE))" $(ARGS) $(OR_NONE)
 
-test-environments: setup  ## chosen tests with the oldest versions, conda, Wine and ARM (ARGS=oldest for one)
+test-environments: setup  ## chosen tests with the oldest versions, Python 3.14, Wine, ARM and the recipes (ARGS=oldest for one)
 	$(BIN)/python -m tests.environments $(ARGS)
 
 check: setup  ## lint, format and types

@@ -36,10 +36,10 @@ def play(example: Path, arguments: list[str], folder: Path) -> None:
     runpy.run_path(str(example), run_name="__main__")
 
 
-def two_terminals(example: Path, folder: Path) -> list[str]:
+def two_terminals(example: Path, folder: Path, preloaded: list[str] = HEAVY) -> list[str]:
     """Run the example for two peers until both succeed, and return what each has printed."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(HEAVY)
+    context.set_forkserver_preload(preloaded)
     processes: list[ForkServerProcess] = []
 
     def start(*arguments: str) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.environments.lower_bounds import OLDEST, OLDEST_PYTHON, ROOT, TEST_TOOLS, bounds
+from tests.environments.lower_bounds import OLDEST, OLDEST_PYTHON, ROOT, TEST_TOOLS, bounds, pinned
 
 HERE = Path(__file__).parent
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
@@ -27,10 +27,13 @@ STEP_SECONDS = 600
 FOREIGN_PYTHON = "3.12"  # for Windows and ARM
 ARM_LIBRARIES = Path("/usr/aarch64-linux-gnu")
 MINGW = "x86_64-w64-mingw32-gcc"
+CONSTRAINTS = ROOT / "constraints.txt"
+RECIPE_PACKAGES = HERE / "recipes.txt"
 INPUTS = (
     Path(__file__),
     OLDEST,
-    ROOT / "constraints.txt",
+    CONSTRAINTS,
+    RECIPE_PACKAGES,
     ROOT / "pyproject.toml",
     ROOT / "scripts" / "overrides.txt",
     HERE / "wine" / "random_bytes.c",
@@ -78,7 +81,7 @@ def environment(name: str) -> Environment:
     """Return an environment that ``build`` has made."""
     if name == "newest":
         return Environment(name, (sys.executable,))
-    return _RECIPES[name][1](FOLDER / name)
+    return _BUILDERS[name][1](FOLDER / name)
 
 
 def build(name: str) -> None:
@@ -99,7 +102,7 @@ def build(name: str) -> None:
             is_installed = shutil.which(environment(name).python[0]) is not None
             if not is_installed or not stamp.exists() or stamp.read_text() != fingerprint:
                 shutil.rmtree(folder, ignore_errors=True)
-                _RECIPES[name][0](folder)
+                _BUILDERS[name][0](folder)
                 _check_libraries(environment(name))
                 stamp.write_text(fingerprint)
     except OSError as error:
@@ -152,11 +155,13 @@ def _uv(*arguments: object) -> None:
     _run(sys.executable, "-m", "uv", "pip", "install", "--quiet", *arguments)
 
 
-def _install_pinned(*arguments: object, extras: tuple[str, ...] = ("zstd",)) -> None:
+def _install_pinned(
+    *arguments: object, extras: tuple[str, ...] = ("zstd",), constraints: Path = CONSTRAINTS
+) -> None:
     """Install this package's dependencies and the test tools, at the versions of .venv."""
     wanted = ("-r", "pyproject.toml", *(f"--extra={extra}" for extra in extras), *TEST_TOOLS)
     no_compiler = ("--override", ROOT / "scripts" / "overrides.txt", "--only-binary=fastecdsa")
-    _uv(*wanted, "-c", "constraints.txt", *no_compiler, *arguments)
+    _uv(*wanted, "-c", constraints, *no_compiler, *arguments)
 
 
 def _native(folder: Path) -> Environment:
@@ -172,11 +177,26 @@ def _build_oldest(folder: Path) -> None:
 
 
 def _build_conda(folder: Path) -> None:
-    """The newest supported Python, with a NumPy and a torch newer than the pinned."""
-    _conda(folder, "linux-64", "python=3.14", "pytorch=2.14=cpu*", "numpy=2.5")
+    """The newest supported Python, with a NumPy that is newer than the pinned one."""
+    _conda(folder, "linux-64", "python=3.14", "pytorch=2.10=cpu*", "numpy=2.5")
+    _install_pinned(*_beside_conda(folder))
+
+
+def _build_recipes(folder: Path) -> None:
+    """The packages of examples/recipes, with a torch that is newer than the pinned one."""
+    _conda(folder, "linux-64", "python=3.13", "pytorch=2.14=cpu*", "numpy=2.5")
+    replaced = {name for name, _ in pinned(RECIPE_PACKAGES)}
+    lines = CONSTRAINTS.read_text(encoding="utf-8").splitlines()
+    kept = folder / "constraints.txt"
+    kept.write_text("\n".join(line for line in lines if line.partition("==")[0] not in replaced))
+    _install_pinned(*_beside_conda(folder), "-r", RECIPE_PACKAGES, "accelerate", constraints=kept)
+
+
+def _beside_conda(folder: Path) -> tuple[object, ...]:
+    """Return the arguments with which uv keeps the NumPy and torch of a conda environment."""
     kept = folder / "from-conda.txt"
     kept.write_text("numpy\ntorch\n")
-    _install_pinned("--python", folder / "bin" / "python", "--excludes", kept)
+    return "--python", folder / "bin" / "python", "--excludes", kept
 
 
 def _windows(folder: Path) -> Environment:
@@ -227,9 +247,10 @@ def _build_arm(folder: Path) -> None:
     )
 
 
-_RECIPES: dict[str, tuple[Callable[[Path], None], Callable[[Path], Environment]]] = {
+_BUILDERS: dict[str, tuple[Callable[[Path], None], Callable[[Path], Environment]]] = {
     "oldest": (_build_oldest, _native),
     "conda": (_build_conda, _native),
+    "recipes": (_build_recipes, _native),
     "windows": (_build_windows, _windows),
     "arm": (_build_arm, _arm),
 }

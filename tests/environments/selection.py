@@ -64,10 +64,12 @@ SELECTED = {
     "windows": (*SAME_BITS, *SYSTEM, *FAST),
     "arm": (*SAME_BITS, *FAST),
     "oldest": (*SAME_BITS, *SYSTEM, *LIBRARIES, *OLD_CALLS),
+    "recipes": ("tests/environments/recipes.py", *OLD_CALLS),
     "conda": (
         *SAME_BITS,
         *SYSTEM,
         "tests/testnet/processes/test_process_tags.py",
+        "tests/overlay/test_missing_packages.py",
         *FAST,
     ),
     "newest": ("tests/environments/across.py",),  # .venv, in which `make test-all` runs the rest

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,7 @@ warnings.showwarning = lambda message, *where: print(message)
 trio.run(main)
 """
 """Opens what every peer opens before it looks for its swarm, until it reads a line."""
+needs_miniupnpc = pytest.mark.skipif(not find_spec("miniupnpc"), reason="needs miniupnpc")
 
 
 @pytest.fixture(scope="module")
@@ -79,6 +81,7 @@ def start_router(lab: Laboratory, programs: Programs, *quirks: str) -> ChildProc
     return router
 
 
+@needs_miniupnpc
 @pytest.mark.parametrize("quirks", [(), ("taken", "permanent")], ids=["usual", "difficult"])
 def test_a_port_of_the_router_is_open_while_the_peer_runs(
     lab: Laboratory, programs: Programs, quirks: tuple[str, ...]
@@ -104,6 +107,7 @@ def test_the_router_is_left_alone_by_default(lab: Laboratory, programs: Programs
     assert "dnat" not in lab.run("home", ["nft", "list", "table", "ip", "translation"])
 
 
+@needs_miniupnpc
 def test_a_peer_warns_and_goes_on_if_no_router_offers_upnp(programs: Programs) -> None:
     peer = programs.start("home2", "-c", LOCAL_PEER, "true")
     assert "no port was opened, since no router on this network" in peer.next_line(PATIENCE)

@@ -1,0 +1,124 @@
+"""Runs the programs in examples/recipes. Only ``make test-environments`` has their packages."""
+
+import importlib
+import io
+import re
+import zipfile
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pytest
+import torch
+from flwr.app import ArrayRecord, MetricRecord
+from flwr.client import NumPyClient
+from flwr.clientapp import ClientApp
+from safetensors.numpy import load_file
+
+from p2pfl_torrent.cli.command_line import main
+from tests.integrations.test_site import together
+from tests.stage import two_terminals
+
+RECIPES = Path(__file__).parents[2] / "examples" / "recipes"
+PRELOADED = ["p2pfl_torrent.integrations.site", "accelerate", "keras", "monai", "flwr.clientapp"]
+
+
+@pytest.fixture(autouse=True)
+def variables(monkeypatch):
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+
+
+def run(name, folder):
+    """Run a recipe at two sites, and return what they have printed."""
+    printed = two_terminals(RECIPES / f"{name}.py", folder, PRELOADED)
+    for path in folder.glob("err-*"):
+        assert "P2PFLWarning" not in path.read_text(), path.read_text()
+        assert re.search(r"round 3\b", path.read_text(), re.IGNORECASE)
+    return printed
+
+
+def read_monai(path):
+    return {name: each.numpy() for name, each in torch.load(path, weights_only=True).items()}
+
+
+def read_keras(path):
+    with zipfile.ZipFile(path) as archive:
+        data = io.BytesIO(archive.read("model.weights.h5"))
+    with h5py.File(data) as file:
+        return {
+            f"{name}/{index}": array[()]
+            for name, layer in file["layers"].items()
+            for index, array in layer["vars"].items()
+        }
+
+
+@pytest.mark.parametrize(
+    ("name", "file", "read"),
+    [
+        ("accelerate_loop", "model-{}/model.safetensors", load_file),
+        ("monai_trainer", "model-{}/net_epoch=3.pt", read_monai),
+        ("keras_fit", "model-{}.keras", read_keras),
+    ],
+)
+def test_the_last_checkpoints_of_two_sites_are_equal(name, file, read, tmp_path):
+    run(name, tmp_path)
+    one, two = (read(tmp_path / file.format(number)) for number in (1, 2))
+    assert one
+    np.testing.assert_equal(one, two)
+
+
+def test_the_loop_of_steps_saves_the_model_that_export_writes(tmp_path):
+    run("steps_with_checkpoints", tmp_path)
+    exported = tmp_path / "exported.safetensors"
+    assert main(["export", str(tmp_path / "state-1"), str(exported)]) == 0
+    for number in (1, 2):
+        saved = load_file(tmp_path / f"model-{number}.safetensors")
+        np.testing.assert_equal(saved, {**load_file(exported), "step": 60})
+
+
+def test_an_app_of_the_message_api_learns_as_with_all_data_in_one_place(tmp_path):
+    printed = run("flower_app", tmp_path)
+    x = np.vstack([np.random.default_rng(n).normal(size=(100 * (1 + n), 4)) for n in (0, 1)])
+    weights, y, losses = np.zeros(4), x @ [1, 2, 3, 4], []
+    for _ in range(3):
+        weights -= 0.5 * x.T @ (x @ weights - y) / len(x)
+        losses.append(np.mean((x @ weights - y) ** 2))
+    for number, text in enumerate(printed, 1):
+        with np.load(tmp_path / f"model-{number}.npz") as saved:
+            assert saved["arr_0"] == pytest.approx(weights)
+        assert list(map(float, re.findall(r"'loss': ([\d.]+)", text))) == pytest.approx(losses)
+
+
+class CountingClient(NumPyClient):
+    """Has no ``get_parameters``, an array of integers, and a count in ``context.state``."""
+
+    def __init__(self, context):
+        self.state = context.state.setdefault("own", MetricRecord({"fits": 0}))
+        self.examples = context.node_config["examples"]
+
+    def fit(self, arrays, config):
+        self.state["fits"] += 1
+        return [arrays[0] + self.examples, np.asarray(arrays[1] + 1)], self.examples, {"on": "cpu"}
+
+    def evaluate(self, arrays, config):
+        return float(arrays[0][0]), self.examples, {"fits": self.state["fits"]}
+
+
+def test_a_numpy_client_keeps_its_state_in_a_restart(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(RECIPES)
+    run_client_app = importlib.import_module("flower_site").run_client_app
+
+    def program(number, _, options):
+        return run_client_app(
+            ClientApp(lambda context: CountingClient(context).to_client()),
+            ArrayRecord([np.zeros(2), np.array(0)]),
+            node_config={"examples": 1 + 2 * number},
+            storage__state_dir=str(tmp_path / str(number)),
+            **options,
+        )
+
+    together(program, rounds=1)
+    for arrays, evaluations in together(program, rounds=2):
+        assert [array.tolist() for array in arrays.to_numpy_ndarrays()] == [[5, 5], 2]
+        assert evaluations == {2: {"loss": 5, "fits": 2}}
