@@ -9,7 +9,6 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-import torch
 from flwr.app import ArrayRecord, MetricRecord
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
@@ -39,7 +38,10 @@ def run(name, folder):
 
 
 def read_monai(path):
-    return {name: each.numpy() for name, each in torch.load(path, weights_only=True).items()}
+    """Return the bytes of each tensor in a file of ``torch.save``."""
+    with zipfile.ZipFile(path) as archive:
+        names = [name for name in archive.namelist() if "/data/" in name]
+        return {Path(name).name: archive.read(name) for name in names}
 
 
 def read_keras(path):
