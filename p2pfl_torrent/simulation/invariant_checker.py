@@ -210,9 +210,8 @@ class InvariantChecker:
             handler = self._handlers.get(type(effect))
             if handler is not None:
                 handler(process, effect)
-        if (draw := process.machine.state.draw) is not None:
-            drawn = self._invariants.drawn
-            drawn[draw.round] = drawn.get(draw.round, draw.drawn) & draw.drawn
+        if (draw := process.machine.state.draw) is not None and process.name in draw.drawn:
+            self._invariants.drawn.setdefault(draw.round, set()).add(process.name)
         self._invariants.waits_only_for_work(process)
         self._invariants.waits_no_longer(process)
 

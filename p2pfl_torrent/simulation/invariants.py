@@ -45,7 +45,7 @@ class Invariants:
         calm_since: when the last fault has ended; infinite during one.
         worked_until: until when any peer trains or downloads, or a fault lasts.
         hang_limits: for each peer whose program hangs, how long the others may wait for it.
-        drawn: round -> the members that all peers have drawn for it.
+        drawn: round -> the members that have drawn themselves, and so train in it.
         collected_at: round -> when the last update was published that its first result contains.
         killed_at: peers that are dead, and since when.
         merged_models: what was merged -> the peer that merged it first, and its model's hash.
@@ -69,7 +69,7 @@ class Invariants:
         self.published: dict[int, dict[PeerId, float]] = {}
         self.calm_since, self.worked_until = -math.inf, 0.0
         self.hang_limits: dict[PeerId, float] = {}
-        self.drawn: dict[int, frozenset[PeerId]] = {}
+        self.drawn: dict[int, set[PeerId]] = {}
         self.collected_at: dict[int, float] = {}
         self.killed_at: dict[PeerId, float] = {}
         self.merged_models: dict[object, tuple[PeerId, bytes]] = {}
@@ -208,17 +208,15 @@ class Invariants:
         if self.terms.has_deadline or self.calm_since > since:
             return
         members = process.machine.state.training(route.group.keys())
-        if self.terms.sample:  # a member that was away when the round began was not in the draw
-            members &= self.drawn[close.round]
+        if self.terms.sample:  # a runner-up does not work, even if this peer has drawn it
+            members &= self.drawn.get(close.round, set())
         for peer in members - counted:
             other = self.network.process(peer)
             has_returned = other.joined_at > RETURN_SECONDS or other.first_round != 1
             is_excused = has_returned and not 0 < other.first_round < close.round
-            # It has not trained for this round if it caught up after missing an earlier one.
-            is_excused |= (
-                any(missed < close.round < other.round for missed in other.missed[-1:])
-                and peer not in published
-            )
+            # A peer that has skipped this round must have announced that.
+            has_skipped = any(missed < close.round < other.round for missed in other.missed[-1:])
+            is_excused |= has_skipped and process.machine.live[peer] > close.round
             is_needed = not isinstance(route, EverybodyRoute) or (
                 route.waits_for(peer, close.round)
                 and route.chunks_to_fetch(peer, close.round).count

@@ -235,3 +235,11 @@ def test_the_simulation_notices_a_clock_that_never_stands_still(monkeypatch):
     monkeypatch.setattr(round_clock, "stops_clock", lambda *_, **__: False)
     violation = SimulatedRun(Case("pace", 4, 2, 0, (), "reduce")).run().violation
     assert "has worked, and has not counted" in violation
+
+
+@pytest.mark.parametrize("seed", [200072, 200286], ids=["missed the draw", "skips a round"])
+def test_a_site_that_returns_from_an_outage_causes_no_time_out(seed):
+    run = SimulatedRun(Case("pace", 4, 3, seed, draws_settings=True))
+    assert run.run().violation == ""
+    latest = {200072: 930.0, 200286: 5535.0}[seed]  # ten seconds after that site has trained
+    assert all(each.closed_at.get(2, 0.0) < latest for each in run.network.nodes.values())

@@ -134,6 +134,7 @@ class ExchangeMachine:
             effects.extend(self.inbox.ban_for_violation(error, getattr(event, "peer", None), now))
         for banned in [effect.peer for effect in effects if isinstance(effect, ev.Drop)]:
             effects.extend(self.inbox.stop_exchanging_with(banned, now))
+        effects.extend(self._follow_other_draws(now))
         effects.extend(self._advance_clock(now))
         effects.extend(self.route.advance(now))
         effects.extend(self.announcer.announce(now))
@@ -146,6 +147,8 @@ class ExchangeMachine:
         state = self.state
         self._roster, state.joined = event, MappingProxyType(dict(event.live))
         if state.draw is not None:
+            if not self.round_terms.has_deadline:
+                state.draw = state.draw.with_returned(state.terms, event.live)
             event = replace(event, live=state.draw.awaited_from(event.live))
         state.live, state.dead = MappingProxyType(dict(event.live)), event.dead
         state.members.update(event.live)
@@ -153,6 +156,17 @@ class ExchangeMachine:
         effects = self.route.members_changed(event)
         state.may_close, state.settling_since = True, now
         return effects + self.inbox.retry_parked(now)
+
+    def _follow_other_draws(self, now: float) -> list[TransferEffect]:
+        """Count runners-up that have published as drawn, so that all choose the same committees."""
+        draw = self.state.draw
+        if draw is None or self.round_terms.has_deadline:
+            return []
+        drawn = draw.drawn | draw.runners_up.intersection(self.registry.publishers(draw.round))
+        if drawn == draw.drawn:
+            return []
+        self.state.draw = dataclasses.replace(draw, drawn=drawn)
+        return self._members_now(self._roster, now)
 
     def _activity_changed(self, event: ev.ActivityChanged, now: float) -> list[TransferEffect]:
         self.state.pace.set_activity(event.member, event.activity, now)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pfl_torrent.core.exchange.round_clock import MIN_QUORUM
 from p2pfl_torrent.core.genesis import Terms
@@ -21,11 +21,24 @@ class Draw:
     Attributes:
         runners_up: the next ones. They announce that they have no update, so that a peer which has
             drawn them in place of a dead member does not wait.
+        members: all from which they were drawn.
     """
 
     round: int
     drawn: frozenset[PeerId]
     runners_up: frozenset[PeerId]
+    members: frozenset[PeerId]
+
+    def with_returned(self, terms: Terms, live: Mapping[PeerId, int]) -> Draw:
+        """Add the members that were away at this draw, and draw themselves now that they are back.
+
+        They would otherwise train for a round that does not wait for them.
+        """
+        returned = {peer for peer in live.keys() - self.members if live[peer] <= self.round}
+        theirs = draw_members(terms, self.round, live) if returned else None
+        if theirs is None:
+            return self
+        return replace(self, drawn=self.drawn | (theirs.drawn & returned))
 
     def awaited_from(self, live: Mapping[PeerId, int]) -> dict[PeerId, int]:
         """Return for each live member the first round that waits for it."""
@@ -47,4 +60,5 @@ def draw_members(terms: Terms, round: int, members: Collection[PeerId]) -> Draw 
         return hashlib.sha256(f"sample {terms.seed} {round} {peer}".encode()).digest()
 
     order = sorted(members, key=lot)
-    return Draw(round, frozenset(order[:count]), frozenset(order[count : count + RUNNERS_UP]))
+    drawn, runners_up = order[:count], order[count : count + RUNNERS_UP]
+    return Draw(round, frozenset(drawn), frozenset(runners_up), frozenset(members))

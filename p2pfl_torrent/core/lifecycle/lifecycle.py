@@ -472,7 +472,7 @@ class Lifecycle:
             taken = await self.take(missed + 1, self.round_terms.exchange_timeout)
             if taken is not None:
                 await self.take_over(taken)
-                self._rejoin(opened_at, taken.behind)
+                self._rejoin(missed, opened_at, taken.behind)
                 return taken
             # No member has weights of a later round. What has arrived can still be averaged.
             self.runtime.feed(ev.CloseMissedRound())
@@ -487,7 +487,7 @@ class Lifecycle:
             del self.derivations[min(self.derivations)]
         self.begin(self.round + 1, derivation.model_hash)
 
-    def _rejoin(self, missed_since: float, behind: int) -> None:
+    def _rejoin(self, missed: int, missed_since: float, behind: int) -> None:
         """After a missed round, announce from which round on others should wait for this peer.
 
         Without a deadline they wait for it at once, and so they do for a peer that was only slow.
@@ -497,10 +497,16 @@ class Lifecycle:
 
         This happens once for each return. If the others never waited, a peer that trains no faster
         than they do would be late in every round.
+
+        Where each peer has its own model, a neighbour may still be in a round that this peer has
+        skipped, and must stop waiting for it there.
         """
         was_away = self.activity.was_away_since(missed_since)
         if was_away and self.round_terms.has_deadline and self._awaited_from < float("inf"):
             self.join_after(self.round + behind)
+        elif not (self.round_terms.has_deadline or self.machine.route.has_common_model):
+            if max(missed + 1, self._awaited_from) < self.round:
+                self.runtime.set_ready(self.round)
 
     def join_after(self, round: int) -> None:
         """Announce that the others should wait for this peer only after this round.
