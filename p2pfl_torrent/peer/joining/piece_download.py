@@ -84,7 +84,7 @@ class PieceDownload:
         self._open_file = open_file
         self._progress = progress
         self._target: tuple[PieceRequests, PartialDownload] | None = None
-        self._is_searched = False
+        self._search_has_begun, self._is_searched = trio.Event(), False
         self._disk_error: OSError | StoreError | None = None
         self._active: set[PeerId] = set()
         self._incomplete: set[PeerId] = set()  # peers that are downloading the file themselves
@@ -112,7 +112,7 @@ class PieceDownload:
                 if self._target is not None and now >= helpers_at:
                     helpers = [peer for peer in self._wanted.helpers() if peer not in holders]
                     self._start(nursery, helpers, MAX_SENDERS - min(MAX_ASKED, len(holders)))
-                await self._wait()
+                await _pause(self._changed)
                 self._report()
                 is_slow = trio.current_time() > self._milestone[1] + patience
                 self.has_stalled = is_slow and (has_rivals or bool(self.rivals))
@@ -135,10 +135,6 @@ class PieceDownload:
                 self._active.add(peer)
                 self._incomplete.discard(peer)
                 nursery.start_soon(self._download_from, peer, nursery)
-
-    async def _wait(self) -> None:
-        with trio.move_on_after(POLL_INTERVAL):
-            await self._changed.wait()
 
     def _wake(self) -> None:
         self._changed.set()
@@ -190,6 +186,8 @@ class PieceDownload:
         pieces, now = requests.pieces, trio.current_time
         count, seconds, round_trip = 1, 0.0, math.inf
         pending: list[int] = []  # in the order in which they arrive
+        await self._search_has_begun.wait()
+        changed = self._changed  # since the last request
         await protocol.request_pieces(stream, (), requests.wanted(now(), seconds, ()), count)
         try:
             while True:
@@ -200,8 +198,8 @@ class PieceDownload:
                 batch = requests.accept(offered, requests.wanted(now(), seconds, pending), now())
                 pending += batch
                 if not pending:
-                    await self._wait()
-                wanted = requests.wanted(now(), seconds, pending)
+                    await _pause(changed)
+                wanted, changed = requests.wanted(now(), seconds, pending), self._changed
                 await protocol.request_pieces(stream, batch, wanted, count)
                 for index in pending[:arriving]:
                     data = await protocol.read_bytes(stream, pieces.span(index)[1])
@@ -229,6 +227,7 @@ class PieceDownload:
 
     async def _search_disk(self, requests: PieceRequests, file: PartialDownload) -> None:
         """Take the pieces that an earlier download or a similar file has; release the others."""
+        self._search_has_begun.set()
         pieces = requests.pieces
         for index in range(pieces.count):
             offset, size = pieces.span(index)
@@ -264,3 +263,8 @@ class PieceDownload:
         self._report()
         if not requests.missing or self._disk_error is not None:
             self._wake()
+
+
+async def _pause(changed: trio.Event) -> None:
+    with trio.move_on_after(POLL_INTERVAL):
+        await changed.wait()

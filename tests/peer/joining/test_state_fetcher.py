@@ -65,6 +65,7 @@ async def test_a_site_with_the_same_body_fetches_only_the_head(sites, autojump_c
     holder = sites.start("a").finish(1)
     assert await sites.start("z").fetch("a", similar=weights_after(1, head=5.0))
     assert 0 < holder.sent <= PIECE_UNIT
+    assert trio.current_time() < 0.1
 
 
 async def test_a_base_is_completed_from_the_last_checkpoint(sites, autojump_clock):
