@@ -187,7 +187,9 @@ def _arguments(command: str, parser: argparse.ArgumentParser) -> Entries:
         if not names:
             place += 1
             names = (f"argument {place}",)
-        value = "flag" if action.nargs == 0 else REQUIRED if action.required else "optional"
+        # Older Pythons mark a list of arguments as required although it may be empty.
+        is_required = action.required and action.nargs not in ("*", argparse.REMAINDER)
+        value = "flag" if action.nargs == 0 else REQUIRED if is_required else "optional"
         if action.nargs != 0 and action.default not in (None, ""):
             # Make it the same on every machine.
             value += f", default {action.default}".replace(str(Path.home()), "~")

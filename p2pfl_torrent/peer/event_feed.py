@@ -6,6 +6,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from p2pfl_torrent.config import SiteNames
@@ -52,18 +53,28 @@ class Subscription(Iterator[PeerEvent]):
 
     def drain_timed(self) -> list[tuple[float, PeerEvent]]:
         """As ``drain``, with the Unix time of each event."""
-        with self._lock:
+        with self._unlocked_on_interrupt(), self._lock:
             events = list(self._events)
             self._events.clear()
             return events
 
     def __next__(self) -> PeerEvent:
-        with self._lock:
+        with self._unlocked_on_interrupt(), self._lock:
             while not self._events:
                 if self._ended:
                     raise StopIteration
                 self._changed.wait()
             return self._events.popleft()[1]
+
+    @contextmanager
+    def _unlocked_on_interrupt(self) -> Iterator[None]:
+        """Release the lock if an interrupt came between taking it and the block (Python 3.14)."""
+        try:
+            yield
+        except (KeyboardInterrupt, SystemExit):
+            with suppress(RuntimeError):  # this thread does not hold it
+                self._lock.release()
+            raise
 
 
 class EventFeed:
