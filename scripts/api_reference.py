@@ -81,6 +81,8 @@ ON_THE_PAGE_OF_LOGS = {
         "PeerDiscovered",
         "PeerDropped",
         "DeadlineSet",
+        "ChoiceMade",
+        "LinksObserved",
         "RoundClosed",
         "RoundFinished",
         "ScoresShown",

@@ -61,6 +61,10 @@ EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.AverageRejected(B, 1, 8, "it signed two different averages"),
     user_events.PeerDropped(B, "block 0 of chunk 3 was altered", 480.0),
     user_events.DeadlineSet(1, 45.0, "quorum"),
+    user_events.ChoiceMade(
+        1, "averages", "exact values", "it is the last round", "choose_exact_files"
+    ),
+    user_events.LinksObserved(1, 1_200_000, 0, 0),
     user_events.RoundClosed(1, "complete", 1.0),
     user_events.RoundFinished(
         RoundReport(

@@ -26,7 +26,14 @@ from testnet.plans.plan import LinkShape as LinkRates
 from testnet.processes import process_tags
 from testnet.testnet_errors import TestnetError as NetworkError
 
-__all__ = ["LinkRates", "NetworkError", "NetworkNamespace", "link_bytes", "shaped_namespaces"]
+__all__ = [
+    "DEVICE",
+    "LinkRates",
+    "NetworkError",
+    "NetworkNamespace",
+    "link_bytes",
+    "shaped_namespaces",
+]
 
 PREFIX = "links-"  # runs are links-<pid>-<start of that process>
 CONGESTION = "reno"

@@ -112,6 +112,7 @@ CORE_LAYERS = (
     "privacy",
     "secure_sums",
     "transfer",
+    "adaptation",
     "membership",
     "exchange",
     "routes",

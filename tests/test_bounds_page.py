@@ -20,7 +20,7 @@ WIRE = (
     "core.membership.member_messages", "core.membership.member_table", "core.membership.statements",
     "core.model.tensors", "core.exchange.inbox", "core.secure_sums.secret_sharing",
     "core.secure_sums.sum_group", "core.secure_sums.sum_messages", "protocols.sum_protocol",
-    "core.routes.reduce.committee_route", "core.transfer.average_manifest",
+    "core.routes.reduce.quotas", "core.transfer.average_manifest",
     "core.transfer.manifest", "core.routes.reduce.uplinks", "protocols.probe_protocol",
     "core.transfer.manifest_requests", "core.transfer.messages", "core.transfer.reputation",
     "core.transfer.update_aliases", "drivers.edges", "drivers.exchange_driver",

@@ -347,6 +347,44 @@ class DeadlineSet:
 
 
 @dataclass(frozen=True, slots=True)
+class ChoiceMade:
+    """This peer has adapted a round to the links. It reports its choices when the round closes.
+
+    Attributes:
+        round: that it was made in.
+        subject: ``update`` for the files that it has offered, ``averages`` for those that it has
+            averaged as a lead, ``leads`` for its share of that work, or ``uplink`` for the rate
+            that it reports to the members.
+        choice: what it has chosen, in words that may change.
+        reason: why, in such words.
+        rule: the function in ``p2pfl_torrent/core/adaptation/rules.py`` that has decided.
+    """
+
+    round: int
+    subject: str
+    choice: str
+    reason: str
+    rule: str
+
+
+@dataclass(frozen=True, slots=True)
+class LinksObserved:
+    """What the transfers of a round have shown, in the mode ``reduce``.
+
+    Attributes:
+        round: that has just closed.
+        uplink: the bytes per second at which members received from this peer; 0 if unknown.
+        downlink: the same for the averages that it received; 0 if they came too soon to tell.
+        unused_bytes: of updates, which it fetched but did not average.
+    """
+
+    round: int
+    uplink: int
+    downlink: int
+    unused_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class RoundClosed:
     """A round was closed. Its report follows when the updates are averaged.
 
@@ -458,6 +496,8 @@ PeerEvent = (
     | AverageRejected
     | PeerDropped
     | DeadlineSet
+    | ChoiceMade
+    | LinksObserved
     | RoundClosed
     | RoundFinished
     | ScoresShown

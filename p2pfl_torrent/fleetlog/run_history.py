@@ -103,7 +103,7 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
-class Attendance:
+class RoundAttendance:
     """The updates that were merged in a round, according to most peers that merged any other.
 
     Attributes:
@@ -216,7 +216,7 @@ class RunHistory(Generic[P]):
         active = (each for each in self.faults if each.ended is None and label in each.peers)
         return list(dict.fromkeys(map(str, active)))
 
-    def attendance(self, round: int, known: Collection[str] = ()) -> Attendance | None:
+    def attendance(self, round: int, known: Collection[str] = ()) -> RoundAttendance | None:
         """Return whose updates were merged in a round; None if no peer merged any other.
 
         Args:
@@ -252,7 +252,7 @@ class RunHistory(Generic[P]):
                 counted = frozenset().union(*alike)
             lacking.update((peer, "absent") for peer in known if peer not in counted | set(lacking))
             expected = len(counted) + len(lacking)
-        return Attendance(round, counted, lacking, expected)
+        return RoundAttendance(round, counted, lacking, expected)
 
     def means(self, what: str) -> dict[int, float]:
         """Return the peers' mean of a ``score`` of their reports, by round, where it is known."""

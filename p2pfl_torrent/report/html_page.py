@@ -8,7 +8,7 @@ from html import escape
 from importlib.resources import files
 from statistics import median_low
 
-from p2pfl_torrent.fleetlog.run_history import Attendance, average_cell, score
+from p2pfl_torrent.fleetlog.run_history import RoundAttendance, average_cell, score
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
@@ -114,7 +114,7 @@ def html_table(title: str, heads: Sequence[str], rows: Sequence[Sequence[str]]) 
     )
 
 
-def _attendance(run: RunSummary, rounds: Sequence[Attendance]) -> Iterator[str]:
+def _attendance(run: RunSummary, rounds: Sequence[RoundAttendance]) -> Iterator[str]:
     rows = attendance_rows(rounds_by_member(run, rounds))
     if rows:
         yield html_table("Whose update was merged", HEADS, rows)
@@ -132,7 +132,7 @@ def _depths(run: RunSummary) -> Iterator[str]:
         )
 
 
-def _rounds(run: RunSummary, attended: Sequence[Attendance]) -> Iterator[str]:
+def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[str]:
     rounds = run.rounds()
     if not rounds:
         return

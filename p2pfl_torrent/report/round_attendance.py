@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pfl_torrent.fleetlog.run_history import Attendance
+from p2pfl_torrent.fleetlog.run_history import RoundAttendance
 from p2pfl_torrent.report.run_summary import RunSummary
 from p2pfl_torrent.wording import describe_counted_updates, in_rounds, ranges
 
@@ -22,9 +22,9 @@ REASONS = {
 """Why an update was not merged, by its status in the round's report."""
 
 
-def round_attendance(run: RunSummary) -> list[Attendance]:
+def round_attendance(run: RunSummary) -> list[RoundAttendance]:
     """Return the attendance of each round in which updates were merged."""
-    found: list[Attendance] = []
+    found: list[RoundAttendance] = []
     known: set[str] = set()
     for number, _ in run.reports():
         attendance = run.attendance(number, known)
@@ -34,7 +34,7 @@ def round_attendance(run: RunSummary) -> list[Attendance]:
     return found
 
 
-def describe_attendance(run: RunSummary, rounds: Sequence[Attendance]) -> str:
+def describe_attendance(run: RunSummary, rounds: Sequence[RoundAttendance]) -> str:
     """Describe the rounds with missing updates, and name the members; empty if there are none."""
     alike: defaultdict[tuple[int, int, tuple[str, ...]], list[int]] = defaultdict(list)
     for each in rounds:
@@ -80,7 +80,7 @@ def late_updates(run: RunSummary) -> set[tuple[str, int]]:
     }
 
 
-def rounds_by_member(run: RunSummary, rounds: Sequence[Attendance]) -> list[MemberRounds]:
+def rounds_by_member(run: RunSummary, rounds: Sequence[RoundAttendance]) -> list[MemberRounds]:
     """Return the attendance of each member, those without a log last."""
     places = {peer.peer: place for place, peer in enumerate(run.peers.values())}
     members = {member for each in rounds for member in (*each.counted, *each.lacking)}

@@ -5,7 +5,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from p2pfl_torrent.core.exchange.depths import Offer
+from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
@@ -58,7 +58,9 @@ def distances(sites, settings, monkeypatch, rounds=ROUNDS):
     targets = rng.standard_normal(SHAPE) + spread * rng.standard_normal((len(names), *SHAPE))
     owners = np.arange(SHAPE[0])[:, None] * len(names) // SHAPE[0]
     for route in (CommitteeRoute, EverybodyRoute):  # as links would that carry no more than this
-        monkeypatch.setattr(route, "choose_offer", lambda r, *_: Offer([depths[int(r.local)]]))
+        monkeypatch.setattr(
+            route, "choose_offer", lambda r, *_: OfferedFiles([depths[int(r.local)]])
+        )
     usual = {"chunk.compression": "progressive", "chunk.num_chunks": 2, "topology.type": "full"}
     sizes = {"federate.client_num": len(names), "federate.total_round_num": rounds}
     config = configure(usual | sizes | settings)

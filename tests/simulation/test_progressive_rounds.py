@@ -5,13 +5,13 @@ from statistics import median
 import numpy as np
 import pytest
 
+from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.round.reports import owner_reports
-from p2pfl_torrent.core.routes.reduce.collecting import LayerCollector
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
-from p2pfl_torrent.core.routes.reduce.offers import Offers
+from p2pfl_torrent.core.routes.reduce.planner import Planner
 from p2pfl_torrent.core.user_events import ChunkReceived
 from p2pfl_torrent.simulation import LearningRun, Link, SharedLinks, SimulatedNetwork
 from p2pfl_torrent.simulation.fault_injector import parse_fault
@@ -144,13 +144,16 @@ def test_layers_are_left_out_where_coding_takes_longer_than_they_save(
 
 
 def test_one_member_that_still_codes_layers_does_not_make_the_averages_lossy(monkeypatch):
-    def finish_round(offers, downlink, was_quick):
-        finish(offers, downlink, was_quick=was_quick and offers._exchange.local != "3")
+    def finish_round(planner, *arguments):
+        result = finish(planner, *arguments)
+        if planner._exchange.local == "3":
+            planner._exchange.seen.quick_round = None
+        return result
 
-    finish = Offers.finish_round
-    monkeypatch.setattr(Offers, "finish_round", finish_round)
+    finish = Planner.finish_round
+    monkeypatch.setattr(Planner, "finish_round", finish_round)
     # As on busy processors, where its layers wait behind the exact files of the others.
-    monkeypatch.setattr(LayerCollector, "_is_quick", lambda lead, _: lead._state.round == 1)
+    monkeypatch.setattr(rules, "_seconds_by_layers", lambda _, each: 99 * (each.manifest.round - 1))
 
     run = federation([FAST] * 4, REDUCE | PROGRESSIVE)
 

@@ -7,10 +7,11 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from p2pfl_torrent.core.adaptation.rules import rate_candidates
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunking import encode_plain_slices
-from p2pfl_torrent.core.routes.reduce.committee_route import MAX_SIGNATURES, MAX_SUMS
-from p2pfl_torrent.core.routes.reduce.committees import Committees, rate_candidates
+from p2pfl_torrent.core.routes.reduce.committees import Committees
+from p2pfl_torrent.core.routes.reduce.quotas import MAX_SIGNATURES, MAX_SUMS
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import GetSums, ManifestData, Request

@@ -466,7 +466,8 @@ class ExchangeMachine:
         )
         reports, close = self.route.complete_close(close)
         closed = ev.ReportEvent(RoundClosed(state.round, closed_by, completeness))
-        return [*reports, *effects, closed, close]
+        choices = map(ev.ReportEvent, state.choices.take())
+        return [*reports, *choices, *effects, closed, close]
 
     def _close_missed_round(self, event: ev.CloseMissedRound, now: float) -> list[ExchangeEffect]:
         state = self.state

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Literal
 
+from p2pfl_torrent.core.adaptation.choice_log import ChoiceLog
+from p2pfl_torrent.core.adaptation.observations import Observations
 from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
@@ -61,6 +63,8 @@ class ExchangeState:
         opened_at: when it began here.
         clock: sets the deadline of the current round; None before the first.
         pace: says when that clock stands still.
+        seen: what this peer has observed of the links.
+        choices: what it has made of that in the current round, and why.
         joined: the live members, each with the round from which it takes part.
         draw: the members that train in this round; None if all do.
         live: as ``joined``, but a member that is not drawn takes part from the next round on.
@@ -103,6 +107,8 @@ class ExchangeState:
         self.live: Mapping[PeerId, int] = MappingProxyType({local: 1})
         self.joined = self.live
         self.pace = Pace(local, terms.rounds)
+        self.seen = Observations()
+        self.choices = ChoiceLog()
         self.draw: Draw | None = None
         self.dead: frozenset[PeerId] = frozenset()
         self.members: set[PeerId] = {local}

@@ -9,18 +9,30 @@ from typing import Any, ClassVar, NamedTuple
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.attendance import Attendance
-from p2pfl_torrent.core.exchange.depths import Offer
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, decode_manifest
+from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, Manifest, OwnerNeeds, decode_manifest
 from p2pfl_torrent.core.transfer.messages import Availability, Have, Message
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 Handlers = dict[type[Any], Callable[[Any, float], Sequence[ev.ExchangeEffect]]]
 """For each type of event, the function that handles it at a time."""
+
+
+class OfferedFiles(NamedTuple):
+    """The files that an update has of each chunk.
+
+    Attributes:
+        depths: at which the files end, the least first. A file has the layers that those before it
+            lack, or the exact values.
+        needs: for leads, which choose among these files.
+    """
+
+    depths: Sequence[int]
+    needs: OwnerNeeds = NO_NEEDS
 
 
 class Receipt(NamedTuple):
@@ -132,7 +144,7 @@ class Route(ABC):
         """Pass on the manifest of another member's new update."""
 
     @abstractmethod
-    def choose_offer(self, now: float, is_jump: bool) -> Offer:
+    def choose_offer(self, now: float, is_jump: bool) -> OfferedFiles:
         """Choose what this peer's next update has, if the codec has layers.
 
         Args:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import UpdateError
-from p2pfl_torrent.core.exchange.depths import Offer
+from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
 from p2pfl_torrent.core.model.slice_files import UnsentWriter
 from p2pfl_torrent.core.model.tensors import Arrays
@@ -37,7 +37,7 @@ class Draft(NamedTuple):
     arrays: Arrays
     start: Arrays
     num_samples: int
-    choose_offer: Callable[[bool], Offer]
+    choose_offer: Callable[[bool], OfferedFiles]
 
 
 class Files(NamedTuple):

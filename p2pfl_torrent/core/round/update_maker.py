@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 
 from p2pfl_torrent.core.errors import CompressionError, UpdateError
-from p2pfl_torrent.core.exchange.depths import Offer
+from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.compression import slice_format
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
@@ -118,7 +118,7 @@ class UpdateMaker:
         base_hash: bytes,
         arrays: Arrays,
         num_samples: int,
-        choose_offer: Callable[[bool], Offer],
+        choose_offer: Callable[[bool], OfferedFiles],
     ) -> Manifest | None:
         """Sign and store the update of a round; None if it cannot be masked in this round.
 

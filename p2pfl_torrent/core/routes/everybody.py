@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
-from p2pfl_torrent.core.exchange.depths import Offer
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import (
     RoundProgress,
@@ -16,7 +15,7 @@ from p2pfl_torrent.core.exchange.round_closing import (
     measure_progress,
     select_contributions,
 )
-from p2pfl_torrent.core.exchange.route import Route
+from p2pfl_torrent.core.exchange.route import OfferedFiles, Route
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -97,9 +96,9 @@ class EverybodyRoute(Route):
     def streams_work(self, since: float) -> bool:
         return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
 
-    def choose_offer(self, now: float, is_jump: bool) -> Offer:
+    def choose_offer(self, now: float, is_jump: bool) -> OfferedFiles:
         assert self._deliveries is not None
-        return Offer([self._deliveries.choose_depth(now, is_jump)])
+        return OfferedFiles([self._deliveries.choose_depth(now, is_jump)])
 
     def advance(self, now: float) -> list[ev.ExchangeEffect]:
         if self._deliveries is not None:

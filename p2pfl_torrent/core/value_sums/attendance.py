@@ -14,7 +14,7 @@ HELD_PAUSE = 20.0  # replaces MAX_PAUSE while members work; each sends its offer
 LEAD_TIMEOUTS = 3  # exchange time-outs that a lead may take: to wait, to collect, and to retry
 
 
-class Attendance:
+class SumAttendance:
     """What one member knows of the others in one sum.
 
     Args:

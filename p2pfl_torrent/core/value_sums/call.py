@@ -13,7 +13,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
-from p2pfl_torrent.core.value_sums.attendance import MAX_PAUSE, Attendance
+from p2pfl_torrent.core.value_sums.attendance import MAX_PAUSE, SumAttendance
 from p2pfl_torrent.core.value_sums.masking import MaskedSum, Masker, Masking
 from p2pfl_torrent.core.value_sums.matching import earliest_call, split_by_fields
 from p2pfl_torrent.core.value_sums.places import Stage
@@ -42,7 +42,7 @@ class SumCall:
         *,
         local: PeerId,
         values: exact.Floats,
-        attendance: Attendance,
+        attendance: SumAttendance,
         requests: Requests,
         least: int,
         timeout: float,

@@ -19,7 +19,7 @@ from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.user_events import ScoresShown, WarningIssued
 from p2pfl_torrent.core.value_sums import exact, problems
 from p2pfl_torrent.core.value_sums import messages as m
-from p2pfl_torrent.core.value_sums.attendance import Attendance
+from p2pfl_torrent.core.value_sums.attendance import SumAttendance
 from p2pfl_torrent.core.value_sums.call import MAX_UNDERWAY, SumCall
 from p2pfl_torrent.core.value_sums.masking import Masker, Masking
 from p2pfl_torrent.core.value_sums.matching import OwnCall
@@ -193,7 +193,7 @@ class ValueSums:
         call = self._call = SumCall(
             local=self._local,
             values=values,
-            attendance=Attendance(
+            attendance=SumAttendance(
                 self._local, offer, life.pace, self._live, self._expected(place), now, drawn
             ),
             requests=self._requests,

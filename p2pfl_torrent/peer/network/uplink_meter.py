@@ -10,7 +10,7 @@ import trio
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.committee_route import followers
+from p2pfl_torrent.core.routes.reduce.forwarding import followers
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.protocols import probe_protocol

@@ -6,11 +6,11 @@ from collections import Counter
 
 import pytest
 
+from p2pfl_torrent.core.adaptation.rules import rate_candidates
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import (
     Committees,
     chunks_to_share_out,
-    rate_candidates,
 )
 
 CHUNKS, ROUND = 128, 2

@@ -10,7 +10,7 @@ from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
-from p2pfl_torrent.core.value_sums.attendance import Attendance
+from p2pfl_torrent.core.value_sums.attendance import SumAttendance
 from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.masking import MaskedSum, Masker, Masking
 from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
@@ -40,7 +40,7 @@ class Owner:
         self.call = SumCall(
             local=PEERS[number],
             values=values,
-            attendance=Attendance(
+            attendance=SumAttendance(
                 PEERS[number], self.offer, Pace(PEERS[number], TERMS), lambda: live, 4, 0.0
             ),
             requests=None,

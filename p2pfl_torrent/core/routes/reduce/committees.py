@@ -11,39 +11,20 @@ import functools
 import hashlib
 import math
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
-from statistics import fmean, median
-from typing import NamedTuple, Protocol
+from collections.abc import Sequence
+from typing import Protocol
 
+from p2pfl_torrent.core.adaptation.rules import FAST_UPLINK_RATIO, REGULAR, Candidate
 from p2pfl_torrent.core.peers import PeerId
 
 COMMITTEE_SIZE = 4  # a lead, a second, and one more for each of them that may fail
 LEAD_CHOICES = 3  # the lead is the least busy of a committee's first three members
-MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink gains nothing by it
-SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
-FAST_UPLINK_RATIO = 2.0  # times the median; such a member can send more than its own update
-DELEGATE_WEIGHT = 0.8  # times its weight; it sends about a fifth of a model as a delegate
 
 MAX_BALANCED_CHUNKS = 256  # balancing takes quadratic time, and more chunks even out without it
 
 CHUNKS_PER_MEMBER = 8  # at most, so that the work can be shared out evenly among unequal members
 SHARE_UNIT = 256 << 10  # bytes; a member's share of n * n times this is cut into n chunks
 ENOUGH_CHUNKS = 128  # each manifest lists all chunks, and goes to all members
-
-REGULAR, SLOW, BEHIND, NOT_STARTED = range(4)
-"""Tiers of candidates. Those of a later tier only fill up a committee that is not full."""
-
-
-class Candidate(NamedTuple):
-    """A live member.
-
-    Attributes:
-        weight: its share of the work among the members of its tier, in any unit.
-    """
-
-    peer: PeerId
-    tier: int
-    weight: float
 
 
 def chunks_to_share_out(members: int, model_bytes: int) -> int:
@@ -62,40 +43,6 @@ def chunks_to_share_out(members: int, model_bytes: int) -> int:
 def most_chunks(members: int) -> int:
     """Return the number of chunks for work that cannot be shared out exactly, as in groups."""
     return min(CHUNKS_PER_MEMBER * members, ENOUGH_CHUNKS)
-
-
-def rate_candidates(
-    live: Mapping[PeerId, int],
-    round: int,
-    uplinks: Mapping[PeerId, float],
-    punctual: Collection[PeerId],
-    delegates: Collection[PeerId] = (),
-) -> tuple[Candidate, ...]:
-    """Decide how much work each member should get.
-
-    Args:
-        live: each with the round from which it takes part.
-        uplinks: rates that members have announced. Others count as the median.
-        punctual: members whose updates arrived in time in the round before. The others may still
-            be training for that round, or have too slow a link.
-        delegates: members that also connect their group with other groups.
-    """
-    announced = [uplinks[peer] for peer in live if peer in uplinks]
-    usual = median(announced) if announced else 1.0
-    weights = {peer: min(uplinks.get(peer, usual) / usual, MAX_UPLINK_RATIO) for peer in live}
-    slow_below = SLOW_UPLINK_RATIO * fmean(weights.values()) if weights else 0.0
-
-    def tier(peer: PeerId) -> int:
-        if live[peer] > round:
-            return NOT_STARTED
-        if punctual and peer not in punctual:
-            return BEHIND
-        return SLOW if weights[peer] < slow_below else REGULAR
-
-    def weight(peer: PeerId) -> float:
-        return weights[peer] * (DELEGATE_WEIGHT if peer in delegates else 1.0)
-
-    return tuple(Candidate(peer, tier(peer), weight(peer)) for peer in sorted(live))
 
 
 class Signers(Protocol):

@@ -251,12 +251,12 @@ class Duties:
         place = signers.index(self._local)
         if place == 1 and not averages:
             self._upcoming.add(chunk)
-        return place == 0 or state.is_overdue(state.tally.last_signer_at(chunk), place, now)
+        return place == 0 or state.poll_grace_timer(state.tally.last_signer_at(chunk), place, now)
 
     def _is_usable(self, average: Average, chunk: int, now: float) -> bool:
         """Whether an average is worth checking: it may be right, and what it needs can be had."""
         state = self._state
-        if state.is_overdue(average.seen_at, GIVE_UP_AFTER, now):
+        if state.poll_grace_timer(average.seen_at, GIVE_UP_AFTER, now):
             return False
         known = [update for update in average.sources if update in state.registry]
         contributors = {state.contributor_of(update, chunk) for update in known}
@@ -289,7 +289,7 @@ class Duties:
         check = duty.check
         if not check.seed:
             return
-        if check.unanswered and state.has_passed(state.after(check.asked_at, 1), now):
+        if check.unanswered and state.poll_timer(state.after(check.asked_at, 1), now):
             check.unanswered.clear()
         check.unanswered = {update for update in check.unanswered if self._can_ask(update)}
         # In place of an owner that does not answer, this peer sums its chunk itself.
@@ -334,7 +334,7 @@ class Duties:
             u: state.registry[u].manifest.offered_depths(chunk)[0] for u in others
         } | depths
         ends_at = max(state.collect_end, state.after(duty.collecting_since, 1))
-        if is_enough or state.has_passed(ends_at, now):
+        if is_enough or state.poll_timer(ends_at, now):
             here, file_depth = duty.collector.choose_depths(duty.needs)
             depths = {update: depth for update, depth in here.items() if depth != EXACT}
             duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
@@ -478,7 +478,7 @@ class DelegateDuties(Duties):
             return
         self._copy(chunk, duty, average)
         # A signer may be alive and still not send its copy.
-        if duty.task is None and self._state.is_overdue(average.seen_at, 1, now):
+        if duty.task is None and self._state.poll_grace_timer(average.seen_at, 1, now):
             duty.needs = list(average.signatures.values())
 
     def _expects_more(self, ready: list[ev.ChunkTask]) -> bool:

@@ -59,7 +59,7 @@ class GroupResult(RoundResult):
                 holders = *average.signatures, *self._group.live
                 totals.downloader.seek_manifest(copy, totals.round, holders)
         until = average.seen_at + MANIFEST_PATIENCE * totals.grace_period
-        if unknown and not totals.has_passed(until, now):
+        if unknown and not totals.poll_timer(until, now):
             return False
         return super()._is_final(average, chunk, now)
 

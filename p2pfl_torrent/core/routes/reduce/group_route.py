@@ -19,12 +19,9 @@ from p2pfl_torrent.core.exchange.attendance import Attendance
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.committee_route import (
-    NUM_FOLLOWERS,
-    CommitteeRoute,
-    followers,
-)
+from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties
+from p2pfl_torrent.core.routes.reduce.forwarding import NUM_FOLLOWERS, followers
 from p2pfl_torrent.core.routes.reduce.group_result import GroupResult
 from p2pfl_torrent.core.routes.reduce.round_state import (
     GRACE_PERIODS_AFTER_COLLECTING,
@@ -81,12 +78,7 @@ class GroupRoute(CommitteeRoute):
         exchange = self.exchange
         super()._begin_round()
         self.totals = TotalState(
-            local=self.local,
-            round=exchange.round,
-            opened_at=exchange.opened_at,
-            clock=self.state.clock,
-            registry=self.registry,
-            downloader=exchange.downloader,
+            exchange,
             live=exchange.live,
             committees=self._choose_sections(),
             spread_seconds=GRACE_PERIODS_AFTER_COLLECTING * self.state.grace_period,
@@ -207,11 +199,8 @@ class GroupRoute(CommitteeRoute):
         else:
             self.totals.tally.add(manifest, self.totals.committees, now)
 
-    def _pass_on(self, peers: Iterable[PeerId], manifest: Manifest, *chunks: int) -> None:
-        self.exchange.announcer.add_chunks_for(peers, manifest.update, *chunks)  # totals need them
-
     def _announce_average(self, averages: Manifest, chunk: int) -> None:
-        self._pass_on(self._next_recipients(averages, chunk), averages, chunk)
+        self._forwarding.plan(self._next_recipients(averages, chunk), averages, chunk)
         is_on_way = self._is_delegate(chunk) or self.local in self._spreaders(chunk)
         if averages.level is Level.TOTAL and is_on_way:
             self.exchange.announcer.hurry()  # the whole group waits for it

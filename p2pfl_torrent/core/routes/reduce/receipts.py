@@ -9,13 +9,34 @@ from collections import defaultdict
 from collections.abc import Iterator
 from statistics import median_low
 
+from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.exchange.exchange_events import CloseRound
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.route import Receipt
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 
-PUNCTUAL_DEPTH = 4  # layers; a member that delivers fewer has too slow a link to lead
+
+def make_receipt(
+    exchange: ExchangeState, update: Manifest, close: CloseRound | None, *, has_groups: bool
+) -> Receipt:
+    """Return what has become of this peer's update. ``close`` is None if it missed the end."""
+    chunks, round = set(range(exchange.num_chunks)), update.round
+    named = set(counted_depths(exchange.registry, round).get(update.update, ()))
+    possible = named | (chunks - confirmed_chunks(exchange.registry, round))
+    if close is None:
+        return Receipt(possible)
+    own = (each for each in close.contributions if each.manifest.owner == exchange.local)
+    counted, taken = {k for each in own for k in each.chunks}, set(close.averages or ())
+    elsewhere = taken & (
+        chunks_in_totals(exchange.registry, round, update.update) if has_groups else named
+    )
+    if exchange.layout.compression.needs_base:
+        elsewhere |= possible - taken  # a lead adds the next change to the average that it has
+    return Receipt(counted | close.undecided, elsewhere)
 
 
 def counted_depths(registry: UpdateRegistry, round: int) -> dict[UpdateId, dict[int, int]]:
@@ -63,11 +84,10 @@ def _group_averages(registry: UpdateRegistry, round: int) -> Iterator[Manifest]:
 def punctual_members(registry: UpdateRegistry, round: int) -> set[PeerId]:
     """The members whose updates are in at least half of a round's known averages.
 
-    A progressive update must have counted there with ``PUNCTUAL_DEPTH``, if most have.
+    A progressive update must have counted there deep enough, if most have.
     """
     averaged = {chunk for each in _group_averages(registry, round) for chunk in each.sources}
     counted = counted_depths(registry, round)
     present = {u: median_low(c.values()) for u, c in counted.items() if 2 * len(c) >= len(averaged)}
-    deep = [update for update, depth in present.items() if depth >= PUNCTUAL_DEPTH]
-    owners = map(registry.owner_of, deep if 2 * len(deep) >= len(present) else present)
+    owners = map(registry.owner_of, rules.deep_enough(present))
     return {owner for owner in owners if owner is not None}

@@ -6,7 +6,6 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 
-from p2pfl_torrent.core.exchange.depths import MIN_SPARE_SECONDS
 from p2pfl_torrent.core.exchange.exchange_events import Contribution
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
@@ -22,7 +21,12 @@ STALLED_AFTER = 0.5  # grace periods in which no average has arrived
 
 
 class RoundResult:
-    """The chosen average of each chunk, as far as there is one."""
+    """The chosen average of each chunk, as far as there is one.
+
+    Attributes:
+        reviewed_at: when it may last have changed.
+        fetch_seconds: the time in which any chosen average was missing.
+    """
 
     def __init__(self, state: RoundState, layout: Layout) -> None:
         self._state = state
@@ -32,14 +36,14 @@ class RoundResult:
         self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
         self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
         self._final: set[int] = set()  # chunks that are here, and await no other signature
-        self._reviewed_at = 0.0
-        self._fetch_seconds = 0.0  # in which any chosen average was missing
+        self.reviewed_at = 0.0
+        self.fetch_seconds = 0.0
 
     def review(self, chunk: int, now: float) -> list[UpdateId]:
         """Choose a chunk's average again. Returns the manifests by which to fetch it."""
         state, was_missing = self._state, chunk in self._missing
-        self._fetch_seconds += now - self._reviewed_at if self._missing else 0.0
-        self._reviewed_at = now
+        self.fetch_seconds += now - self.reviewed_at if self._missing else 0.0
+        self.reviewed_at = now
         self._here.pop(chunk, None)
         self._missing.discard(chunk)
         self._final.discard(chunk)
@@ -57,7 +61,7 @@ class RoundResult:
             return []
         self._missing.add(chunk)
         # A signer may be alive and still not send its copy.
-        if state.has_passed(state.after(self._progress_at, STALLED_AFTER), now):
+        if state.poll_timer(state.after(self._progress_at, STALLED_AFTER), now):
             self._stalled.add(chunk)
         return list(average.signatures.values()) if chunk in self._stalled else [copy]
 
@@ -69,20 +73,14 @@ class RoundResult:
         """Whether the averages of all chunks are here, and final."""
         return len(self._final) == len(self._layout.chunks)
 
-    def was_exact_by(self, time: float) -> bool:
-        """Whether the averages of all chunks were here by a time, and have only exact values."""
-        is_exact = not any(average.depths for average, _ in self._here.values())
-        return is_exact and self.is_complete and self._reviewed_at <= time
+    def is_exact(self) -> bool:
+        """Whether the averages of all chunks are here, and have only exact values."""
+        return self.is_complete and not any(average.depths for average, _ in self._here.values())
 
-    def measure_downlink(self) -> int:
-        """Return ``OwnerNeeds.downlink``, from the time in which this peer waited for averages."""
-        seconds = self._fetch_seconds - MIN_SPARE_SECONDS  # delays do not grow with the depth
-        if seconds <= 0:
-            return 0
-        registry = self._state.registry
-        copies = ((registry[copy].manifest, chunk) for chunk, (_, copy) in self._here.items())
-        received = sum(copy.entries[chunk].size for copy, chunk in copies)
-        return max(1, round(received / max(seconds, 1e-3)))
+    def size(self) -> int:
+        """Return the bytes of the averages that are here."""
+        registry, here = self._state.registry, self._here.items()
+        return sum(registry[copy].manifest.entries[chunk].size for chunk, (_, copy) in here)
 
     def progress(self) -> RoundProgress:
         """Measure the round by its averages. It waits for members that some of them lack."""

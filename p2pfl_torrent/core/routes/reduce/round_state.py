@@ -20,15 +20,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 
-from p2pfl_torrent.core.exchange.depths import spare_seconds
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
 from p2pfl_torrent.core.routes.reduce.tally import Average, Tally
-from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 
 GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
 UNCONFIRMED_AFTER = 3  # grace periods after collecting
@@ -42,46 +40,32 @@ class RoundState:
 
     Args:
         is_robust: whether the swarm's rule limits what one member can change.
-        is_last: whether the run ends with this round.
 
     Attributes:
-        opened_at: when the round began here.
         live: the live members, each with the round from which it takes part.
-        coding_seconds: how long this peer took to make its last update with layers; 0 if unknown.
         spread_seconds: the part of the exchange window after collecting.
         collect_end: when leads stop waiting for updates; infinite until the window has opened.
         early_until: an average that lacks a member is premature if it is signed before this.
         grace_period: seconds for which a member that is alive but silent is waited for.
-        review_at: the next time at which ``has_passed`` will give another answer.
+        review_at: the next time at which ``poll_timer`` will give another answer.
     """
 
     def __init__(
         self,
+        exchange: ExchangeState,
         *,
-        local: PeerId,
-        round: int,
-        opened_at: float,
-        clock: RoundClock,
-        registry: UpdateRegistry,
-        downloader: Downloader,
         live: Mapping[PeerId, int],
         committees: Signers,
         spread_seconds: float,
         grace_period: float,
         is_robust: bool,
-        is_last: bool = False,
-        coding_seconds: float = 0.0,
     ) -> None:
-        self.local = local
+        self.exchange = exchange
+        self.local, self.round = exchange.local, exchange.round
+        self.registry, self.downloader = exchange.registry, exchange.downloader
+        self.clock = exchange.clock or RoundClock(exchange.round_terms, 0, 0.0)
         self.is_robust = is_robust
-        self.is_last = is_last
-        self.coding_seconds = coding_seconds
         self.spread_seconds = spread_seconds
-        self.round = round
-        self.opened_at = opened_at
-        self.clock = clock
-        self.registry = registry
-        self.downloader = downloader
         self.live = live
         self.committees = committees
         self.tally = Tally()
@@ -111,26 +95,15 @@ class RoundState:
         """Return when the round's clock has run for some grace periods since a time."""
         return self.clock.after(time, periods * self.grace_period)
 
-    def has_passed(self, time: float, now: float) -> bool:
-        """Whether a time has come. If not, ``review_at`` makes sure that this is asked again."""
+    def poll_timer(self, time: float, now: float) -> bool:
+        """Return whether a time has come. If not, set ``review_at`` to ask again by then."""
         if now < time:
             self.review_at = min(self.review_at, time)
         return now >= time
 
-    def is_overdue(self, since: float, periods: int, now: float) -> bool:
-        """Whether some grace periods have passed since a time, and since the end of collecting.
-
-        Like ``has_passed``, it plans a review.
-        """
-        return self.has_passed(self.after(max(since, self.collect_end), periods), now)
-
-    def exact_seconds(self, published_at: float) -> float:
-        """Return how long exact files may take one way, for layers not to be worth their coding.
-
-        Args:
-            published_at: when the round's last update arrived.
-        """
-        return spare_seconds(published_at - self.opened_at) + self.coding_seconds
+    def poll_grace_timer(self, since: float, periods: int, now: float) -> bool:
+        """As ``poll_timer``, for some grace periods after both a time and the end of collecting."""
+        return self.poll_timer(self.after(max(since, self.collect_end), periods), now)
 
     # --- updates -----------------------------------------------------------------------------
 
@@ -246,7 +219,9 @@ class RoundState:
     def _may_take_unconfirmed(self, chunk: int, now: float) -> bool:
         if not self.next_signers(chunk):
             return True
-        return not self.is_robust and self.is_overdue(self.collect_end, UNCONFIRMED_AFTER, now)
+        return not self.is_robust and self.poll_grace_timer(
+            self.collect_end, UNCONFIRMED_AFTER, now
+        )
 
     def _is_credible(self, average: Average, chunk: int) -> bool:
         """Whether nothing that this peer knows speaks against an average with one signature."""

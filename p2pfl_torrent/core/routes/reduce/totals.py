@@ -10,13 +10,11 @@ from collections import defaultdict
 from collections.abc import Mapping, Set
 from typing import Any
 
+from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.membership.groups import Groups
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.committees import (
-    SLOW_UPLINK_RATIO,
-    choose_committees,
-    rate_candidates,
-)
+from p2pfl_torrent.core.routes.reduce.committees import choose_committees
 from p2pfl_torrent.core.routes.reduce.round_state import Contributor, RoundState
 from p2pfl_torrent.core.routes.reduce.tally import Average
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -49,7 +47,7 @@ class SectionCommittees:
         self._sections = []
         for section, delegates in enumerate(groups.delegates):
             members = {peer: live[peer] for peer in delegates.values()}
-            candidates = rate_candidates(members, round, {}, ())
+            candidates = rules.rate_candidates(members, round, {}, ())
             size = self._first_chunk(section + 1) - self._first_chunk(section)
             self._sections.append(choose_committees(seed, round, size, candidates))
         # By section and peer: the last round in which it was a delegate, if that is this round or
@@ -84,8 +82,7 @@ class SectionCommittees:
         members = self._sections[section].of(chunk - self._first_chunk(section))
         if not all(peer in self._uplinks and self._live[peer] <= self._round for peer in members):
             return members
-        enough = SLOW_UPLINK_RATIO * max((self._uplinks[peer] for peer in members), default=0)
-        return tuple(sorted(members, key=lambda peer: -min(enough, self._uplinks[peer])))
+        return rules.order_delegates(members, self._uplinks)
 
     def has_fast_lead(self, chunk: int) -> bool:
         """As ``Committees.has_fast_lead``; only updates are collected layer by layer."""
@@ -103,8 +100,8 @@ class TotalState(RoundState):
 
     committees: SectionCommittees
 
-    def __init__(self, **arguments: Any) -> None:
-        super().__init__(**arguments)
+    def __init__(self, exchange: ExchangeState, **arguments: Any) -> None:
+        super().__init__(exchange, **arguments)
         self._copies: defaultdict[int, dict[UpdateId, PeerId]] = defaultdict(dict)  # by chunk
         self._seen_at: dict[UpdateId, float] = {}
 

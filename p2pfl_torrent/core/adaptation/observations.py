@@ -1,0 +1,83 @@
+"""What a peer has observed of its links, its processor and the other members."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.manifest import Manifest
+
+
+class SpreadSeconds(NamedTuple):
+    """The seconds in which an exact update would reach half of the neighbours, and all of them."""
+
+    half: float
+    all: float
+
+
+@dataclass(slots=True)
+class Observations:
+    """What one peer knows from earlier rounds. Rates are in bytes per second.
+
+    Attributes:
+        uplinks: the rates that count in this round, of the members that have reported one.
+        downlink: at which the last round's averages arrived; 0 if they came too soon to tell.
+        coding_seconds: how long it took to make the last update with layers; 0 before the first.
+        counted_depths: with which the chunks of this peer's last update have counted.
+        quick_round: the last round that was exact, and so quick that layers would not have paid.
+        own_spread: in the mode ``swarm``, of this peer's recent updates, the latest last.
+        others_spread: there, the seconds in which each member's exact update would arrive here.
+    """
+
+    uplinks: Mapping[PeerId, int] = field(default_factory=dict)
+    downlink: int = 0
+    coding_seconds: float = 0.0
+    counted_depths: Collection[int] = ()
+    quick_round: int | None = None
+    own_spread: list[SpreadSeconds] = field(default_factory=list)
+    others_spread: dict[PeerId, float] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Arrival:
+    """When one chunk of one update has reached its lead. Times that are yet to come are infinite.
+
+    Attributes:
+        offered: the depths of its files, the least first.
+        last_layer: the depth of its last layer; exact if it has no layers.
+        began: when the lead began to fetch it.
+        first: when its first file was here.
+        ended: when all its layers were here.
+    """
+
+    manifest: Manifest
+    offered: Sequence[int]
+    last_layer: int
+    began: float
+    first: float = math.inf
+    ended: float = math.inf
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether all its layers are here."""
+        return self.ended < math.inf
+
+
+class ChunkArrivals(NamedTuple):
+    """What a lead has observed so far of one chunk in the current round.
+
+    Attributes:
+        all: of the updates that it waits for.
+        others: the same without its own update.
+        training_seconds: from the beginning of the round until the latest of them was published.
+    """
+
+    layout: Layout
+    all: Sequence[Arrival]
+    others: Sequence[Arrival]
+    training_seconds: float
+    is_last_round: bool

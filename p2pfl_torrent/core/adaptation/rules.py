@@ -1,0 +1,428 @@
+"""The rules by which a peer adapts to the links, with all their numbers.
+
+An update should count with its first tenth, ``USUAL_DEPTH``. It is exact if that costs little time,
+or if layers would lose work for good. It is shallower if its owner is far slower than the others.
+Members with faster uplinks lead more chunks.
+
+Every function here is pure. A ``Choice`` names the function that has made it, and the run's report
+shows that name. ``python -m benchmarks rules`` measures what each rule for speed gains.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean, median, median_low
+from typing import Generic, NamedTuple, TypeVar
+
+from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals, Observations
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
+from p2pfl_torrent.core.peers import PeerId
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Choice(Generic[T]):
+    """The result of a rule.
+
+    Attributes:
+        reason: completes the sentence "It was chosen because ...".
+    """
+
+    value: T
+    rule: Callable[..., object]
+    reason: str
+
+
+def _mbit(rate: float) -> str:
+    return f"{float(f'{8e-6 * rate:.3g}'):g} Mbit/s"
+
+
+# --- time ----------------------------------------------------------------------------------------
+
+MIN_SPARE_SECONDS = 1.0  # a shorter time may be all latency
+SPARE_SHARE = 0.05  # of the training time; with the way back, an exchange gets a tenth
+FAR_SLOWER = 1.5  # times the seconds that the median member needs
+EXACT_SHARE = 0.25  # of the time until the deadline; checking and spreading take as long again each
+SPREAD_SHARE = 2 * EXACT_SHARE  # of that time, in which exact values should reach every member
+
+
+def spare_seconds(training_seconds: float) -> float:
+    """Return for how long updates may be sent without making a round noticeably longer."""
+    return max(MIN_SPARE_SECONDS, SPARE_SHARE * training_seconds)
+
+
+def exact_seconds(seen: Observations, training_seconds: float) -> float:
+    """Return how long exact values may take one way, for layers not to be worth their coding."""
+    return spare_seconds(training_seconds) + seen.coding_seconds
+
+
+def was_quick(seen: Observations, training_seconds: float, exchange_seconds: float) -> bool:
+    """Whether an exact exchange was so short that layers would not have paid."""
+    return exchange_seconds <= 2 * exact_seconds(seen, training_seconds)
+
+
+def estimate_downlink(received: int, seconds: float) -> int:
+    """Return the rate at which averages have arrived; 0 if they came too soon to tell."""
+    seconds -= MIN_SPARE_SECONDS  # delays do not grow with the depth
+    return max(1, round(received / max(seconds, 1e-3))) if seconds > 0 else 0
+
+
+# --- who leads -----------------------------------------------------------------------------------
+# All members must get the same result, so these numbers belong to the protocol (specs/reduce.md).
+
+MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink gains nothing by it
+SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
+FAST_UPLINK_RATIO = 2.0  # times the median; such a member can send more than its own update
+DELEGATE_WEIGHT = 0.8  # times its weight; it sends about a fifth of a model as a delegate
+PUNCTUAL_DEPTH = 4  # layers; a member that delivers fewer has too slow a link to lead
+
+REGULAR, SLOW, BEHIND, NOT_STARTED = range(4)
+"""Tiers of candidates. Those of a later tier only fill up a committee that is not full."""
+
+
+class Candidate(NamedTuple):
+    """A live member.
+
+    Attributes:
+        weight: its share of the work among the members of its tier, in any unit.
+    """
+
+    peer: PeerId
+    tier: int
+    weight: float
+
+
+def rate_candidates(
+    live: Mapping[PeerId, int],
+    round: int,
+    uplinks: Mapping[PeerId, float],
+    punctual: Collection[PeerId],
+    delegates: Collection[PeerId] = (),
+) -> tuple[Candidate, ...]:
+    """Decide how much work each member should get.
+
+    Args:
+        live: each with the round from which it takes part.
+        uplinks: rates that members have announced. Others count as the median.
+        punctual: members whose updates arrived in time in the round before. The others may still
+            be training for that round, or have too slow a link.
+        delegates: members that also connect their group with other groups.
+    """
+    announced = [uplinks[peer] for peer in live if peer in uplinks]
+    usual = median(announced) if announced else 1.0
+    weights = {peer: min(uplinks.get(peer, usual) / usual, MAX_UPLINK_RATIO) for peer in live}
+    slow_below = SLOW_UPLINK_RATIO * fmean(weights.values()) if weights else 0.0
+
+    def tier(peer: PeerId) -> int:
+        if live[peer] > round:
+            return NOT_STARTED
+        if punctual and peer not in punctual:
+            return BEHIND
+        return SLOW if weights[peer] < slow_below else REGULAR
+
+    def weight(peer: PeerId) -> float:
+        return weights[peer] * (DELEGATE_WEIGHT if peer in delegates else 1.0)
+
+    return tuple(Candidate(peer, tier(peer), weight(peer)) for peer in sorted(live))
+
+
+def explain_leads(
+    peer: PeerId, num_led: int, candidates: Mapping[PeerId, Candidate], seen: Observations
+) -> Choice[int]:
+    """Return the reason why ``rate_candidates`` has given a member so many chunks to lead."""
+    own = candidates[peer]
+    rates = [rate for member, rate in seen.uplinks.items() if member in candidates]
+    if own.tier == NOT_STARTED:
+        reason = "it does not train in this round"
+    elif own.tier == BEHIND:
+        reason = "little of its last update arrived in time"
+    elif peer not in seen.uplinks:
+        reason = "its uplink is not known, so it counts as a usual one"
+    else:
+        reason = f"its uplink counts as {_mbit(seen.uplinks[peer])}, "
+        if own.tier == SLOW:
+            reason += "under half of the members' mean, and is needed for its own update"
+        else:
+            leading = [each.weight for each in candidates.values() if each.tier == own.tier]
+            reason += (
+                f"where the median is {_mbit(median(rates))}; that is a share of "
+                f"{own.weight / sum(leading):.0%} among the {len(leading)} members that may lead"
+            )
+    return Choice(num_led, rate_candidates, reason)
+
+
+def deep_enough(depths: Mapping[T, int]) -> Collection[T]:
+    """Return the updates that have counted deep enough, or all if most have not."""
+    deep = [update for update, depth in depths.items() if depth >= PUNCTUAL_DEPTH]
+    return deep if 2 * len(deep) >= len(depths) else depths
+
+
+def order_delegates(members: Sequence[PeerId], uplinks: Mapping[PeerId, int]) -> tuple[PeerId, ...]:
+    """Return a committee of delegates with those last whose uplinks are far slower."""
+    enough = SLOW_UPLINK_RATIO * max((uplinks[peer] for peer in members), default=0)
+    return tuple(sorted(members, key=lambda peer: -min(enough, uplinks[peer])))
+
+
+# --- what an owner offers to leads ---------------------------------------------------------------
+
+DEPTH_MARGIN = 2  # layers more and fewer than counted last; each about doubles the bytes
+SAFE_SHARE = EXACT_SHARE / 10  # of the time until a deadline that an update must not miss
+
+
+def choose_layers(
+    seen: Observations, layout: Layout, round: int, *, uplink: int, last_round_seconds: float
+) -> Choice[Sequence[int]]:
+    """Return the depths at which an update's files of layers end. It has exact files too.
+
+    It has no layers if leads are sure to take the exact files.
+
+    Args:
+        uplink: the owner's; 0 if it is unknown.
+        last_round_seconds: the length of the exchange to plan for; 0 before the last round.
+    """
+    counted, is_asked = seen.counted_depths, bool(layout.compression.progressive_share)
+    if len(counted) == len(layout.chunks) and min(counted) >= layout.num_layers:
+        if seen.quick_round == round - 1 and not is_asked:
+            return Choice([], choose_layers, "the round before was exact, and quick")
+        if layout.spec.nbytes <= uplink * SAFE_SHARE * last_round_seconds:
+            return Choice([], choose_layers, "the last round is exact, and its uplink allows that")
+    depths = _file_depths(layout.num_layers, counted)
+    if is_asked:  # leads wait for all layers
+        return Choice(sorted({*depths, layout.num_layers}), choose_layers, ASKED)
+    if not counted:
+        reason = "it has not seen yet what the links deliver"
+    elif median_low(counted) == EXACT:
+        reason = "exact values took too long in the round before"
+    else:
+        reason = f"its last update counted with {median_low(counted)} layers"
+    return Choice(depths, choose_layers, reason)
+
+
+def _file_depths(num_layers: int, counted: Collection[int]) -> Sequence[int]:
+    """Return depths around those that have counted last.
+
+    Each file costs messages, so layers share one where a lead is unlikely to stop between them. On
+    a slow link, layers far beyond those that count would only be in the way of the averages.
+    """
+    if not counted:
+        return range(1, num_layers + 1)
+    usual = min(median_low(counted), num_layers)
+    least, most = max(1, usual - DEPTH_MARGIN), min(usual + DEPTH_MARGIN, num_layers)
+    return sorted({least, most}) if usual == num_layers else range(least, most + 1)
+
+
+# --- what a lead takes ---------------------------------------------------------------------------
+
+QUICK_SLACK = 2.0  # exact files may arrive this many times as fast as the small files of layers
+SLOW_DOWNLOAD = 3.0  # times the seconds of collecting, in which all members should get the averages
+ASKED = "chunk.progressive_share asks for that"
+
+
+class ExactFiles(NamedTuple):
+    """The exact files that a lead fetches after the layers, and for how many seconds at most.
+
+    Attributes:
+        are_needed: whether layers would lose work. Half of the files then make an exact average.
+    """
+
+    of: Sequence[Arrival] = ()
+    seconds: float = 0.0
+    are_needed: bool = False
+
+
+def layers_end(chunk: ChunkArrivals) -> float:
+    """Return when a lead stops waiting for layers. It waits for the first file of every update."""
+    slow = [each for each in chunk.all if not each.has_ended]
+    if not slow:
+        return -math.inf
+    if chunk.layout.compression.progressive_share or any(each.first == math.inf for each in slow):
+        return math.inf
+    patience = max(spare_seconds(chunk.training_seconds), FAR_SLOWER * _usual_seconds(chunk))
+    return max(each.began for each in slow) + patience
+
+
+def idle_from(chunk: ChunkArrivals) -> float:
+    """Return from when a lead that waits for a late member takes the links to be idle."""
+    longest = max(each.ended - each.began for each in chunk.all)  # other leads may be slower
+    ended = max(each.ended for each in chunk.all)
+    return ended + max(spare_seconds(chunk.training_seconds), longest)
+
+
+def choose_exact_files(
+    chunk: ChunkArrivals, seen: Observations, seconds_left: float, *, has_layers: bool
+) -> Choice[ExactFiles] | None:
+    """Decide whether an average should be exact; None if the layers have to arrive first.
+
+    Where exact files are needed, the manifests alone decide. The time that layers take says nothing
+    then, since they share the links with the exact files for other leads.
+
+    Args:
+        seconds_left: the length of the exchange to plan for.
+    """
+    layout, loss = chunk.layout, _lasting_loss(chunk)
+    full = [e for e in chunk.others if e.last_layer >= layout.num_layers and EXACT in e.offered]
+    if layout.compression.asked_depth == EXACT:
+        return Choice(ExactFiles(full, math.inf), choose_exact_files, ASKED)
+    is_possible = (
+        2 * len(full) >= len(chunk.others)
+        and _download_seconds(chunk) < SPREAD_SHARE * seconds_left
+    )
+    if loss and is_possible:
+        files = ExactFiles(full, EXACT_SHARE * seconds_left, are_needed=True)
+        return Choice(files, choose_exact_files, loss)
+    if not has_layers:
+        return None
+    allowed = exact_seconds(seen, chunk.training_seconds)
+    if layout.compression.progressive_share:
+        obstacle = ASKED
+    elif len(full) < len(chunk.others):
+        obstacle = "a member's link is too slow even for all layers"
+    else:
+        obstacle = _why_too_slow(chunk, allowed)
+    if not obstacle:
+        return Choice(ExactFiles(full, allowed), choose_exact_files, "the links are fast enough")
+    if loss:
+        obstacle = f"exact values would take too long, although {loss}"
+    return Choice(ExactFiles(), choose_exact_files, obstacle)
+
+
+def explain_average(planned: Choice[ExactFiles] | None, *, is_exact: bool) -> Choice[bool]:
+    """Return why an average is exact or not, given the result of ``choose_exact_files``."""
+    if planned is not None and bool(planned.value.of) == is_exact:
+        reason = planned.reason
+    elif is_exact:
+        reason = "the exact values were there when collecting ended"
+    elif planned is None:
+        reason = "collecting ended while an update was still missing"
+    else:
+        reason = "the exact values were requested, but did not arrive in time"
+    return Choice(is_exact, choose_exact_files, reason)
+
+
+def _lasting_loss(chunk: ChunkArrivals) -> str:
+    """Return why layers would lose what no later round brings back; empty if they would not."""
+    if chunk.is_last_round:
+        return "it is the last round"
+    if len({each.manifest.header.base_hash for each in chunk.all}) > 1:
+        return "members have trained from different weights"
+    if any(each.manifest.needs.is_jump for each in chunk.all):
+        return "a member's weights have changed far more than usual"
+    return ""
+
+
+def _why_too_slow(chunk: ChunkArrivals, allowed: float) -> str:
+    """Return what shows that exact files need more than some seconds; empty if nothing does."""
+    if 2 * sum(each.last_layer == EXACT for each in chunk.others) > len(chunk.others):
+        return ""  # most owners have left out their layers, and the rest wait behind exact files
+    needed = max((_seconds_by_layers(chunk.layout, each) for each in chunk.others), default=0.0)
+    if needed == math.inf:
+        return "a member's link is too slow even for all layers"
+    if needed > QUICK_SLACK * allowed:
+        return f"at the pace of the layers, {_exceeds(needed, allowed)}"
+    return ""
+
+
+def _exceeds(needed: float, allowed: float) -> str:
+    return (
+        f"exact values would take {needed:.1f} s, and only {allowed:.1f} s are to spare beside "
+        "this round's training"
+    )
+
+
+def _seconds_by_layers(layout: Layout, arrival: Arrival) -> float:
+    """Estimate the time for an exact file from that of the layers after the first file."""
+    layers = [depth for depth in arrival.offered if depth != EXACT]
+    if len(layers) < 2:
+        return 0.0
+    shares = layout.compression.layers.shares
+    return (arrival.ended - arrival.first) / (shares[layers[-1]] - shares[layers[0]])
+
+
+def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float) -> Choice[int]:
+    """Return the depth of an average that is not exact. It is lower for a slow downlink.
+
+    Args:
+        spread_seconds: the part of the exchange window after collecting.
+    """
+    compression = chunk.layout.compression
+    usual = depth = max(MIN_AVERAGE_DEPTH, chunk.layout.num_layers)
+    if not compression.progressive_share:
+        collecting = max(spare_seconds(chunk.training_seconds), _usual_seconds(chunk))
+        allowed = min(SLOW_DOWNLOAD * collecting, SPREAD_SHARE * spread_seconds)
+        exact = _download_seconds(chunk)
+        while depth > MIN_AVERAGE_DEPTH and compression.layers.shares[depth] * exact > allowed:
+            depth -= 1
+    reason = "a member's downlink would hold up the round with more" if depth < usual else ""
+    return Choice(depth, choose_average_depth, reason)
+
+
+def _usual_seconds(chunk: ChunkArrivals) -> float:
+    """Return the time in which half of the other members have delivered all layers."""
+    seconds = [
+        each.ended - each.began if each.last_layer >= chunk.layout.num_layers else math.inf
+        for each in chunk.others
+    ]
+    return median_low(seconds or [math.inf])
+
+
+def _download_seconds(chunk: ChunkArrivals) -> float:
+    """Estimate how long the owner with the slowest downlink needs for exact averages."""
+    rates = filter(None, (each.manifest.needs.downlink for each in chunk.all))
+    return chunk.layout.averages.spec.nbytes / min(rates, default=math.inf)
+
+
+# --- the mode swarm, in which every member fetches whole updates ---------------------------------
+
+LATENCY = 0.5  # seconds for manifests and announcements, which do not grow with the depth
+MAX_LATENCY = 2.0  # the same at most; an update that takes no longer is not held up by its size
+MIN_SECONDS = 0.05  # of a delivery; a tiny update does not show that a large one would be quick
+RECENT_ROUNDS = 3  # the best of so many shows what a link can do; one round may be held up
+
+
+def scale_to_exact(seconds: float, share: float, latency: float) -> float:
+    """Return how long an exact update would take, given the time of a share of its bytes."""
+    return max(MIN_SECONDS, seconds - latency) / share
+
+
+def choose_fixed_depth(
+    seen: Observations, layout: Layout, seconds_left: float, *, is_jump: bool, is_last_round: bool
+) -> Choice[int] | None:
+    """Return the depth of a whole update if it does not follow from the links; else None."""
+    best = min((each.all for each in seen.own_spread), default=0.0)
+    if (is_jump or is_last_round) and best <= SPREAD_SHARE * seconds_left:
+        jump = "its weights have changed far more than usual"
+        return Choice(EXACT, choose_fixed_depth, jump if is_jump else "it is the last round")
+    if layout.compression.asked_depth is not None:
+        return Choice(layout.compression.asked_depth, choose_fixed_depth, ASKED)
+    if not seen.own_spread:
+        return Choice(USUAL_DEPTH, choose_fixed_depth, "it has not seen yet what the links deliver")
+    return None
+
+
+def choose_depth(
+    seen: Observations, layout: Layout, seconds_left: float, training_seconds: float, last: int
+) -> Choice[int]:
+    """Return the depth of a whole update from the time that the last one took.
+
+    Only a slow uplink makes it shallower than usual, unless a neighbour would miss the deadline.
+
+    Args:
+        last: the depth that this function has returned before.
+    """
+    codec, own = layout.compression.layers, seen.own_spread[-1]
+    spare, limit = spare_seconds(training_seconds), SPREAD_SHARE * seconds_left
+    if own.all <= min(spare, limit):
+        depth, reason = EXACT, "the links are fast enough"
+    else:
+        allowed = FAR_SLOWER * median_low(seen.others_spread.values() or [math.inf])
+        least = codec.shares[USUAL_DEPTH] * (allowed / own.half if own.half > allowed else 1.0)
+        depth = codec.depth_for(min(max(least, spare / own.all), limit / own.all))
+        reason = _exceeds(own.all, min(spare, limit))
+        reason += "; its uplink is far slower than the others'" if own.half > allowed else ""
+    if last < USUAL_DEPTH and depth > last + 1:
+        depth, reason = last + 1, "its last update was too small to show what the links carry"
+    return Choice(depth, choose_depth, reason)
