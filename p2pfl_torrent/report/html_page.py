@@ -9,6 +9,7 @@ from importlib.resources import files
 from statistics import median_low
 
 from p2pfl_torrent.fleetlog.run_history import RoundAttendance, average_cell, score
+from p2pfl_torrent.report import choice_tables
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
@@ -63,6 +64,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *_attendance(run, attended),
         *_depths(run),
         *_rounds(run, attended),
+        *_choices(run),
         *_scores(run),
         *_scores_by_site(run),
         *_peers(run),
@@ -102,7 +104,9 @@ def html_figure(plot: Plot) -> str:
     )
 
 
-def html_table(title: str, heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def html_table(
+    title: str, heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str = ""
+) -> str:
     """Create a table that can be scrolled if it is wider than the screen."""
     head = "".join(f"<th scope=col>{escape(text)}</th>" for text in heads)
     body = "\n".join(
@@ -110,7 +114,8 @@ def html_table(title: str, heads: Sequence[str], rows: Sequence[Sequence[str]]) 
     )
     return (
         f"<section><h2>{escape(title)}</h2><div class=scroll tabindex=0><table>"
-        f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div></section>"
+        f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>"
+        f"{caption and f'<p class=when>{escape(caption)}</p>'}</section>"
     )
 
 
@@ -168,6 +173,12 @@ def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, .
         str(len({report.model_hash for report in reports})),
         ", ".join(closed),
     )
+
+
+def _choices(run: RunSummary) -> Iterator[str]:
+    for title, verbs in choice_tables.TABLES.items():
+        if rows := choice_tables.choice_rows(run, verbs):
+            yield html_table(title, choice_tables.HEADS, rows[-MAX_ROWS:], choice_tables.CAPTION)
 
 
 def _scores(run: RunSummary) -> Iterator[str]:

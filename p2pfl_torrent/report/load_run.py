@@ -136,6 +136,8 @@ class _PeerLogReader:
             case events.EdgeChanged() if event.seconds is not None:
                 peer.neighbours.add(event.neighbour)
                 peer.connect_seconds.add(event.seconds)
+            case events.ChoiceMade():
+                peer.choices.append(event)
             case events.BlockRefused():
                 peer.altered_blocks[event.sender] += 1
 

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
-from p2pfl_torrent.core.user_events import ChunkReceived
+from p2pfl_torrent.core.user_events import ChoiceMade, ChunkReceived
 from p2pfl_torrent.fleetlog import FleetEvent, FleetFile
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, RunHistory
 from p2pfl_torrent.runlog import Sample
 
 MAX_POINTS = 600  # most points of a series over time; a plot cannot show more
+MAX_CHOICES = 2000  # of one peer, which makes about three in a round
 MAX_ARRIVALS = 20_000  # most chunks of an exchange to keep for its plot
 
 T = TypeVar("T")
@@ -108,6 +109,7 @@ class PeerSummary(PeerHistory):
         connect_seconds: seconds that it took to open each edge.
         samples: its samples; the counts continue after restarts.
         arrivals: the received chunks of one round, for the plot of arrivals.
+        choices: the latest by which it has adapted rounds to the links.
         altered_blocks: number of altered blocks, by sender.
     """
 
@@ -121,6 +123,7 @@ class PeerSummary(PeerHistory):
     connect_seconds: DownsampledSeries[float] = field(default_factory=DownsampledSeries)
     samples: DownsampledSeries[Sample] = field(default_factory=DownsampledSeries)
     arrivals: list[tuple[float, ChunkReceived]] = field(default_factory=list)
+    choices: deque[ChoiceMade] = field(default_factory=lambda: deque(maxlen=MAX_CHOICES))
     altered_blocks: Counter[str] = field(default_factory=Counter)
 
 
