@@ -228,7 +228,9 @@ def test_the_last_round_is_exact(route, share):
 def test_the_last_update_has_no_layers_if_its_uplink_is_sure_to_carry_the_exact_values(share):
     uplinks = {"0": 4 * SLOW, "1": 4 * SLOW, "2": 4 * SLOW, "3": SLOW}
     links = [Link(4 * SLOW, 16 * SLOW)] * 4
-    settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": share}
+    settings = (
+        REDUCE | PROGRESSIVE | {"chunk.progressive_share": share, "bittorrent.timeout": 599.0}
+    )
     run = unstarted(links, settings, rounds=2, uplinks={k: int(up) for k, up in uplinks.items()})
 
     run.run()

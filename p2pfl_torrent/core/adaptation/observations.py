@@ -12,6 +12,14 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest
 
 
+class Burst(NamedTuple):
+    """Pieces that one member has received from this peer without a pause."""
+
+    size: int
+    seconds: float
+    ended: float
+
+
 class SpreadSeconds(NamedTuple):
     """The seconds in which an exact update would reach half of the neighbours, and all of them."""
 
@@ -21,10 +29,12 @@ class SpreadSeconds(NamedTuple):
 
 @dataclass(slots=True)
 class Observations:
-    """What one peer knows from earlier rounds. Rates are in bytes per second.
+    """What one peer has observed in its recent rounds. Rates are in bytes per second.
 
     Attributes:
         uplinks: the rates that count in this round, of the members that have reported one.
+        bursts: of the current round, by receiver.
+        last_uplink: what the bursts of the round before have shown; 0 for nothing.
         downlink: at which the last round's averages arrived; 0 if they came too soon to tell.
         coding_seconds: how long it took to make the last update with layers; 0 before the first.
         counted_depths: with which the chunks of this peer's last update have counted.
@@ -34,6 +44,8 @@ class Observations:
     """
 
     uplinks: Mapping[PeerId, int] = field(default_factory=dict)
+    bursts: dict[PeerId, list[Burst]] = field(default_factory=dict)
+    last_uplink: int = 0
     downlink: int = 0
     coding_seconds: float = 0.0
     counted_depths: Collection[int] = ()

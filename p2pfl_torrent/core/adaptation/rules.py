@@ -11,8 +11,10 @@ shows that name. ``python -m benchmarks rules`` measures what each rule for spee
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from statistics import fmean, median, median_low
 from typing import Generic, NamedTuple, TypeVar
 
@@ -37,7 +39,8 @@ class Choice(Generic[T]):
     reason: str
 
 
-def _mbit(rate: float) -> str:
+def describe_rate(rate: float) -> str:
+    """Return bytes per second in Mbit/s, with three digits."""
     return f"{float(f'{8e-6 * rate:.3g}'):g} Mbit/s"
 
 
@@ -71,12 +74,64 @@ def estimate_downlink(received: int, seconds: float) -> int:
     return max(1, round(received / max(seconds, 1e-3))) if seconds > 0 else 0
 
 
+# --- the uplink that a member reports ------------------------------------------------------------
+
+FAST_MODEL_SECONDS = 2.0  # uplinks that send the model within this time count as equally fast
+LEAST_CHANGE = 1.25  # times the reported rate; a smaller change may be noise
+
+
+def is_fast(layout: Layout, uplink: float) -> bool:
+    """Whether a reported uplink is the fastest that counts, so that the link may be far faster."""
+    return LEAST_CHANGE * uplink * FAST_MODEL_SECONDS >= layout.spec.nbytes
+
+
+def estimate_uplink(seen: Observations, untimed: int) -> int:
+    """Return the rate of all bursts together while the median byte was sent; 0 if it is unknown.
+
+    So neither a few receivers with slow downlinks count, nor a few at the same site, nor liars.
+
+    Args:
+        untimed: the bytes that were sent in the same round, but are in no burst.
+    """
+    bursts = [burst for of_member in seen.bursts.values() for burst in of_member]
+    total = sum(burst.size for burst in bursts)
+    if total <= untimed:
+        return 0
+    steps = [(ended - seconds, size / seconds) for size, seconds, ended in bursts]
+    steps += [(ended, -size / seconds) for size, seconds, ended in bursts]
+    times, changes = zip(*sorted(steps), strict=True)
+    periods = sorted(zip(accumulate(changes), pairwise(times), strict=False))  # the slowest first
+    sent = list(accumulate(rate * (end - begin) for rate, (begin, end) in periods))
+    median_rate: float = periods[bisect_left(sent, sent[-1] / 2)][0]
+    return max(1, round(median_rate))
+
+
+def choose_uplink(
+    seen: Observations, layout: Layout, reported: int, observed: int, exchange_seconds: float
+) -> Choice[int] | None:
+    """Return the rate to report after a round; None to keep the reported one.
+
+    A link that was idle for most of the exchange may be faster than it looks, and has held up
+    nobody. Other traffic can spoil a round, so the better of the last two counts.
+    """
+    if not observed:
+        return None
+    rate = min(max(observed, seen.last_uplink), round(layout.spec.nbytes / FAST_MODEL_SECONDS))
+    sent = sum(burst.size for of_member in seen.bursts.values() for burst in of_member)
+    was_busy = sent / observed >= max(MIN_SPARE_SECONDS, exchange_seconds / 2)
+    if rate > LEAST_CHANGE * reported or (was_busy and LEAST_CHANGE * rate < reported):
+        reason = (
+            f"its transfers arrived at {describe_rate(observed)}, not {describe_rate(reported)}"
+        )
+        return Choice(rate, choose_uplink, reason)
+    return None
+
+
 # --- who leads -----------------------------------------------------------------------------------
 # All members must get the same result, so these numbers belong to the protocol (specs/reduce.md).
 
 MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink gains nothing by it
 SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
-FAST_UPLINK_RATIO = 2.0  # times the median; such a member can send more than its own update
 DELEGATE_WEIGHT = 0.8  # times its weight; it sends about a fifth of a model as a delegate
 PUNCTUAL_DEPTH = 4  # layers; a member that delivers fewer has too slow a link to lead
 
@@ -143,13 +198,13 @@ def explain_leads(
     elif peer not in seen.uplinks:
         reason = "its uplink is not known, so it counts as a usual one"
     else:
-        reason = f"its uplink counts as {_mbit(seen.uplinks[peer])}, "
+        reason = f"its uplink counts as {describe_rate(seen.uplinks[peer])}, "
         if own.tier == SLOW:
             reason += "under half of the members' mean, and is needed for its own update"
         else:
             leading = [each.weight for each in candidates.values() if each.tier == own.tier]
             reason += (
-                f"where the median is {_mbit(median(rates))}; that is a share of "
+                f"where the median is {describe_rate(median(rates))}; that is a share of "
                 f"{own.weight / sum(leading):.0%} among the {len(leading)} members that may lead"
             )
     return Choice(num_led, rate_candidates, reason)
@@ -173,22 +228,37 @@ DEPTH_MARGIN = 2  # layers more and fewer than counted last; each about doubles 
 SAFE_SHARE = EXACT_SHARE / 10  # of the time until a deadline that an update must not miss
 
 
+class LastRound(NamedTuple):
+    """What limits an owner's exact update in the last round.
+
+    Attributes:
+        uplink: the owner's; 0 if it is unknown.
+        downlink: the slowest that owners have named in their last updates; infinite for none.
+        seconds: the length of the exchange to plan for.
+        has_deadline: whether a late update is left out.
+    """
+
+    uplink: int
+    downlink: float
+    seconds: float
+    has_deadline: bool
+
+
 def choose_layers(
-    seen: Observations, layout: Layout, round: int, *, uplink: int, last_round_seconds: float
+    seen: Observations, layout: Layout, round: int, last: LastRound | None
 ) -> Choice[Sequence[int]]:
     """Return the depths at which an update's files of layers end. It has exact files too.
 
     It has no layers if leads are sure to take the exact files.
 
     Args:
-        uplink: the owner's; 0 if it is unknown.
-        last_round_seconds: the length of the exchange to plan for; 0 before the last round.
+        last: None before the last round.
     """
     counted, is_asked = seen.counted_depths, bool(layout.compression.progressive_share)
     if len(counted) == len(layout.chunks) and min(counted) >= layout.num_layers:
         if seen.quick_round == round - 1 and not is_asked:
             return Choice([], choose_layers, "the round before was exact, and quick")
-        if layout.spec.nbytes <= uplink * SAFE_SHARE * last_round_seconds:
+        if last is not None and _can_omit_last_layers(layout, last):
             return Choice([], choose_layers, "the last round is exact, and its uplink allows that")
     depths = _file_depths(layout.num_layers, counted)
     if is_asked:  # leads wait for all layers
@@ -200,6 +270,11 @@ def choose_layers(
     else:
         reason = f"its last update counted with {median_low(counted)} layers"
     return Choice(depths, choose_layers, reason)
+
+
+def _can_omit_last_layers(layout: Layout, last: LastRound) -> bool:
+    share = SAFE_SHARE if last.has_deadline else EXACT_SHARE
+    return layout.spec.nbytes <= share * last.seconds * min(last.uplink, last.downlink)
 
 
 def _file_depths(num_layers: int, counted: Collection[int]) -> Sequence[int]:
@@ -218,6 +293,7 @@ def _file_depths(num_layers: int, counted: Collection[int]) -> Sequence[int]:
 # --- what a lead takes ---------------------------------------------------------------------------
 
 QUICK_SLACK = 2.0  # exact files may arrive this many times as fast as the small files of layers
+EXACT_PATIENCE = 2 * QUICK_SLACK  # times the allowed seconds; giving up wastes what has arrived
 SLOW_DOWNLOAD = 3.0  # times the seconds of collecting, in which all members should get the averages
 ASKED = "chunk.progressive_share asks for that"
 
@@ -246,7 +322,10 @@ def layers_end(chunk: ChunkArrivals) -> float:
 
 
 def idle_from(chunk: ChunkArrivals) -> float:
-    """Return from when a lead that waits for a late member takes the links to be idle."""
+    """Return from when a lead that waits for a late member takes the links to be idle.
+
+    It fetches exact files then, so that the average can be exact even if that member never comes.
+    """
     longest = max(each.ended - each.began for each in chunk.all)  # other leads may be slower
     ended = max(each.ended for each in chunk.all)
     return ended + max(spare_seconds(chunk.training_seconds), longest)
@@ -282,9 +361,10 @@ def choose_exact_files(
     elif len(full) < len(chunk.others):
         obstacle = "a member's link is too slow even for all layers"
     else:
-        obstacle = _why_too_slow(chunk, allowed)
+        obstacle = _why_too_slow(chunk, seen, allowed)
     if not obstacle:
-        return Choice(ExactFiles(full, allowed), choose_exact_files, "the links are fast enough")
+        files = ExactFiles(full, EXACT_PATIENCE * allowed)
+        return Choice(files, choose_exact_files, "the links are fast enough")
     if loss:
         obstacle = f"exact values would take too long, although {loss}"
     return Choice(ExactFiles(), choose_exact_files, obstacle)
@@ -314,10 +394,14 @@ def _lasting_loss(chunk: ChunkArrivals) -> str:
     return ""
 
 
-def _why_too_slow(chunk: ChunkArrivals, allowed: float) -> str:
+def _why_too_slow(chunk: ChunkArrivals, seen: Observations, allowed: float) -> str:
     """Return what shows that exact files need more than some seconds; empty if nothing does."""
     if 2 * sum(each.last_layer == EXACT for each in chunk.others) > len(chunk.others):
         return ""  # most owners have left out their layers, and the rest wait behind exact files
+    uplink = min(seen.uplinks.get(each.manifest.owner, math.inf) for each in chunk.all)
+    needed = chunk.layout.spec.nbytes / uplink * len(chunk.others) / len(chunk.all)
+    if needed > allowed and not is_fast(chunk.layout, uplink):
+        return f"on the slowest uplink, {describe_rate(uplink)}, {_exceeds(needed, allowed)}"
     needed = max((_seconds_by_layers(chunk.layout, each) for each in chunk.others), default=0.0)
     if needed == math.inf:
         return "a member's link is too slow even for all layers"
@@ -373,6 +457,22 @@ def _download_seconds(chunk: ChunkArrivals) -> float:
     """Estimate how long the owner with the slowest downlink needs for exact averages."""
     rates = filter(None, (each.manifest.needs.downlink for each in chunk.all))
     return chunk.layout.averages.spec.nbytes / min(rates, default=math.inf)
+
+
+# --- how a checker gets what the lead has taken --------------------------------------------------
+
+FAST_UPLINK_RATIO = 2.0  # times the median; such a member can send more than its own update
+MAX_SPARE_SECONDS = 10.0  # for which only a lead is asked for a file that its owner has too
+
+
+def has_spare_uplink(lead: Candidate) -> bool:
+    """Whether a lead forwards each layer as it arrives. Others do so once they have collected."""
+    return lead.weight >= FAST_UPLINK_RATIO
+
+
+def seconds_without_owner(grace_period: float) -> float:
+    """Return for how long a checker spares an owner, whose uplink may be slow."""
+    return min(MAX_SPARE_SECONDS, grace_period / 2)
 
 
 # --- the mode swarm, in which every member fetches whole updates ---------------------------------

@@ -120,7 +120,7 @@ class Inbox:
         peer, message = event.peer, event.message
         if peer not in self.uploader.fetchers:
             return []
-        if (effects := self.route.take_request(peer, message)) is not None:
+        if (effects := self.route.take_request(peer, message, now)) is not None:
             return effects
         self.announcer.mark_active(peer, now)
         if isinstance(message, m.GetManifest) and not message.is_known:
@@ -157,8 +157,10 @@ class Inbox:
             return effects
         # Only this holder can be sent more requests, unless one to another holder was cancelled.
         if ev.ToHolder in kinds:
-            return effects + self.state.request_all(now)
-        return effects + self.downloader.request_blocks(peer, now)
+            effects += self.state.request_all(now)
+        else:
+            effects += self.downloader.request_blocks(peer, now)
+        return effects + self.route.piece_arrived(peer)
 
     def _delivery(self, peer: PeerId, delivery: m.Delivery, now: float) -> list[TransferEffect]:
         """Take the manifest of a delivery, and wait for those of its chunks that are wanted."""

@@ -187,6 +187,10 @@ class Route(ABC):
         """The first messages to a fetcher that has connected."""
         return []
 
+    def piece_arrived(self, holder: PeerId) -> list[TransferEffect]:
+        """React to a holder's piece, after the requests that follow from it were made."""
+        return []
+
     def holder_closed(self, holder: PeerId) -> None:  # noqa: B027
         """Go on without a holder."""
 
@@ -194,7 +198,9 @@ class Route(ABC):
         """Handle a holder's message; False to let the machine handle it."""
         return False
 
-    def take_request(self, fetcher: PeerId, message: Message) -> Sequence[ev.ExchangeEffect] | None:
+    def take_request(
+        self, fetcher: PeerId, message: Message, now: float
+    ) -> Sequence[ev.ExchangeEffect] | None:
         """Answer a fetcher's message; None to let the machine answer it."""
         return None
 
@@ -237,6 +243,6 @@ class Route(ABC):
         """Whether the round's result has nothing of any other member."""
         return all(each.manifest.owner == self.local for each in contributions)
 
-    def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
-        """Return the events to report of a closed round, and its result with the route's part."""
+    def complete_close(self, close: ev.CloseRound) -> tuple[list[TransferEffect], ev.CloseRound]:
+        """Return the effects of closing a round, and its result with the route's part."""
         return [], close

@@ -19,7 +19,7 @@ from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliases
 
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
-REVISION = 3  # sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport
+REVISION = 4  # sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport, 4 Received
 PACE_REVISION = 3  # the first whose members announce their activity
 
 FRAME_HEADER = struct.Struct("!IB")  # length of the body, type of the frame
@@ -253,6 +253,18 @@ class UplinkReport(msgspec.Struct, frozen=True, array_like=True, tag=18):
         return self.next_rate if round >= self.next_round else self.rate
 
 
+class Received(msgspec.Struct, frozen=True, array_like=True, tag=19):
+    """Fetcher to holder, in the mode ``reduce``: how fast the holder's latest pieces have arrived.
+
+    Attributes:
+        size: their bytes.
+        milliseconds: for which the fetcher was waiting for them, up to now.
+    """
+
+    size: Annotated[int, msgspec.Meta(ge=1)]
+    milliseconds: Annotated[int, msgspec.Meta(ge=1, le=0xFFFFFFFF)]
+
+
 class Piece(msgspec.Struct, frozen=True):
     """Holder to fetcher: the blocks of one request.
 
@@ -283,6 +295,7 @@ ControlMessage = (
     | StandingRequest
     | Delivery
     | UplinkReport
+    | Received
 )
 Message = ControlMessage | Piece
 

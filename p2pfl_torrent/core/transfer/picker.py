@@ -515,6 +515,10 @@ class Picker:
         holder = self._holders.get(peer)
         return holder.pipeline.bytes_received if holder is not None else 0
 
+    def take_burst(self, peer: PeerId) -> tuple[int, float] | None:
+        """As ``RequestPipeline.take_burst``, for a connected holder."""
+        return self._holders[peer].pipeline.take_burst()
+
     def max_delivery_bytes(self, peer: PeerId) -> int:
         """Largest share to ask a holder for by a standing request."""
         return self._holders[peer].pipeline.max_delivery_bytes

@@ -166,6 +166,8 @@ class RequestPipeline:
     """
 
     __slots__ = (
+        "_burst_bytes",
+        "_burst_seconds",
         "_busy_since",
         "_next_number",
         "_on_change",
@@ -208,6 +210,7 @@ class RequestPipeline:
         # When the holder began to send: at its last piece, or when it got a request while it had
         # none. Abandoned requests count, since their pieces use the link too.
         self._busy_since = 0.0
+        self._burst_bytes, self._burst_seconds = 0, 0.0
         self._sample_bytes = 0
         self._sample_seconds = 0.0
 
@@ -383,9 +386,20 @@ class RequestPipeline:
         self.expired.discard(number)
         return request
 
+    def take_burst(self) -> tuple[int, float] | None:
+        """Once no request is open, return the bytes and seconds of the pieces since last time."""
+        if self.open or not self._burst_bytes:
+            return None
+        burst = self._burst_bytes, self._burst_seconds
+        self._burst_bytes, self._burst_seconds = 0, 0.0
+        return burst
+
     def _update_rate(self, size: int, now: float) -> None:
+        seconds = max(0.0, now - self._busy_since)
+        self._burst_bytes += size
+        self._burst_seconds += seconds
         self._sample_bytes += size
-        self._sample_seconds += max(0.0, now - self._busy_since)
+        self._sample_seconds += seconds
         self._busy_since = now
         if self._sample_seconds < MIN_SAMPLE_SECONDS:
             return

@@ -50,7 +50,11 @@ class Upload(msgspec.Struct, frozen=True):
 
 
 class Uploader:
-    """The uploading side of the chunk exchange."""
+    """The uploading side of the chunk exchange.
+
+    Attributes:
+        untimed: for each fetcher, the bytes sent to it that no Received has covered.
+    """
 
     def __init__(self, registry: UpdateRegistry, uploads: UploadQueue, block_size: int) -> None:
         self._registry = registry
@@ -58,6 +62,7 @@ class Uploader:
         self._block_size = block_size
         self.fetchers: set[PeerId] = set()
         self.bytes_uploaded = 0
+        self.untimed: dict[PeerId, int] = {}
         self._standing: dict[PeerId, int] = {}  # the bytes that each standing request asks for
         self._next_number = REQUEST_NUMBERS  # of a delivered piece
 
@@ -75,6 +80,7 @@ class Uploader:
         """Remove a fetcher that disconnected, with its requests."""
         self.fetchers.discard(peer)
         self._standing.pop(peer, None)
+        self.untimed.pop(peer, None)
         self._uploads.remove_peer(peer)
 
     def handle_message(self, peer: PeerId, message: Message, now: float) -> list[TransferEffect]:
@@ -173,6 +179,8 @@ class Uploader:
         """Record that a piece of ``size`` bytes was handed to the transport."""
         self._uploads.finish_upload(peer, size, now)
         self.bytes_uploaded += size
+        if peer in self.fetchers:
+            self.untimed[peer] = self.untimed.get(peer, 0) + size
 
     def num_queued(self, peer: PeerId) -> int:
         """Number of requests of a fetcher that are waiting."""

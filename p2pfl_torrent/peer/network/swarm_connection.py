@@ -154,8 +154,6 @@ class SwarmConnection:
         self.membership.round_changed(self.exchange.machine.round)
         if self._genesis.terms.topology.redraw:
             self.neighbourhood.choose_neighbours()
-        if self.uplink_meter.is_due:  # the links are idle while all members train
-            self._nursery.start_soon(self.uplink_meter.measure)
 
     # --- callbacks of the membership driver and the admission controller ---------------------
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import trio
 
+from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.forwarding import followers
@@ -16,15 +16,14 @@ from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.protocols import probe_protocol
 
 NUM_RECEIVERS = 8  # so that their downlinks together are faster than most uplinks
-PROBE_SHARE = 4  # a probe has this part of the model's bytes
+PROBE_SHARE = probe_protocol.FAST_SECONDS / FAST_MODEL_SECONDS  # of the model's bytes
 MIN_MODEL_BYTES = 1 << 20  # with less, a probe would take longer than it can save
 UNKNOWN_SLOWER = 8  # times the probe a second; to lead too little does less harm than too much
 OPEN_SECONDS = 2.0  # for the streams
-INTERVAL = 600.0  # seconds between two measurements, at least
 
 
 class UplinkMeter:
-    """Measures the uplink before this peer's first round, and now and then when a round begins.
+    """Measures the uplink before this peer's first round. From then on, its transfers show it.
 
     It does nothing if ``network.uplink`` is set, or if the route does not share out work.
 
@@ -39,24 +38,17 @@ class UplinkMeter:
     ) -> None:
         self._exchange = exchange
         self._open_stream = open_stream
-        self._next_at = math.inf
         machine = exchange.machine
         model_bytes = machine.layout.spec.nbytes
         is_useful = machine.route.has_committees and model_bytes >= MIN_MODEL_BYTES
         self._is_on = is_useful and not machine.state.policy.uplink
-        self._size = min(model_bytes // PROBE_SHARE, probe_protocol.MAX_BYTES)
-
-    @property
-    def is_due(self) -> bool:
-        """Whether the last measurement is old."""
-        return trio.current_time() >= self._next_at
+        self._size = min(int(model_bytes * PROBE_SHARE), probe_protocol.MAX_BYTES)
 
     async def measure(self) -> None:
         """Measure the uplink, and pass it to the exchange machine. It takes about a second."""
         machine = self._exchange.machine
         if not self._is_on or machine.round > machine.round_terms.total:
             return
-        self._next_at = trio.current_time() + INTERVAL
         streams: list[ByteStream] = []
 
         async def open_to(member: PeerId) -> None:
@@ -68,6 +60,6 @@ class UplinkMeter:
                 for member in followers(machine.local, machine.route.group, NUM_RECEIVERS):
                     nursery.start_soon(open_to, member)
         rate = await probe_protocol.measure_uplink(streams, self._size)
-        if not rate:  # the others need a rate of every member, so guess one until the next time
+        if not rate:  # the others need a rate of every member, so guess one
             rate = round(self._size / probe_protocol.MAX_SECONDS) // UNKNOWN_SLOWER
         self._exchange.feed(ev.UplinkMeasured(rate))

@@ -83,3 +83,14 @@ def test_with_a_small_model_hardly_a_member_leads_two_chunks(count):
     chunks = range(chunks_to_share_out(count, 1 << 20))
     rounds = [Committees(7, round, len(chunks), candidates, True) for round in range(1, 21)]
     assert sum(len({each.of(k)[0] for k in chunks}) < len(chunks) for each in rounds) <= 3
+
+
+def test_with_a_chunk_for_each_member_nearly_always_each_leads_one_and_checks_one():
+    candidates = rate_candidates(dict.fromkeys(peers(6), 1), ROUND, {}, ())
+
+    def even_rounds(place, balances_roles):
+        rounds = (Committees(7, k, 6, candidates, True, balances_roles) for k in range(100))
+        return sum(len({each.of(chunk)[place] for chunk in range(6)}) == 6 for each in rounds)
+
+    assert even_rounds(0, False) < 99 <= even_rounds(0, True)
+    assert even_rounds(1, False) < 10 < 80 <= even_rounds(1, True)

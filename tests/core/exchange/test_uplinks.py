@@ -13,7 +13,7 @@ def report(rate):
 
 def test_measured_rates_count_once_every_member_has_reported_one():
     uplinks = Uplinks("a", 0)
-    uplinks.add_measured(100, round=1)
+    uplinks.report(100, round=1)
     uplinks.add("b", Uplink(7))
     uplinks.add("b", report(7))
     assert uplinks.rates(MEMBERS, 1) == {"b": 7}
@@ -25,7 +25,7 @@ def test_measured_rates_count_once_every_member_has_reported_one():
 
 def test_a_member_of_a_later_round_need_not_have_reported():
     uplinks = Uplinks("a", 0)
-    uplinks.add_measured(100, round=1)
+    uplinks.report(100, round=1)
 
     assert uplinks.rates({"a": 1, "b": 2}, 1) == {"a": 100}
 
@@ -36,7 +36,7 @@ def test_a_peer_of_an_earlier_version_gets_no_report():
     measuring.greet(FetcherOpened("new", 2))
 
     assert configured.greet(FetcherOpened("old", 1)) == [ToFetcher("old", Uplink(50))]
-    assert measuring.add_measured(100, round=1) == [ToFetcher("new", report(100))]
+    assert measuring.report(100, round=1) == [ToFetcher("new", report(100))]
     assert measuring.greet(FetcherOpened("late", 2)) == [ToFetcher("late", report(100))]
 
 
@@ -46,20 +46,11 @@ def test_a_changed_rate_counts_two_rounds_later_at_all_members():
     ours.add("b", report(10))
 
     for rate, round in (100, 1), (400, 5):
-        (sent,) = ours.add_measured(rate, round)
+        (sent,) = ours.report(rate, round)
         theirs.add("a", sent.message)
 
     for each in ours, theirs:
         assert [each.rates({"a": 1, "b": 1}, round)["a"] for round in (5, 6, 7)] == [100, 100, 400]
-
-
-def test_noise_and_a_single_slow_measurement_change_nothing():
-    uplinks = Uplinks("a", 0)
-    uplinks.greet(FetcherOpened("b", 2))
-
-    sent = [uplinks.add_measured(rate, 10 * k) for k, rate in enumerate([100, 120, 10, 10])]
-
-    assert list(map(len, sent)) == [1, 0, 0, 1]
 
 
 def test_a_member_cannot_change_the_committees_again_and_again():

@@ -90,6 +90,9 @@ def test_the_committees_have_these_members():
     leads = case["balanced_leads"]
     balanced = Committees(case["seed"], round, len(leads), candidates, is_balanced=True)
     assert [balanced.of(chunk)[0] for chunk in range(len(leads))] == leads
+    roles = case["balanced_roles"]
+    balanced = Committees(case["seed"], round, len(roles), candidates, True, balances_roles=True)
+    assert [list(balanced.of(chunk)) for chunk in range(len(roles))] == roles
 
 
 def test_a_chunk_has_these_sums():

@@ -39,6 +39,7 @@ from p2pfl_torrent.core.transfer.messages import (
     GetSums,
     Have,
     Message,
+    Received,
     Sums,
     Uplink,
     UplinkReport,
@@ -127,7 +128,7 @@ class CommitteeRoute(Route):
         self._to_review: set[int] = set()
         self._are_committees_stale = False
         self._clock_changes = 0
-        self._planner.published_at = exchange.opened_at
+        self._planner.begin_round()
 
     def _weight(self, update: Manifest, chunk: int) -> float:
         weight = float(update.header.num_samples)
@@ -204,7 +205,7 @@ class CommitteeRoute(Route):
                 effects += [*requests, *self._review(now)]
             job = duties.take_job(now)
             if job is not None:
-                effects.append(job)
+                effects += [*self._forwarding.announce_layers(self.state, job), job]
         return effects
 
     def _review(self, now: float) -> list[TransferEffect]:
@@ -245,7 +246,6 @@ class CommitteeRoute(Route):
     def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
         effects = self._downloads.stop_other_rounds(event.round)
         self._quotas.begin_round(self.exchange.oldest_round())
-        self._uplinks.begin_round(self.exchange.uploader.fetchers)
         self._begin_round()
         for known in self.registry:
             if known.manifest.has_averages and known.manifest.round == self.exchange.round:
@@ -270,7 +270,11 @@ class CommitteeRoute(Route):
             return ()
         if manifest.has_averages:
             led = self._committees.led_by(manifest.owner)
-            return [chunk for chunk in led if manifest.sources.get(chunk)]
+            # The checker of an average of layers computes the same file.
+            computed = [
+                k for k in led if manifest.depths.get(k) and peer in self._committees.of(k)[1:2]
+            ]
+            return [k for k in led if manifest.sources.get(k) and k not in computed]
         depth = manifest.deepest_layer(0)  # exact files can wait
         chunks = self._committees.led_by(peer)
         return sorted([file for chunk in chunks for file in manifest.files(chunk, depth)])
@@ -400,11 +404,18 @@ class CommitteeRoute(Route):
         return announced, known.held if is_current else known.wanted
 
     def greet(self, fetcher: ev.FetcherOpened) -> list[TransferEffect]:
-        return self._uplinks.greet(fetcher)
+        was_outdated = self._uplinks.is_outdated(fetcher.peer)
+        effects = self._uplinks.greet(fetcher)
+        if fetcher.peer in self.group and self._uplinks.is_outdated(fetcher.peer) != was_outdated:
+            self._are_committees_stale = True
+        return effects
 
     def _uplink_measured(self, event: ev.UplinkMeasured, now: float) -> list[TransferEffect]:
         self._are_committees_stale = True
-        return self._uplinks.add_measured(event.rate, self.exchange.round)
+        return self._uplinks.report(event.rate, self.exchange.round)
+
+    def piece_arrived(self, holder: PeerId) -> list[TransferEffect]:
+        return self._planner.time_holder(holder)
 
     def holder_closed(self, holder: PeerId) -> None:
         if holder in self.exchange.members:
@@ -437,7 +448,12 @@ class CommitteeRoute(Route):
         is_announced = self.exchange.downloader.is_announced(known.manifest.update, chunk)
         return not is_announced and chunk not in known.held
 
-    def take_request(self, fetcher: PeerId, message: Message) -> Sequence[ExchangeEffect] | None:
+    def take_request(
+        self, fetcher: PeerId, message: Message, now: float
+    ) -> Sequence[ExchangeEffect] | None:
+        if isinstance(message, Received):
+            self._planner.add_received(fetcher, message, now)
+            return []
         if not isinstance(message, GetSums):
             return None
         exchange = self.exchange
@@ -491,13 +507,13 @@ class CommitteeRoute(Route):
     def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
         return make_receipt(self.exchange, update, close, has_groups=self.group_number is not None)
 
-    def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
+    def complete_close(self, close: ev.CloseRound) -> tuple[list[TransferEffect], ev.CloseRound]:
         result = self._result
-        self._planner.finish_round(result, self._committees)
+        effects = self._planner.finish_round(result, self._committees)
         close = replace(
             close,
             averages=result.sources(),
             unconfirmed=result.num_unconfirmed(),
             undecided=result.undecided(),
         )
-        return list(map(ev.ReportEvent, result.rejections())), close
+        return [*map(ev.ReportEvent, result.rejections()), *effects], close

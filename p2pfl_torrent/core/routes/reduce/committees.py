@@ -14,11 +14,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Protocol
 
-from p2pfl_torrent.core.adaptation.rules import FAST_UPLINK_RATIO, REGULAR, Candidate
+from p2pfl_torrent.core.adaptation.rules import REGULAR, Candidate, has_spare_uplink
 from p2pfl_torrent.core.peers import PeerId
 
 COMMITTEE_SIZE = 4  # a lead, a second, and one more for each of them that may fail
-LEAD_CHOICES = 3  # the lead is the least busy of a committee's first three members
+LEAD_CHOICES = 3  # the members of a committee that may lead, unless all roles are balanced
 
 MAX_BALANCED_CHUNKS = 256  # balancing takes quadratic time, and more chunks even out without it
 
@@ -60,6 +60,8 @@ class Committees:
 
     Args:
         is_balanced: whether earlier chunks get other leads where that evens out the work.
+        balances_roles: whether any member of a committee may lead, and checkers are chosen in the
+            same way as leads.
 
     Attributes:
         candidates: by id.
@@ -72,6 +74,7 @@ class Committees:
         num_chunks: int,
         candidates: tuple[Candidate, ...],
         is_balanced: bool = False,
+        balances_roles: bool = False,
     ) -> None:
         self.candidates = {candidate.peer: candidate for candidate in candidates}
         self._salt = f"committee {seed} {round}"
@@ -79,10 +82,17 @@ class Committees:
             sorted(candidates, key=functools.partial(self._rank, chunk))[:COMMITTEE_SIZE]
             for chunk in range(num_chunks)
         ]
-        leads = _choose_leads(self._ranked, is_balanced and num_chunks <= MAX_BALANCED_CHUNKS)
+        is_balanced &= num_chunks <= MAX_BALANCED_CHUNKS
+        choices = COMMITTEE_SIZE if balances_roles else LEAD_CHOICES
+        leads = _share_out([ranked[:choices] for ranked in self._ranked], is_balanced)
+        rest = [
+            [each for each in ranked if each != leads[k]] for k, ranked in enumerate(self._ranked)
+        ]
+        for chunk, checker in _share_out(rest, is_balanced).items() if balances_roles else ():
+            rest[chunk].sort(key=checker.__ne__)
         self._members = [
-            tuple(each.peer for each in sorted(ranked, key=leads[chunk].__ne__)) if ranked else ()
-            for chunk, ranked in enumerate(self._ranked)
+            tuple(each.peer for each in (leads[chunk], *others)) if chunk in leads else ()
+            for chunk, others in enumerate(rest)
         ]
         self._led: defaultdict[PeerId, list[int]] = defaultdict(list)
         for chunk, lead in sorted(leads.items()):
@@ -99,7 +109,7 @@ class Committees:
     def has_fast_lead(self, chunk: int) -> bool:
         """Whether a chunk's lead has uplink to spare while it still sends its own update."""
         leads = self._members[chunk][:1]
-        return any(self.candidates[lead].weight >= FAST_UPLINK_RATIO for lead in leads)
+        return any(has_spare_uplink(self.candidates[lead]) for lead in leads)
 
     def may_sign(self, peer: PeerId, chunk: int) -> bool:
         """Whether a member's signature counts for a chunk.
@@ -120,18 +130,15 @@ class Committees:
         return candidate.tier, -math.log(uniform) / candidate.weight
 
 
-def _choose_leads(
+def _share_out(
     committees: Sequence[Sequence[Candidate]], is_balanced: bool
 ) -> dict[int, Candidate]:
-    """Give each chunk in turn to the least busy member that may lead it.
+    """Give each chunk in turn to the least busy of its candidates in the best tier.
 
     If ``is_balanced``, a busy member may take it and pass one of its chunks on, and so on. That
     gives an optimal semi-matching (Harvey, Ladner, Lovász and Tamir, WADS 2003).
     """
-    choices = [
-        [each for each in ranked[:LEAD_CHOICES] if each.tier == ranked[0].tier]
-        for ranked in committees
-    ]
+    choices = [[each for each in ranked if each.tier == ranked[0].tier] for ranked in committees]
     leads: dict[int, Candidate] = {}
     led: defaultdict[Candidate, list[int]] = defaultdict(list)
     for chunk, first in enumerate(choices):

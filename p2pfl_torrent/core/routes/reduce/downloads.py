@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
+from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
-
-MAX_SPARE_SECONDS = 10.0  # for which only a lead is asked for a file that its owner has too
 
 Files = set[tuple[UpdateId, int]]
 
@@ -21,7 +20,7 @@ class Downloads:
 
     def __init__(self, exchange: ExchangeState, grace_period: float) -> None:
         self._exchange = exchange
-        self._spare_seconds = min(MAX_SPARE_SECONDS, grace_period / 2)
+        self._spare_seconds = rules.seconds_without_owner(grace_period)
         self._wanted: dict[int, Files] = {}  # by chunk
 
     def replace(self, wanted: Mapping[int, Files], now: float) -> list[TransferEffect]:

@@ -191,13 +191,12 @@ class Duties:
         return not is_middle or self._state.holds(manifest.update, chunk, depth)
 
     def awaiting_layers(self, lead: PeerId) -> Iterable[int]:
-        """The chunks that this peer will check, and for which a fast lead is collecting layers."""
+        """The chunks that this peer will check, and of which a lead is collecting layers."""
         led = (chunk for chunk in self._upcoming if self._state.committees.of(chunk)[0] == lead)
         return filter(self._awaits_layers, led)
 
     def _awaits_layers(self, chunk: int) -> bool:
-        is_upcoming = self.is_stepwise and chunk in self._upcoming
-        return is_upcoming and self._state.committees.has_fast_lead(chunk)
+        return self.is_stepwise and chunk in self._upcoming
 
     def _layers_at_lead(self, chunk: int) -> list[tuple[UpdateId, int]]:
         """The layers that a chunk's lead has announced, to have them when it signs."""
@@ -208,7 +207,8 @@ class Duties:
                 manifest = state.registry[update].manifest
                 files = manifest.files(chunk, manifest.num_layers)
                 found += [(update, k) for k in files if k in announced and manifest.entries[k].size]
-        return found
+        # A lead announces its own update in any case, also if it will average exact values.
+        return found if any(state.registry.owner_of(update) != lead for update, _ in found) else []
 
     def mark_signed(self, chunks: Iterable[int]) -> None:
         """Record that this peer has signed averages, also before a restart. It signs no others."""

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from itertools import product
 
-from p2pfl_torrent.core.exchange.exchange_events import ToFetcher
+from p2pfl_torrent.core.exchange.exchange_events import AverageChunks, ToFetcher
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import MAX_HAVE, Have
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 
@@ -69,6 +70,16 @@ class Forwarding:
             waiting = [peer for peer in peers if peer not in finished[manifest.round]]
             self._exchange.announcer.add_chunks_for(waiting, manifest.update, *files)
 
+    def announce_layers(self, state: RoundState, job: AverageChunks) -> list[TransferEffect]:
+        """Let the checkers fetch the layers of a job, while this peer averages them as the lead."""
+        files: defaultdict[tuple[PeerId, UpdateId], list[int]] = defaultdict(list)
+        for task in job.tasks if job.level is Level.GROUP else ():
+            lead, *checkers = state.committees.of(task.chunk)[:2]
+            for checker, update in product(checkers if lead == state.local else (), task.depths):
+                manifest = state.registry[update].manifest
+                files[checker, update] += manifest.files(task.chunk, task.depths[update])
+        return self._announce_now(files)
+
     def announce_sources(self, state: RoundState, averages: Manifest) -> list[TransferEffect]:
         """Announce the collected files to the members that may have to average them again.
 
@@ -88,6 +99,11 @@ class Forwarding:
                         self.plan(state.committees.of(chunk), manifest, *files)
                         for checker in checkers:
                             urgent[checker, update] += files
+        return self._announce_now(urgent)
+
+    def _announce_now(
+        self, urgent: Mapping[tuple[PeerId, UpdateId], list[int]]
+    ) -> list[TransferEffect]:
         return [
             ToFetcher(checker, Have(update, tuple(files[:MAX_HAVE])))
             for (checker, update), files in urgent.items()

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Set
 
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
+from p2pfl_torrent.core.adaptation.observations import Burst
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.pace import planning_seconds
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Committees, choose_committees
-from p2pfl_torrent.core.routes.reduce.receipts import counted_depths, punctual_members
+from p2pfl_torrent.core.routes.reduce.receipts import counted_depths, punctual_members, unused_bytes
 from p2pfl_torrent.core.routes.reduce.round_result import RoundResult
-from p2pfl_torrent.core.routes.reduce.uplinks import Uplinks
+from p2pfl_torrent.core.routes.reduce.uplinks import ROUNDS_AHEAD, Uplinks
 from p2pfl_torrent.core.transfer.manifest import OwnerNeeds
+from p2pfl_torrent.core.transfer.messages import Received
+from p2pfl_torrent.core.transfer.request_pipeline import JITTER
+from p2pfl_torrent.core.transfer.transfer_effects import ReportEvent, ToHolder, TransferEffect
+from p2pfl_torrent.core.user_events import LinksObserved
+
+MAX_BURSTS = 256  # that count of one member in a round
 
 
 class Planner:
@@ -32,6 +41,13 @@ class Planner:
         self._seen = exchange.seen
         self._coding_since: float | None = None
 
+    def begin_round(self) -> None:
+        """Forget the transfers of the last round."""
+        self.published_at = self._exchange.opened_at
+        self.uplinks.begin_round(self._exchange.uploader.fetchers | self._exchange.live.keys())
+        self._exchange.uploader.untimed.clear()
+        self._seen.bursts.clear()
+
     def choose_committees(
         self, round: int, group: Mapping[PeerId, int], delegates: Set[PeerId]
     ) -> Committees:
@@ -43,23 +59,34 @@ class Planner:
         punctual = () if exchange.draw else punctual_members(exchange.registry, round - 1)
         candidates = rules.rate_candidates(group, round, uplinks, punctual, delegates)
         seed, is_balanced = exchange.terms.seed, exchange.layout.is_even
-        return choose_committees(seed, round, exchange.num_chunks, candidates, is_balanced)
+        # Members of earlier versions must arrive at the same leads and checkers.
+        balances_roles = is_balanced and not any(map(self.uplinks.is_outdated, group))
+        return choose_committees(
+            seed, round, exchange.num_chunks, candidates, is_balanced, balances_roles
+        )
 
     def choose_offer(self, now: float, is_jump: bool) -> OfferedFiles:
         """Return the files of this peer's update in the current round."""
-        exchange, seen, terms = self._exchange, self._seen, self._exchange.round_terms
+        exchange, seen = self._exchange, self._seen
         seen.counted_depths = self._counted_last()
-        layers = rules.choose_layers(
-            seen,
-            exchange.layout,
-            exchange.round,
-            uplink=seen.uplinks.get(exchange.local, 0),
-            last_round_seconds=terms.exchange_timeout if exchange.round >= terms.total else 0.0,
-        )
+        layers = rules.choose_layers(seen, exchange.layout, exchange.round, self._last_round(now))
         text = " or ".join(map(describe_depth, [*layers.value[-1:], EXACT]))
         exchange.choices.add(exchange.round, "update", text, layers)
         self._coding_since = now if layers.value else None
         return OfferedFiles([*layers.value, EXACT], OwnerNeeds(is_jump, seen.downlink))
+
+    def _last_round(self, now: float) -> rules.LastRound | None:
+        exchange, terms = self._exchange, self._exchange.round_terms
+        if exchange.round < terms.total:
+            return None
+        manifests = (known.manifest for known in exchange.registry)
+        downlinks = (each.needs.downlink for each in manifests if each.round >= exchange.round - 1)
+        return rules.LastRound(
+            uplink=self._seen.uplinks.get(exchange.local, 0),
+            downlink=min(filter(None, downlinks), default=math.inf),
+            seconds=planning_seconds(terms, now - exchange.opened_at),
+            has_deadline=terms.is_written("exchange_timeout"),
+        )
 
     def _counted_last(self) -> Collection[int]:
         """Return the depths with which the chunks of this peer's last update have counted."""
@@ -74,8 +101,8 @@ class Planner:
         if self._coding_since is not None:
             self._seen.coding_seconds, self._coding_since = now - self._coding_since, None
 
-    def finish_round(self, result: RoundResult, committees: Committees) -> None:
-        """Record how the averages of the current round have arrived."""
+    def finish_round(self, result: RoundResult, committees: Committees) -> list[TransferEffect]:
+        """Record how the current round has gone, and return the reports of it."""
         exchange, seen = self._exchange, self._seen
         seen.downlink = rules.estimate_downlink(result.size(), result.fetch_seconds)
         training = self.published_at - exchange.opened_at
@@ -87,3 +114,39 @@ class Planner:
             leads = rules.explain_leads(exchange.local, num_led, committees.candidates, seen)
             text = f"{num_led} of {exchange.num_chunks} chunks"
             exchange.choices.add(exchange.round, "leads", text, leads)
+        uplink = rules.estimate_uplink(seen, sum(exchange.uploader.untimed.values()))
+        observed = LinksObserved(exchange.round, uplink, seen.downlink, unused_bytes(exchange))
+        return [ReportEvent(observed), *self._follow_uplink(uplink, seconds)]
+
+    # --- uplinks -----------------------------------------------------------------------------
+
+    def time_holder(self, holder: PeerId) -> list[TransferEffect]:
+        """Return a Received for a holder whose burst has ended, if it can learn from that."""
+        burst = self._exchange.picker.take_burst(holder)
+        if burst is None or not (reported := self.uplinks.measured(holder)):
+            return []
+        size, seconds = burst
+        if seconds < JITTER and rules.is_fast(self._exchange.layout, reported):
+            return []
+        return [ToHolder(holder, Received(size, min(max(1, round(1000 * seconds)), 0xFFFFFFFF)))]
+
+    def add_received(self, fetcher: PeerId, message: Received, now: float) -> None:
+        """Record a member's burst, with no more bytes than it was sent."""
+        untimed = self._exchange.uploader.untimed
+        size = min(message.size, untimed.get(fetcher, 0))
+        if size and fetcher in self._exchange.live:
+            bursts = self._seen.bursts.setdefault(fetcher, [])
+            if len(bursts) < MAX_BURSTS:
+                untimed[fetcher] -= size
+                bursts.append(Burst(size, message.milliseconds / 1000, now))
+
+    def _follow_uplink(self, observed: int, exchange_seconds: float) -> list[TransferEffect]:
+        exchange, seen, round = self._exchange, self._seen, self._exchange.round
+        reported = self.uplinks.measured(exchange.local)
+        rate = rules.choose_uplink(seen, exchange.layout, reported, observed, exchange_seconds)
+        seen.last_uplink = observed
+        if rate is None or not self.uplinks.can_change(round):
+            return []
+        text = f"{rules.describe_rate(rate.value)} from round {round + ROUNDS_AHEAD} on"
+        exchange.choices.add(round, "uplink", text, rate)
+        return self.uplinks.report(rate.value, round)

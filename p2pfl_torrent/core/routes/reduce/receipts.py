@@ -1,11 +1,11 @@
-"""Reads from the known manifests of averages what has counted in an earlier round.
+"""Reads from the known manifests of averages what has counted in a round.
 
 With groups, only the averages of this peer's group name updates that it knows.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from statistics import median_low
 
@@ -48,6 +48,22 @@ def counted_depths(registry: UpdateRegistry, round: int) -> dict[UpdateId, dict[
                 depth = manifest.depths[chunk].get(update, EXACT)
                 counted[update][chunk] = max(depth, counted[update].get(chunk, 0))
     return counted
+
+
+def unused_bytes(exchange: ExchangeState) -> int:
+    """Return the bytes of this round's updates that arrived, but are in no average signed here."""
+    registry, used = exchange.registry, Counter[UpdateId]()
+    for averages in _group_averages(registry, exchange.round):
+        for chunk, sources in averages.sources.items() if averages.owner == exchange.local else ():
+            for known in filter(None, map(registry.get, sources)):
+                update = known.manifest
+                files = update.files(chunk, averages.depths[chunk].get(update.update, EXACT))
+                used[update.update] += sum(update.entries[k].size for k in files if k in known.held)
+    return sum(
+        max(0, exchange.downloader.bytes_received.get(each.update, 0) - used[each.update])
+        for each in (known.manifest for known in registry)
+        if each.round == exchange.round and not each.has_averages
+    )
 
 
 def confirmed_chunks(registry: UpdateRegistry, round: int) -> set[int]:

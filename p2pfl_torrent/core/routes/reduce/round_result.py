@@ -49,7 +49,7 @@ class RoundResult:
         self._final.discard(chunk)
         average = state.choose(chunk, now)
         if average is None:
-            return []
+            return self._while_checked(chunk)
         copy = state.copy_of(average, chunk)
         is_here = state.holds(copy, chunk) or not average.sources  # nobody reads that of nothing
         if was_missing == is_here:
@@ -64,6 +64,17 @@ class RoundResult:
         if state.poll_timer(state.after(self._progress_at, STALLED_AFTER), now):
             self._stalled.add(chunk)
         return list(average.signatures.values()) if chunk in self._stalled else [copy]
+
+    def _while_checked(self, chunk: int) -> list[UpdateId]:
+        """Return a chunk's only average, to fetch it while it is checked.
+
+        That delays the checker's own download, so it is not done with a deadline.
+        """
+        state, averages = self._state, self._state.averages(chunk)
+        if len(averages) != 1 or state.exchange.round_terms.is_written("exchange_timeout"):
+            return []
+        is_checker = state.local in state.next_signers(chunk)[:1]  # its duty says what it needs
+        return [] if is_checker or not averages[0].sources else [state.copy_of(averages[0], chunk)]
 
     def _is_final(self, average: Average, chunk: int, now: float) -> bool:
         return self._state.is_final(average, chunk)

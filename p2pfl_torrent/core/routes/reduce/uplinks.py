@@ -8,7 +8,7 @@ reported one: members of earlier versions know only the rates that users have se
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 from p2pfl_torrent.core.exchange.exchange_events import FetcherOpened, ToFetcher
 from p2pfl_torrent.core.peers import PeerId
@@ -16,8 +16,8 @@ from p2pfl_torrent.core.transfer.messages import MAX_UPLINK, Uplink, UplinkRepor
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 
 REPORT_REVISION = 2  # of the protocol; the first that has UplinkReport
+RECEIVED_REVISION = 4  # the first that has Received, and that balances the roles in committees
 ROUNDS_AHEAD = 2  # every member receives a report before it can begin this many rounds later
-LEAST_CHANGE = 1.5  # times the reported rate; a smaller change may be noise
 MAX_REPORTS = 4  # by one member in a round; a correct member sends one with each connection
 
 
@@ -32,8 +32,7 @@ class Uplinks:
         self._local = local
         self._configured = {local: configured} if configured else {}
         self._reports = {local: UplinkReport(configured, configured, 0)} if configured else {}
-        self._readers: set[PeerId] = set()  # the fetchers that can read reports
-        self._last_measured = 0
+        self._revisions: dict[PeerId, int] = {}  # of fetchers, and of members that were fetchers
         self._num_reports: Counter[PeerId] = Counter()  # in the current round
 
     def rates(self, members: Mapping[PeerId, int], round: int) -> Mapping[PeerId, int]:
@@ -51,28 +50,35 @@ class Uplinks:
         effects: list[TransferEffect] = []
         if self._local in self._configured:
             effects.append(ToFetcher(fetcher.peer, Uplink(self._configured[self._local])))
-        self._readers.discard(fetcher.peer)
-        if fetcher.revision >= REPORT_REVISION:
-            self._readers.add(fetcher.peer)
-            if self._local in self._reports:
-                effects.append(ToFetcher(fetcher.peer, self._reports[self._local]))
+        self._revisions[fetcher.peer] = fetcher.revision
+        if fetcher.revision >= REPORT_REVISION and self._local in self._reports:
+            effects.append(ToFetcher(fetcher.peer, self._reports[self._local]))
         return effects
 
-    def add_measured(self, rate: int, round: int) -> list[TransferEffect]:
-        """Take a measurement of this peer's uplink, and return the reports to send.
+    def is_outdated(self, peer: PeerId) -> bool:
+        """Whether a peer is known to have a revision before ``RECEIVED_REVISION``."""
+        return self._revisions.get(peer, RECEIVED_REVISION) < RECEIVED_REVISION
 
-        The better of the last two counts, since other traffic can spoil one.
-        """
-        best, self._last_measured = min(max(1, rate, self._last_measured), MAX_UPLINK), rate
-        old = self._reports.get(self._local)
+    def measured(self, peer: PeerId) -> int:
+        """Return the latest rate of a peer that follows its transfers; 0 for any other peer."""
+        can_follow = peer == self._local or self._revisions.get(peer, 0) >= RECEIVED_REVISION
+        is_measured = peer in self._reports and peer not in self._configured
+        return self._reports[peer].next_rate if can_follow and is_measured else 0
+
+    def can_change(self, round: int) -> bool:
+        """Whether this peer's rate is a measured one, and its last change has taken effect."""
+        return bool(self.measured(self._local)) and round >= self._reports[self._local].next_round
+
+    def report(self, rate: int, round: int) -> list[TransferEffect]:
+        """Set this peer's rate, and return the reports to send. Only the first counts at once."""
+        rate, old = min(max(1, rate), MAX_UPLINK), self._reports.get(self._local)
         if old is None:
-            report = UplinkReport(best, best, 0)
-        elif round < old.next_round or 1 / LEAST_CHANGE < best / old.next_rate < LEAST_CHANGE:
-            return []
+            report = UplinkReport(rate, rate, 0)
         else:
-            report = UplinkReport(old.next_rate, best, round + ROUNDS_AHEAD)
+            report = UplinkReport(old.next_rate, rate, round + ROUNDS_AHEAD)
         self._reports[self._local] = report
-        return [ToFetcher(peer, report) for peer in sorted(self._readers)]
+        readers = (peer for peer, each in self._revisions.items() if each >= REPORT_REVISION)
+        return [ToFetcher(peer, report) for peer in sorted(readers)]
 
     def add(self, peer: PeerId, message: Uplink | UplinkReport) -> bool:
         """Take a holder's message, and return whether it is new."""
@@ -86,9 +92,9 @@ class Uplinks:
         self._reports[peer] = message
         return True
 
-    def begin_round(self, fetchers: set[PeerId]) -> None:
-        """Forget the fetchers that are gone, and accept further reports."""
-        self._readers &= fetchers
+    def begin_round(self, peers: Container[PeerId]) -> None:
+        """Accept further reports, and forget the revisions of all but some peers."""
+        self._revisions = {peer: each for peer, each in self._revisions.items() if peer in peers}
         self._num_reports.clear()
 
     def remove(self, peer: PeerId) -> None:

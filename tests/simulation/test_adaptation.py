@@ -1,0 +1,116 @@
+"""Peers follow what their links deliver, keep them busy, and give their reasons."""
+
+import pytest
+
+from p2pfl_torrent import ChoiceMade, LinksObserved
+from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.transfer.messages import Received
+from p2pfl_torrent.simulation import Link, simulated_network
+from tests.simulation.test_progressive_rounds import (
+    FAST,
+    PROGRESSIVE,
+    REDUCE,
+    SLOW,
+    Learner,
+    seconds,
+    unstarted,
+)
+
+RATE = SLOW / 5  # bytes per second, at which the model takes 20 s
+
+
+class Small(Learner):
+    shape = (80, 500)
+
+
+def probed(probes, rounds, rates=(RATE,) * 4, settings=REDUCE | PROGRESSIVE):
+    """Return a run that has not begun, in which the peers' probes have found these rates."""
+    settings = settings | {"chunk.block_size": 4096}
+    run = unstarted([Link(up, FAST) for up in rates], settings, rounds, learner=Small)
+    for peer, rate in zip(run.world.nodes, probes, strict=True):
+        run.world.feed(peer, ev.UplinkMeasured(round(rate)))
+    return run
+
+
+def events(run, peer, kind):
+    return [each for each in run.world.nodes[peer].events if isinstance(each, kind)]
+
+
+def choices(run, peer, subject):
+    return {each.round: each for each in events(run, peer, ChoiceMade) if each.subject == subject}
+
+
+@pytest.mark.parametrize("error", [5, 1 / 5])
+def test_from_round_3_on_a_wrong_probe_no_longer_counts(error):
+    run = probed([error * RATE, RATE, RATE, RATE], rounds=4)
+
+    run.run()
+
+    leads = choices(run, "0", "leads")
+    assert leads[2].choice != leads[3].choice == "2 of 8 chunks"
+    assert choices(run, "0", "uplink").keys() == {1}
+    assert events(run, "0", LinksObserved)[2].uplink == pytest.approx(RATE, rel=0.25)
+
+
+def test_each_round_says_why_it_was_exact_or_not():
+    run = probed([RATE] * 4, rounds=2)
+
+    run.run()
+
+    lossy, last = choices(run, "0", "averages").values()
+    assert lossy.choice == "layers"
+    assert "slowest uplink, 0.064 Mbit/s, exact values would take 15.0 s" in lossy.reason
+    assert (last.choice, last.reason) == ("exact values", "it is the last round")
+    assert all(callable(getattr(rules, each.rule)) for each in events(run, "0", ChoiceMade))
+
+
+@pytest.mark.parametrize(("probe", "is_wasted"), [(RATE, False), (FAST, True)])
+def test_known_uplinks_keep_a_busy_lead_from_fetching_exact_files(probe, is_wasted, monkeypatch):
+    # A busy processor handles all layers at once, so they seem to have taken no time.
+    monkeypatch.setattr(rules, "_seconds_by_layers", lambda *_: 0.0)
+    run = probed([probe] * 4, rounds=2)
+
+    run.run()
+
+    assert bool(events(run, "0", LinksObserved)[0].unused_bytes) == is_wasted
+
+
+def test_links_stay_busy_while_leads_average(monkeypatch):
+    def exchange_seconds(job_seconds):
+        monkeypatch.setattr(simulated_network, "JOB_SECONDS", job_seconds)
+        run = probed([RATE] * 4, 3, settings=REDUCE | PROGRESSIVE | {"chunk.num_chunks": 4})
+        run.run()
+        return seconds(run, 2) - seconds(run, 1)
+
+    assert exchange_seconds(1.0) < exchange_seconds(0.0) + 1.1  # only the checker's job counts
+
+
+def test_the_last_round_sends_no_more_than_an_exact_one():
+    layered, plain = probed([RATE] * 4, 2), probed([RATE] * 4, 2, settings=REDUCE)
+
+    def last_bytes(run):
+        run.run()
+        return sum(each.payload_bytes * (1 if each.round == 2 else -1) for each in run.outcomes)
+
+    assert last_bytes(layered) <= 1.02 * last_bytes(plain)
+
+
+def test_one_member_cannot_falsify_the_uplink_of_another():
+    run = probed([RATE] * 5, rounds=2, rates=[RATE] * 5)
+    lie = ev.FromFetcher("1", Received(1 << 60, 1))
+    for tenths in range(60):
+        run.world.at(tenths / 10, lambda: run.world.feed("0", lie))
+
+    run.run()
+
+    assert RATE / 2 < events(run, "0", LinksObserved)[0].uplink < 2 * RATE
+
+
+def test_members_of_earlier_versions_get_no_new_message(monkeypatch):
+    monkeypatch.setattr(simulated_network, "REVISION", 3)
+    run = probed([RATE] * 4, rounds=1)
+
+    run.run()
+
+    assert events(run, "0", LinksObserved)[0].uplink == 0
