@@ -35,12 +35,14 @@ BENCHMARKS = {
     "reduce_traffic": "a round in the mode reduce on virtual time: seconds, bytes of each peer",
     "relay": "a relay with all circuits in use: memory, rate, and the share of each sender",
     "rounds": "time of a round with almost no data, and its gossip messages",
+    "rules": "what each rule that adapts to the links gains: virtual time",
     "scaling": "the mode auto among hundreds of devices, beside a server: virtual time",
     "schedule": "which chunks are sent to whom: virtual time, unequal links",
     "scoring": "ranking chunks by each method, as a share of the training time",
     "secure_sums": "a round with secure sums, beside plain reduce and Flower's SecAgg+",
     "soak": "half an hour of rounds: do memory, files, threads and tasks stay constant",
     "transport": "sending bytes between processes: ours, py-libp2p's, trio's SSL and TCP",
+    "whole_run": "from join to the last model on slow links, beside their bound and a server",
 }
 
 

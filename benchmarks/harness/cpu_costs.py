@@ -33,12 +33,14 @@ class CpuCosts:
         source: to decode one update, and add it to a sum.
         average: to finish and code an average.
         step: to add an average to the weights, and to hash them.
+        message: seconds for each message, whatever its size; 0 to charge what it really takes.
     """
 
     update: float
     source: float
     average: float
     step: float
+    message: float = 0.0
 
 
 def measure_costs() -> CpuCosts:

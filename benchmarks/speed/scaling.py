@@ -14,7 +14,7 @@ from __future__ import annotations
 import gc
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from statistics import fmean, median
@@ -27,6 +27,7 @@ from benchmarks.harness.cpu_costs import CpuCosts, measure_costs
 from benchmarks.harness.results_output import create_parser, format_table, write
 from benchmarks.learning.uneven_links import scaled
 from benchmarks.speed.links import devices_of
+from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import cut_evenly
@@ -36,12 +37,11 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import Message, Piece, encode_message
-from p2pfl_torrent.peer.network.uplink_meter import PROBE_SHARE
-from p2pfl_torrent.protocols.probe_protocol import FAST_SECONDS
 from p2pfl_torrent.simulation import LearningRun, Link, SimulatedNetwork, SimulatedNode
 from p2pfl_torrent.simulation.run_settings import configure, resolve_auto
 from p2pfl_torrent.simulation.simulated_links import UnevenLinks
 from p2pfl_torrent.simulation.simulated_network import SimulatedStream
+from testnet.link_namespaces import LinkRates
 
 TRAINING = 30.0  # seconds
 ROUNDS = 2  # the last one is timed
@@ -105,7 +105,7 @@ class ChargingNetwork(SimulatedNetwork):
         """Handle a peer's first message, which stays in its inbox for as long as that takes."""
         inbox, began = self._inboxes[peer], time.thread_time()
         inbox[0]()
-        seconds = time.thread_time() - began
+        seconds = self._costs.message or time.thread_time() - began
         self.message_seconds[peer] += seconds
 
         def go_on() -> None:
@@ -124,6 +124,48 @@ class ChargingNetwork(SimulatedNetwork):
         self.later(node, seconds, partial(super()._start_job, node, job))
 
 
+class ScaledSwarm:
+    """A swarm of the mode ``auto`` whose model, blocks and links are divided by a factor.
+
+    Args:
+        settings: they replace what ``auto`` chooses.
+    """
+
+    def __init__(
+        self,
+        rates: Sequence[LinkRates],
+        settings: Mapping[str, Any],
+        model_bytes: int,
+        factor: int,
+        costs: CpuCosts,
+    ) -> None:
+        chosen = resolve_auto(
+            {"federate.mode": "auto", "federate.client_num": len(rates)}, len(rates)
+        )
+        self.config = config = configure({**chosen, **settings})
+        spec = _model(model_bytes // factor)
+        chunks = len(config.plan_layout(_model(model_bytes)).chunks)  # as many as at full size
+        cut = cut_evenly(spec, num_chunks=chunks, block_size=config.chunk.block_size // factor)
+        self.layout = config.with_stages(cut)
+        self.start = {"w": np.zeros(spec.tensors[0].shape, np.float32)}
+        self._scale, self._costs = spec.nbytes / model_bytes, costs
+        self.links = _links(rates, self._scale)
+        start_hash = model_hash(spec, self.start).hex()
+        self._genesis = Genesis(config.terms(spec, self.layout), "run", min(self.links), start_hash)
+
+    def uplinks(self) -> dict[PeerId, int]:
+        """Return what perfect probes would find."""
+        fastest = self.layout.spec.nbytes / FAST_MODEL_SECONDS
+        return {peer: round(min(link.up, fastest)) for peer, link in self.links.items()}
+
+    def make_network(self, closed: object, missed: object) -> ChargingNetwork:
+        """Return the network for a ``LearningRun``."""
+        return ChargingNetwork(
+            self._costs, self._scale, genesis=self._genesis, layout=self.layout,
+            links=UnevenLinks(self.links), on_closed=closed, on_missed=missed,
+        )  # fmt: skip
+
+
 class ShortRun(LearningRun):
     """Ends before the last round, which would be exact."""
 
@@ -139,36 +181,21 @@ def measure(
     Args:
         group_size: 0 for no groups; None for the choice of ``auto``.
     """
-    settings = {"federate.client_num": devices, "federate.total_round_num": ROUNDS + 1}
-    chosen = dict(resolve_auto({"federate.mode": "auto", **settings}, devices))
+    chosen: dict[str, object] = {"federate.total_round_num": ROUNDS + 1}
     if group_size is not None:
         chosen["topology.type"] = "groups" if group_size else "full"
         chosen |= {"topology.group_size": group_size} if group_size else {}
-    config, spec = configure(chosen), _model(model_bytes // factor)
-    chunks = len(config.plan_layout(_model(model_bytes)).chunks)  # as many as at full size
-    cut = cut_evenly(spec, num_chunks=chunks, block_size=config.chunk.block_size // factor)
-    layout, scale = config.with_stages(cut), spec.nbytes / model_bytes
-    start = {"w": np.zeros(spec.tensors[0].shape, np.float32)}
-    links = _links(devices, scale)
-    genesis = Genesis(config.terms(spec, layout), "run", min(links), model_hash(spec, start).hex())
-    own_seconds = (costs.update + costs.step) * model_bytes
-    fastest = scale * model_bytes / PROBE_SHARE / FAST_SECONDS  # that a probe can find
-    run = ShortRun(
-        lambda closed, missed: ChargingNetwork(
-            costs, scale, genesis=genesis, layout=layout, links=UnevenLinks(links),
-            on_closed=closed, on_missed=missed,
-        ),
-        {peer: NoiseLearner(index, TRAINING + own_seconds) for index, peer in enumerate(links)},
-        start,
-        uplinks={peer: round(min(link.up, fastest)) for peer, link in links.items()},
-    )  # fmt: skip
+    swarm = ScaledSwarm(_rates(devices), chosen, model_bytes, factor, costs)
+    layout, seconds = swarm.layout, TRAINING + (costs.update + costs.step) * model_bytes
+    learners = {peer: NoiseLearner(index, seconds) for index, peer in enumerate(swarm.links)}
+    run = ShortRun(swarm.make_network, learners, swarm.start, uplinks=swarm.uplinks())
     run.run()
     world = run.world
     assert isinstance(world, ChargingNetwork)
     before, after = (max(o.at for o in run.outcomes if o.round == n) for n in (ROUNDS - 1, ROUNDS))
     closes = [node.closed[ROUNDS] for node in world.nodes.values()]
     return ScalingResult(
-        topology=config.topology.type,
+        topology=swarm.config.topology.type,
         seconds=after - before - TRAINING,
         depth=fmean(each.depth for c in closes for each in owner_reports(c, layout, set(), ())),
         control_kb=median(world.control_bytes.values()) / ROUNDS / 1e3,
@@ -180,7 +207,7 @@ def measure(
 
 def server_seconds(devices: int, model_bytes: int, costs: CpuCosts) -> float:
     """Return the time of an exchange through the server, which averages updates as they arrive."""
-    links = UnevenLinks(_links(devices, 1.0))
+    links = UnevenLinks(_links(_rates(devices), 1.0))
     server, *clients = links.links
     size = round(CODECS["progressive"].usual_share() * model_bytes)
     now = costs.update * model_bytes
@@ -197,8 +224,11 @@ def _model(nbytes: int) -> ModelSpec:
     return ModelSpec((TensorSpec("w", "F32", (nbytes // 4 // COLUMNS, COLUMNS)),))
 
 
-def _links(devices: int, scale: float) -> dict[PeerId, Link]:
-    rates = (rates for _, rates in devices_of("seed", devices))
+def _rates(devices: int) -> list[LinkRates]:
+    return [rates for _, rates in devices_of("seed", devices)]
+
+
+def _links(rates: Sequence[LinkRates], scale: float) -> dict[PeerId, Link]:
     return {PeerId(f"peer-{index:03}"): scaled(each, scale) for index, each in enumerate(rates)}
 
 

@@ -1,0 +1,155 @@
+"""Times a whole run with nothing set, from ``join`` to the last model, on emulated links.
+
+    python -m benchmarks whole_run --links devices --json -
+
+It needs root and iproute2. Sites add noise instead of training, so all of the time is the
+library's. The bound is the least time in which the links can carry the start weights that differ,
+the usual layers in each round, and the exact values in the last. A server has the first site's
+link. One of its rounds is timed and counts for all, and its start counts as no time.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict
+from statistics import median
+from typing import Any
+
+from benchmarks.harness import central_server
+from benchmarks.harness.links_bound import Goodput, average_bound
+from benchmarks.harness.results_output import create_parser, format_table, write
+from benchmarks.harness.timed_sites import STARTS, RunTimes, Workload, forked, time_run
+from benchmarks.speed.links import MBIT, devices_of
+from testnet.link_namespaces import (
+    DEVICE,
+    LinkRates,
+    NetworkError,
+    NetworkNamespace,
+    shaped_namespaces,
+)
+
+LINKS = {
+    "equal": "all sites have --mbit up",
+    "devices": "a server, phones and Raspberry Pis with 5 to 100 Mbit/s up",
+    "distant": "as equal, but the first site has five times that, and a round trip of 160 ms",
+    "burst": "as equal, but the first site's link lets 5 MB pass at once",
+    "shared": "as equal, but the first two sites share one link",
+}
+SETTLED_FROM = 3  # the first round whose work is shared by what the links have delivered
+
+
+@contextmanager
+def places_of(links: str, sites: int, mbit: float) -> Iterator[list[NetworkNamespace]]:
+    """Create the links, and yield the namespace of each site."""
+    rates = [LinkRates(up=mbit * MBIT)] * (sites - 1 if links == "shared" else sites)
+    if links == "devices":
+        rates = [each for _, each in devices_of("seed", sites)]
+    elif links == "distant":
+        rates[0] = LinkRates(up=5 * mbit * MBIT, delay=0.08)
+    with shaped_namespaces(rates) as places:
+        if links == "burst":
+            bucket = f"add dev {DEVICE} root tbf rate {mbit}mbit burst 5mb latency 50ms"
+            for change in f"del dev {DEVICE} root", bucket:
+                command = [*places[0].enter_command, "tc", "qdisc", *change.split()]
+                subprocess.run(command, check=True)
+        yield [places[0], *places] if links == "shared" else places
+
+
+def rates_of(places: Sequence[NetworkNamespace]) -> list[Goodput]:
+    """Return each site's part of its link's nominal rates."""
+    return [
+        Goodput(*((rate or float("inf")) / 8 / places.count(each) for rate in rates))
+        for each in places
+        for rates in [(each.link.up, each.link.down)]
+    ]
+
+
+def bound_seconds(workload: Workload, rates: Sequence[Goodput]) -> float:
+    """Return the least seconds that the links need for a run with layers."""
+    size = workload.megabytes * 1e6
+    slowest = min(rates[0].up, *(each.down for each in rates[1:]))
+    start = size / slowest if workload.start == "random" else 0.0
+    layers = central_server.LayeredTask("fedavg_layers", 0, len(rates), round(size)).sent_bytes
+    models = 1 + (workload.rounds - 1) * layers / size
+    return start + models * average_bound(size, rates).seconds
+
+
+def summarize(runs: Sequence[RunTimes]) -> dict[str, Any]:
+    """Return the medians of several runs."""
+    return {
+        "seconds": median(run.start + sum(run.rounds) for run in runs),
+        "start": median(run.start for run in runs),
+        "round": median(median(run.rounds[SETTLED_FROM - 1 : -1] or run.rounds) for run in runs),
+        "last_round": median(run.rounds[-1] for run in runs),
+        "unused": median(run.unused for run in runs),
+        "models_equal": all(run.models_equal for run in runs),
+    }
+
+
+def time_servers(workload: Workload, places: Sequence[NetworkNamespace]) -> list[dict[str, Any]]:
+    """Return the rows of a FedAvg server, and of one that sends layers until the last round."""
+    size = round(workload.megabytes * 1e6)
+    exact, layers = (central_server.measure(m, places, size) for m in ("fedavg", "fedavg_layers"))
+    earlier = workload.rounds - 1
+    return [
+        {"way": way, "seconds": earlier * each + exact, "round": each, "last_round": exact}
+        for way, each in (("FedAvg server", exact), ("server with our layers", layers))
+    ]
+
+
+def _keep_busy() -> None:
+    while True:
+        pass
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the benchmark and print its results."""
+    parser = create_parser(
+        "whole_run", "a whole run with nothing set, beside the links' bound and a server",
+        ("--sites", 6, "N"), ("--megabytes", 20.0, "M", "of the model"), ("--mbit", 10.0, "RATE"),
+        ("--rounds", 10, "N"), ("--repeats", 3, "N"),
+        ("--busy", 0, "N", "processes that use a core each meanwhile"),
+        ("--run-dir", "", "DIR", "keep the logs of the first run"),
+    )  # fmt: skip
+    kinds = "; ".join(f"{name}: {text}" for name, text in LINKS.items())
+    parser.add_argument("--links", choices=LINKS, default="equal", help=kinds)
+    parser.add_argument("--start", choices=STARTS, default="head", help="which weights differ")
+    parser.add_argument("--true-uplinks", action="store_true", help="also with network.uplink set")
+    parser.add_argument("--exact", action="store_true", help="also without layers")
+    parser.add_argument("--no-server", action="store_true")
+    args = parser.parse_args(argv)
+    if args.sites < 2 or min(args.rounds, args.repeats) < 1:
+        parser.error("give at least two sites, one round and one repeat")
+    workload = Workload(args.megabytes, args.rounds, args.start)
+    try:
+        with places_of(args.links, args.sites, args.mbit) as places, forked() as start_process:
+            for _ in range(args.busy):
+                start_process(_keep_busy)
+            rates = rates_of(places)
+            ways: dict[str, list[dict[str, object]]] = {"nothing set": [{}] * args.sites}
+            if args.true_uplinks:
+                ways["true uplinks"] = [{"network.uplink": 8 * each.up / MBIT} for each in rates]
+            if args.exact:
+                ways["no layers"] = [{"chunk.compression": "none"}] * args.sites
+            runs: dict[str, list[RunTimes]] = {way: [] for way in ways}
+            logs = args.run_dir
+            for way in list(ways) * args.repeats:  # in turn, since a machine's speed drifts
+                sites = [
+                    (places[k], {**keys, "storage.run_dir": logs and f"{logs}/site-{k + 1}"})
+                    for k, keys in enumerate(ways[way])
+                ]
+                runs[way].append(time_run(workload, sites))
+                logs = ""
+            rows = [{"way": way, **summarize(each)} for way, each in runs.items()]
+            rows.append({"way": "bound", "seconds": bound_seconds(workload, rates)})
+            rows += [] if args.no_server else time_servers(workload, places)
+    except NetworkError as error:
+        print(error, file=sys.stderr)
+        return 1
+    details = {way: list(map(asdict, each)) for way, each in runs.items()}
+    result = {"links": args.links, **asdict(workload), "rows": rows, "runs": details}
+    write(args.json, result, format_table(rows))
+    return 0

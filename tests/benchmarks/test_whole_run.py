@@ -1,0 +1,49 @@
+"""The benchmarks of a whole run and of the rules for speed measure what they say."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks.harness.links_bound import Goodput
+from benchmarks.harness.timed_sites import Workload
+from benchmarks.speed import rules, whole_run
+from tests.testnet.backends.test_netns_backend import reason
+
+
+def test_the_bound_has_nine_rounds_with_layers_and_an_exact_one():
+    rates = [Goodput(1.25e6, 1e9)] * 6
+
+    head, random = (whole_run.bound_seconds(Workload(20, 10, s), rates) for s in ("head", "random"))
+
+    assert head == pytest.approx(51, abs=1.5)
+    assert random - head == pytest.approx(16)
+
+
+def test_every_switch_names_something_in_the_rules():
+    assert {name for each in rules.SWITCHES.values() for name in each} <= vars(rules.rules).keys()
+
+
+@pytest.mark.slow
+def test_a_rule_that_is_switched_off_costs_time(capsys):
+    rule = "no layers after a quick round"
+
+    rules.main(["--swarm", "lan", "--rule", rule, "--seeds", "1", "--json", "-"])
+
+    assert json.loads(capsys.readouterr().out)["rows"][0]["lan"] > 1.05
+
+
+@pytest.mark.slow
+@pytest.mark.netns
+@pytest.mark.skipif(bool(reason()), reason=reason())
+def test_a_small_run_ends_with_one_model_and_not_before_its_bound():
+    options = "--sites 2 --megabytes 1 --rounds 2 --repeats 1 --no-server --json -"
+
+    output = subprocess.check_output(
+        [sys.executable, "-m", "benchmarks", "whole_run", *options.split()]
+    )
+
+    ours, bound = json.loads(output)["rows"]
+    assert ours["models_equal"]
+    assert ours["seconds"] > bound["seconds"]
