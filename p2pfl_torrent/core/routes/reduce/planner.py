@@ -104,7 +104,7 @@ class Planner:
     def finish_round(self, result: RoundResult, committees: Committees) -> list[TransferEffect]:
         """Record how the current round has gone, and return the reports of it."""
         exchange, seen = self._exchange, self._seen
-        seen.downlink = rules.estimate_downlink(result.size(), result.fetch_seconds)
+        seen.downlink = rules.estimate_downlink(result.fetched_bytes, result.fetch_seconds)
         training = self.published_at - exchange.opened_at
         seconds = result.reviewed_at - self.published_at
         is_quick = result.is_exact() and rules.was_quick(seen, training, seconds)
