@@ -40,8 +40,10 @@ def printed(programs: Programs, tmp_path: Path) -> dict[str, list[str]]:
 def program(tmp_path: Path) -> Path:
     readme = blocks((ROOT / "README.md").read_text("utf-8"))
     [text] = [block.text for block in readme if block.marked("file") == "mine.py"]
-    with_weights = (
-        text + '        print(f"model {round}: {model.weight.detach().numpy().tobytes().hex()}")\n'
+    with_weights = text + (
+        "    if step % 20 == 19:\n"
+        "        weights = model.weight.detach().numpy().tobytes().hex()\n"
+        '        print(f"model {len(site.reports)}: {weights}")\n'
     )
     (tmp_path / "mine.py").write_text(with_weights)
     return tmp_path / "mine.py"
