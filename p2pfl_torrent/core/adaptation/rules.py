@@ -255,12 +255,12 @@ def choose_layers(
         last: None before the last round.
     """
     counted, is_asked = seen.counted_depths, bool(layout.compression.progressive_share)
-    if len(counted) == len(layout.chunks) and min(counted) >= layout.num_layers:
+    depths = _file_depths(layout.num_layers, counted)
+    if len(counted) == len(layout.chunks):
         if seen.quick_round == round - 1 and not is_asked:
             return Choice([], choose_layers, "the round before was exact, and quick")
-        if last is not None and _can_omit_last_layers(layout, last):
+        if last is not None and layout.num_layers in depths and _can_omit_last_layers(layout, last):
             return Choice([], choose_layers, "the last round is exact, and its uplink allows that")
-    depths = _file_depths(layout.num_layers, counted)
     if is_asked:  # leads wait for all layers
         return Choice(sorted({*depths, layout.num_layers}), choose_layers, ASKED)
     if not counted:
