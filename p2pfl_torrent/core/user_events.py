@@ -373,8 +373,9 @@ class LinksObserved:
 
     Attributes:
         round: that has just closed.
-        uplink: the bytes per second at which members received from this peer; 0 if unknown.
-        downlink: the same for the averages that it received; 0 if they came too soon to tell.
+        uplink: the bytes per second at which members received from this peer in the round before;
+            0 if unknown.
+        downlink: those at which this round's averages arrived; 0 if they came too soon to tell.
         unused_bytes: of updates, which it fetched but did not average.
     """
 

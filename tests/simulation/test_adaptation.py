@@ -49,8 +49,8 @@ def test_from_round_3_on_a_wrong_probe_no_longer_counts(error):
 
     leads = choices(run, "0", "leads")
     assert leads[2].choice != leads[3].choice == "2 of 8 chunks"
-    assert choices(run, "0", "uplink").keys() == {1}
-    assert events(run, "0", LinksObserved)[2].uplink == pytest.approx(RATE, rel=0.25)
+    assert "from round 3 on" in choices(run, "0", "uplink")[2].choice
+    assert events(run, "0", LinksObserved)[3].uplink == pytest.approx(RATE, rel=0.25)
 
 
 def test_each_round_says_why_it_was_exact_or_not():
@@ -104,13 +104,13 @@ def test_one_member_cannot_falsify_the_uplink_of_another():
 
     run.run()
 
-    assert RATE / 2 < events(run, "0", LinksObserved)[0].uplink < 2 * RATE
+    assert RATE / 2 < events(run, "0", LinksObserved)[1].uplink < 2 * RATE
 
 
 def test_members_of_earlier_versions_get_no_new_message(monkeypatch):
     monkeypatch.setattr(simulated_network, "REVISION", 3)
-    run = probed([RATE] * 4, rounds=1)
+    run = probed([RATE] * 4, rounds=2)
 
     run.run()
 
-    assert events(run, "0", LinksObserved)[0].uplink == 0
+    assert events(run, "0", LinksObserved)[1].uplink == 0

@@ -33,8 +33,10 @@ class Observations:
 
     Attributes:
         uplinks: the rates that count in this round, of the members that have reported one.
-        bursts: of the current round, by receiver.
-        last_uplink: what the bursts of the round before have shown; 0 for nothing.
+        bursts: since the uplink was last estimated, by receiver.
+        uplink: that estimate; 0 if there is none.
+        lowered_in: the last round in which this peer has lowered its reported uplink.
+        exchange_seconds: of the last round, from its latest update to its last average.
         downlink: at which the last round's averages arrived; 0 if they came too soon to tell.
         coding_seconds: how long it took to make the last update with layers; 0 before the first.
         counted_depths: with which the chunks of this peer's last update have counted.
@@ -45,7 +47,9 @@ class Observations:
 
     uplinks: Mapping[PeerId, int] = field(default_factory=dict)
     bursts: dict[PeerId, list[Burst]] = field(default_factory=dict)
-    last_uplink: int = 0
+    uplink: int = 0
+    lowered_in: float = -math.inf
+    exchange_seconds: float = 0.0
     downlink: int = 0
     coding_seconds: float = 0.0
     counted_depths: Collection[int] = ()

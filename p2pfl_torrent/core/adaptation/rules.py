@@ -78,6 +78,8 @@ def estimate_downlink(received: int, seconds: float) -> int:
 
 FAST_MODEL_SECONDS = 2.0  # uplinks that send the model within this time count as equally fast
 LEAST_CHANGE = 1.25  # times the reported rate; a smaller change may be noise
+OUTLIER_SHARE = 1 / 3  # of the bytes may go to slow receivers, at less than this share of the rate
+DISTRUST_ROUNDS = 10  # after lowering a rate; a link may be fast only for its first megabytes
 
 
 def is_fast(layout: Layout, uplink: float) -> bool:
@@ -85,45 +87,49 @@ def is_fast(layout: Layout, uplink: float) -> bool:
     return LEAST_CHANGE * uplink * FAST_MODEL_SECONDS >= layout.spec.nbytes
 
 
-def estimate_uplink(seen: Observations, untimed: int) -> int:
-    """Return the rate of all bursts together while the median byte was sent; 0 if it is unknown.
+def estimate_uplink(seen: Observations, uploaded: int) -> int:
+    """Return the bytes of all bursts over the time in which any went on; 0 if it is unknown.
 
-    So neither a few receivers with slow downlinks count, nor a few at the same site, nor liars.
+    Times with a far lower rate than most bytes had are left out: a receiver was the limit then.
 
     Args:
-        untimed: the bytes that were sent in the same round, but are in no burst.
+        uploaded: all bytes that were sent in the last round, also those in no burst.
     """
     bursts = [burst for of_member in seen.bursts.values() for burst in of_member]
-    total = sum(burst.size for burst in bursts)
-    if total <= untimed:
+    if sum(burst.size for burst in bursts) <= OUTLIER_SHARE * uploaded:
         return 0
     steps = [(ended - seconds, size / seconds) for size, seconds, ended in bursts]
     steps += [(ended, -size / seconds) for size, seconds, ended in bursts]
     times, changes = zip(*sorted(steps), strict=True)
     periods = sorted(zip(accumulate(changes), pairwise(times), strict=False))  # the slowest first
     sent = list(accumulate(rate * (end - begin) for rate, (begin, end) in periods))
-    median_rate: float = periods[bisect_left(sent, sent[-1] / 2)][0]
-    return max(1, round(median_rate))
+    reached: float = periods[bisect_left(sent, OUTLIER_SHARE * sent[-1])][0]
+    busy = [
+        (rate, end - begin) for rate, (begin, end) in periods if rate >= OUTLIER_SHARE * reached
+    ]
+    size, seconds = sum(rate * time for rate, time in busy), sum(time for _, time in busy)
+    return max(1, int(size / seconds))
 
 
 def choose_uplink(
-    seen: Observations, layout: Layout, reported: int, observed: int, exchange_seconds: float
+    seen: Observations, layout: Layout, reported: int, round: int
 ) -> Choice[int] | None:
-    """Return the rate to report after a round; None to keep the reported one.
+    """Return the rate to report; None to keep the reported one.
 
     A link that was idle for most of the exchange may be faster than it looks, and has held up
-    nobody. Other traffic can spoil a round, so the better of the last two counts.
+    nobody, so its rate is not lowered.
     """
-    if not observed:
+    if not seen.uplink:
         return None
-    rate = min(max(observed, seen.last_uplink), round(layout.spec.nbytes / FAST_MODEL_SECONDS))
-    sent = sum(burst.size for of_member in seen.bursts.values() for burst in of_member)
-    was_busy = sent / observed >= max(MIN_SPARE_SECONDS, exchange_seconds / 2)
-    if rate > LEAST_CHANGE * reported or (was_busy and LEAST_CHANGE * rate < reported):
-        reason = (
-            f"its transfers arrived at {describe_rate(observed)}, not {describe_rate(reported)}"
-        )
-        return Choice(rate, choose_uplink, reason)
+    rate = min(seen.uplink, int(layout.spec.nbytes / FAST_MODEL_SECONDS))
+    seconds = sum(burst.size for each in seen.bursts.values() for burst in each) / seen.uplink
+    may_rise = seconds >= MIN_SPARE_SECONDS or round > seen.lowered_in + DISTRUST_ROUNDS
+    may_fall = seconds >= max(MIN_SPARE_SECONDS, seen.exchange_seconds / 2)
+    if (may_rise and rate > LEAST_CHANGE * reported) or (
+        may_fall and LEAST_CHANGE * rate < reported
+    ):
+        reason = f"its transfers arrived at {describe_rate(seen.uplink)}"
+        return Choice(rate, choose_uplink, f"{reason}, not {describe_rate(reported)}")
     return None
 
 
@@ -346,10 +352,9 @@ def choose_exact_files(
     full = [e for e in chunk.others if e.last_layer >= layout.num_layers and EXACT in e.offered]
     if layout.compression.asked_depth == EXACT:
         return Choice(ExactFiles(full, math.inf), choose_exact_files, ASKED)
-    is_possible = (
-        2 * len(full) >= len(chunk.others)
-        and _download_seconds(chunk) < SPREAD_SHARE * seconds_left
-    )
+    sending = layout.spec.nbytes / fmean(seen.uplinks.values() or [math.inf])
+    spreading = max(sending, _download_seconds(chunk))
+    is_possible = 2 * len(full) >= len(chunk.others) and spreading < SPREAD_SHARE * seconds_left
     if loss and is_possible:
         files = ExactFiles(full, EXACT_SHARE * seconds_left, are_needed=True)
         return Choice(files, choose_exact_files, loss)
@@ -400,7 +405,7 @@ def _why_too_slow(chunk: ChunkArrivals, seen: Observations, allowed: float) -> s
         return ""  # most owners have left out their layers, and the rest wait behind exact files
     uplink = min(seen.uplinks.get(each.manifest.owner, math.inf) for each in chunk.all)
     needed = chunk.layout.spec.nbytes / uplink * len(chunk.others) / len(chunk.all)
-    if needed > allowed and not is_fast(chunk.layout, uplink):
+    if needed > allowed and not is_fast(chunk.layout, QUICK_SLACK * uplink):
         return f"on the slowest uplink, {describe_rate(uplink)}, {_exceeds(needed, allowed)}"
     needed = max((_seconds_by_layers(chunk.layout, each) for each in chunk.others), default=0.0)
     if needed == math.inf:
@@ -412,8 +417,8 @@ def _why_too_slow(chunk: ChunkArrivals, seen: Observations, allowed: float) -> s
 
 def _exceeds(needed: float, allowed: float) -> str:
     return (
-        f"exact values would take {needed:.1f} s, and only {allowed:.1f} s are to spare beside "
-        "this round's training"
+        f"exact values would take {needed:.1f} s, and with this round's training and coding time "
+        f"only {allowed:.1f} s are allowed"
     )
 
 

@@ -243,6 +243,6 @@ class Route(ABC):
         """Whether the round's result has nothing of any other member."""
         return all(each.manifest.owner == self.local for each in contributions)
 
-    def complete_close(self, close: ev.CloseRound) -> tuple[list[TransferEffect], ev.CloseRound]:
-        """Return the effects of closing a round, and its result with the route's part."""
+    def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
+        """Return the events to report of a closed round, and its result with the route's part."""
         return [], close

@@ -59,7 +59,6 @@ class Downloader:
 
     Attributes:
         bytes_received: verified bytes by update, without duplicates.
-        bytes_total: of all pieces.
         bytes_duplicate: bytes that arrived more than once, or too late.
         blocks_refused: pieces that contained an altered block.
     """
@@ -84,7 +83,7 @@ class Downloader:
         self._holders: dict[PeerId, _Holder] = {}
         self._announced: dict[UpdateId, Bitfield] = {}  # by any holder; a cache
         self.bytes_received: dict[UpdateId, int] = {}
-        self.bytes_total = self.bytes_duplicate = 0
+        self.bytes_duplicate = 0
         self.requests_sent = 0
         self.blocks_refused = 0
         self._paused = False
@@ -372,7 +371,6 @@ class Downloader:
             RemoteProtocolError: the piece was not requested, or has another size than requested.
         """
         request = self._picker.match_piece(peer, piece.number, len(piece.data), now)
-        self.bytes_total += len(piece.data)
         if request is None:
             self.bytes_duplicate += len(piece.data)
             return [], False

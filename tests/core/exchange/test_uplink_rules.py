@@ -11,8 +11,8 @@ LAYOUT = cut_evenly(ModelSpec((TensorSpec("w", "F32", (50, 50)),)), num_chunks=1
 TOGETHER = [Burst(size=1000, seconds=10, ended=10)] * 4
 
 
-def seen(bursts, last_uplink=0):
-    return Observations(bursts={"a": bursts}, last_uplink=last_uplink)
+def seen(bursts, **observed):
+    return Observations(bursts={"a": bursts}, **observed)
 
 
 @pytest.mark.parametrize(
@@ -21,30 +21,32 @@ def seen(bursts, last_uplink=0):
         TOGETHER,
         [Burst(1000, 2.5, 60 * k) for k in range(4)],
         [*TOGETHER, Burst(1000, 1000, 1000)],
-        [*TOGETHER, Burst(1000, 0.001, 0.001)],
+        [Burst(3000, 10, 10), Burst(1000, 0.001, 0.001)],
     ],
     ids=["together", "with pauses", "a slow downlink", "a member at the same site"],
 )
-def test_the_uplink_is_the_rate_of_most_bytes(bursts):
-    assert estimate_uplink(seen(bursts), untimed=0) == pytest.approx(400, abs=1)
+def test_the_uplink_is_the_rate_while_it_was_the_limit(bursts):
+    assert estimate_uplink(seen(bursts), uploaded=5000) == pytest.approx(400, abs=1)
 
 
 def test_timings_of_a_minority_of_the_bytes_show_nothing():
-    assert estimate_uplink(seen(TOGETHER), untimed=4000) == estimate_uplink(seen([]), 0) == 0
+    assert estimate_uplink(seen(TOGETHER), uploaded=20_000) == estimate_uplink(seen([]), 0) == 0
 
 
 @pytest.mark.parametrize(
-    ("reported", "last", "exchange_seconds", "expected"),
+    ("observed", "expected"),
     [
-        (100, 0, 99, 400),
-        (900, 0, 12, 400),
-        (450, 0, 12, 450),
-        (900, 0, 99, 900),
-        (900, 900, 12, 900),
+        ({"uplink": 2000}, 2000),
+        ({"uplink": 400}, 400),
+        ({"uplink": 900}, None),
+        ({"uplink": 400, "exchange_seconds": 99}, None),
+        ({"uplink": 9000}, 5000),
+        ({"uplink": 9000, "lowered_in": 3}, None),
+        ({"uplink": 2000, "lowered_in": 3}, 2000),
     ],
-    ids=["faster", "slower", "noise", "mostly idle", "a single slow round"],
+    ids=["faster", "slower", "noise", "mostly idle", "very fast", "a short burst", "recovered"],
 )
-def test_which_observations_change_the_reported_rate(reported, last, exchange_seconds, expected):
-    choice = choose_uplink(seen(TOGETHER, last), LAYOUT, reported, 400, exchange_seconds)
+def test_which_observations_change_the_reported_rate(observed, expected):
+    choice = choose_uplink(seen(TOGETHER, **observed), LAYOUT, reported=1000, round=5)
 
-    assert (choice.value if choice else reported) == expected
+    assert (choice and choice.value) == expected

@@ -40,7 +40,7 @@ def test_a_peer_of_an_earlier_version_gets_no_report():
     assert measuring.greet(FetcherOpened("late", 2)) == [ToFetcher("late", report(100))]
 
 
-def test_a_changed_rate_counts_two_rounds_later_at_all_members():
+def test_a_changed_rate_counts_from_the_next_round_on_at_all_members():
     ours, theirs = Uplinks("a", 0), Uplinks("b", 10)
     ours.greet(FetcherOpened("b", 2))
     ours.add("b", report(10))
@@ -50,7 +50,7 @@ def test_a_changed_rate_counts_two_rounds_later_at_all_members():
         theirs.add("a", sent.message)
 
     for each in ours, theirs:
-        assert [each.rates({"a": 1, "b": 1}, round)["a"] for round in (5, 6, 7)] == [100, 100, 400]
+        assert [each.rates({"a": 1, "b": 1}, round)["a"] for round in (5, 6, 7)] == [100, 400, 400]
 
 
 def test_a_member_cannot_change_the_committees_again_and_again():

@@ -195,9 +195,10 @@ class CommitteeRoute(Route):
             if now >= state.review_at:
                 state.review_at = math.inf
                 self._review_all()
+        effects: list[ExchangeEffect] = [*self._follow_uplink()]
         if not self._to_review and all(now < each.next_wakeup() for each in self._duties.values()):
-            return []
-        effects: list[ExchangeEffect] = [*self._review(now)]
+            return effects
+        effects += self._review(now)
         for duties in self._duties.values():
             requests, asked = duties.take_requests(now)
             if asked:
@@ -207,6 +208,15 @@ class CommitteeRoute(Route):
             if job is not None:
                 effects += [*self._forwarding.announce_layers(self.state, job), job]
         return effects
+
+    def _follow_uplink(self) -> list[TransferEffect]:
+        """Let the planner judge the uplink once all have published, or leads have not waited."""
+        if not self._planner.is_uplink_due:
+            return []
+        have_all = self.registry.publishers(self.state.round).issuperset(
+            self.state.awaited_members()
+        )
+        return self._planner.follow_uplink() if have_all or self.state.tally.averages(0) else []
 
     def _review(self, now: float) -> list[TransferEffect]:
         """Decide again on the marked chunks, and change the downloads accordingly."""
@@ -507,13 +517,13 @@ class CommitteeRoute(Route):
     def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
         return make_receipt(self.exchange, update, close, has_groups=self.group_number is not None)
 
-    def complete_close(self, close: ev.CloseRound) -> tuple[list[TransferEffect], ev.CloseRound]:
+    def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
         result = self._result
-        effects = self._planner.finish_round(result, self._committees)
+        observed = self._planner.finish_round(result, self._committees)
         close = replace(
             close,
             averages=result.sources(),
             unconfirmed=result.num_unconfirmed(),
             undecided=result.undecided(),
         )
-        return [*map(ev.ReportEvent, result.rejections()), *effects], close
+        return [*map(ev.ReportEvent, result.rejections()), ev.ReportEvent(observed)], close

@@ -16,11 +16,11 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Committees, choose_committees
 from p2pfl_torrent.core.routes.reduce.receipts import counted_depths, punctual_members, unused_bytes
 from p2pfl_torrent.core.routes.reduce.round_result import RoundResult
-from p2pfl_torrent.core.routes.reduce.uplinks import ROUNDS_AHEAD, Uplinks
+from p2pfl_torrent.core.routes.reduce.uplinks import Uplinks
 from p2pfl_torrent.core.transfer.manifest import OwnerNeeds
 from p2pfl_torrent.core.transfer.messages import Received
 from p2pfl_torrent.core.transfer.request_pipeline import JITTER
-from p2pfl_torrent.core.transfer.transfer_effects import ReportEvent, ToHolder, TransferEffect
+from p2pfl_torrent.core.transfer.transfer_effects import ToHolder, TransferEffect
 from p2pfl_torrent.core.user_events import LinksObserved
 
 MAX_BURSTS = 256  # that count of one member in a round
@@ -32,21 +32,25 @@ class Planner:
     Attributes:
         uplinks: what members have reported of theirs.
         published_at: when the latest update of the current round was published.
+        is_uplink_due: whether ``follow_uplink`` is yet to be called in this round.
     """
 
     def __init__(self, exchange: ExchangeState) -> None:
         self.uplinks = Uplinks(exchange.local, exchange.policy.uplink)
         self.published_at = 0.0
+        self.is_uplink_due = False
+        self._uploaded = 0, 0  # bytes until the last round began, and until this one did
+        self._untimed_before: dict[PeerId, int] = {}  # sent before the last estimate
         self._exchange = exchange
         self._seen = exchange.seen
         self._coding_since: float | None = None
 
     def begin_round(self) -> None:
-        """Forget the transfers of the last round."""
+        """Begin to observe a new round."""
         self.published_at = self._exchange.opened_at
         self.uplinks.begin_round(self._exchange.uploader.fetchers | self._exchange.live.keys())
-        self._exchange.uploader.untimed.clear()
-        self._seen.bursts.clear()
+        self.is_uplink_due = self._exchange.uploader.bytes_uploaded > 0
+        self._uploaded = self._uploaded[1], self._exchange.uploader.bytes_uploaded
 
     def choose_committees(
         self, round: int, group: Mapping[PeerId, int], delegates: Set[PeerId]
@@ -101,12 +105,12 @@ class Planner:
         if self._coding_since is not None:
             self._seen.coding_seconds, self._coding_since = now - self._coding_since, None
 
-    def finish_round(self, result: RoundResult, committees: Committees) -> list[TransferEffect]:
-        """Record how the current round has gone, and return the reports of it."""
+    def finish_round(self, result: RoundResult, committees: Committees) -> LinksObserved:
+        """Record how the current round has gone, and return the event for the log."""
         exchange, seen = self._exchange, self._seen
-        seen.downlink = rules.estimate_downlink(result.fetched_bytes, result.fetch_seconds)
+        seen.downlink = rules.estimate_downlink(result.size(), result.fetch_seconds)
         training = self.published_at - exchange.opened_at
-        seconds = result.reviewed_at - self.published_at
+        seconds = seen.exchange_seconds = result.reviewed_at - self.published_at
         is_quick = result.is_exact() and rules.was_quick(seen, training, seconds)
         seen.quick_round = exchange.round if is_quick else None
         if exchange.local in committees.candidates:
@@ -114,9 +118,7 @@ class Planner:
             leads = rules.explain_leads(exchange.local, num_led, committees.candidates, seen)
             text = f"{num_led} of {exchange.num_chunks} chunks"
             exchange.choices.add(exchange.round, "leads", text, leads)
-        uplink = rules.estimate_uplink(seen, sum(exchange.uploader.untimed.values()))
-        observed = LinksObserved(exchange.round, uplink, seen.downlink, unused_bytes(exchange))
-        return [ReportEvent(observed), *self._follow_uplink(uplink, seconds)]
+        return LinksObserved(exchange.round, seen.uplink, seen.downlink, unused_bytes(exchange))
 
     # --- uplinks -----------------------------------------------------------------------------
 
@@ -131,22 +133,33 @@ class Planner:
         return [ToHolder(holder, Received(size, min(max(1, round(1000 * seconds)), 0xFFFFFFFF)))]
 
     def add_received(self, fetcher: PeerId, message: Received, now: float) -> None:
-        """Record a member's burst, with no more bytes than it was sent."""
-        untimed = self._exchange.uploader.untimed
-        size = min(message.size, untimed.get(fetcher, 0))
+        """Record a member's burst, with no more bytes than it was sent lately."""
+        size = 0
+        for untimed in self._untimed_before, self._exchange.uploader.untimed:
+            if taken := min(message.size - size, untimed.get(fetcher, 0)):
+                untimed[fetcher] -= taken
+                size += taken
         if size and fetcher in self._exchange.live:
             bursts = self._seen.bursts.setdefault(fetcher, [])
             if len(bursts) < MAX_BURSTS:
-                untimed[fetcher] -= size
                 bursts.append(Burst(size, message.milliseconds / 1000, now))
 
-    def _follow_uplink(self, observed: int, exchange_seconds: float) -> list[TransferEffect]:
+    def follow_uplink(self) -> list[TransferEffect]:
+        """Estimate the uplink from the last round, and return the reports of a new rate.
+
+        Call it when the members have published again: a busy lead still uploads after it has closed
+        its own round.
+        """
         exchange, seen, round = self._exchange, self._seen, self._exchange.round
+        seen.uplink = rules.estimate_uplink(seen, self._uploaded[1] - self._uploaded[0])
         reported = self.uplinks.measured(exchange.local)
-        rate = rules.choose_uplink(seen, exchange.layout, reported, observed, exchange_seconds)
-        seen.last_uplink = observed
-        if rate is None or not self.uplinks.can_change(round):
+        rate = rules.choose_uplink(seen, exchange.layout, reported, round) if reported else None
+        self.is_uplink_due, seen.bursts = False, {}
+        self._untimed_before, exchange.uploader.untimed = exchange.uploader.untimed, {}
+        if rate is None or round >= exchange.round_terms.total:
             return []
-        text = f"{rules.describe_rate(rate.value)} from round {round + ROUNDS_AHEAD} on"
+        if rate.value < reported:
+            seen.lowered_in = round
+        text = f"{rules.describe_rate(rate.value)} from round {round + 1} on"
         exchange.choices.add(round, "uplink", text, rate)
         return self.uplinks.report(rate.value, round)

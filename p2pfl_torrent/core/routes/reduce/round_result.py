@@ -26,7 +26,6 @@ class RoundResult:
     Attributes:
         reviewed_at: when it may last have changed.
         fetch_seconds: the time in which any chosen average was missing.
-        fetched_bytes: what has arrived in that time.
     """
 
     def __init__(self, state: RoundState, layout: Layout) -> None:
@@ -38,16 +37,13 @@ class RoundResult:
         self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
         self._final: set[int] = set()  # chunks that are here, and await no other signature
         self.reviewed_at = 0.0
-        self.fetch_seconds, self.fetched_bytes = 0.0, 0
-        self._bytes_at_review = 0
+        self.fetch_seconds = 0.0
 
     def review(self, chunk: int, now: float) -> list[UpdateId]:
         """Choose a chunk's average again. Returns the manifests by which to fetch it."""
         state, was_missing = self._state, chunk in self._missing
-        if self._missing:
-            self.fetch_seconds += now - self.reviewed_at
-            self.fetched_bytes += state.downloader.bytes_total - self._bytes_at_review
-        self.reviewed_at, self._bytes_at_review = now, state.downloader.bytes_total
+        self.fetch_seconds += now - self.reviewed_at if self._missing else 0.0
+        self.reviewed_at = now
         self._here.pop(chunk, None)
         self._missing.discard(chunk)
         self._final.discard(chunk)
@@ -91,6 +87,11 @@ class RoundResult:
     def is_exact(self) -> bool:
         """Whether the averages of all chunks are here, and have only exact values."""
         return self.is_complete and not any(average.depths for average, _ in self._here.values())
+
+    def size(self) -> int:
+        """Return the bytes of the averages that are here."""
+        registry, here = self._state.registry, self._here.items()
+        return sum(registry[copy].manifest.entries[chunk].size for chunk, (_, copy) in here)
 
     def progress(self) -> RoundProgress:
         """Measure the round by its averages. It waits for members that some of them lack."""

@@ -1,7 +1,7 @@
 """Keeps the uplinks of the members, by which they share the work of a round.
 
 Members must agree on these rates, or each might wait for another to lead a chunk. So a rate that
-changes counts only from a later round on, and measured rates count only once every member has
+changes counts only from the next round on, and measured rates count only once every member has
 reported one: members of earlier versions know only the rates that users have set.
 """
 
@@ -17,7 +17,6 @@ from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 
 REPORT_REVISION = 2  # of the protocol; the first that has UplinkReport
 RECEIVED_REVISION = 4  # the first that has Received, and that balances the roles in committees
-ROUNDS_AHEAD = 2  # every member receives a report before it can begin this many rounds later
 MAX_REPORTS = 4  # by one member in a round; a correct member sends one with each connection
 
 
@@ -65,17 +64,13 @@ class Uplinks:
         is_measured = peer in self._reports and peer not in self._configured
         return self._reports[peer].next_rate if can_follow and is_measured else 0
 
-    def can_change(self, round: int) -> bool:
-        """Whether this peer's rate is a measured one, and its last change has taken effect."""
-        return bool(self.measured(self._local)) and round >= self._reports[self._local].next_round
-
     def report(self, rate: int, round: int) -> list[TransferEffect]:
         """Set this peer's rate, and return the reports to send. Only the first counts at once."""
         rate, old = min(max(1, rate), MAX_UPLINK), self._reports.get(self._local)
         if old is None:
             report = UplinkReport(rate, rate, 0)
         else:
-            report = UplinkReport(old.next_rate, rate, round + ROUNDS_AHEAD)
+            report = UplinkReport(old.next_rate, rate, round + 1)
         self._reports[self._local] = report
         readers = (peer for peer, each in self._revisions.items() if each >= REPORT_REVISION)
         return [ToFetcher(peer, report) for peer in sorted(readers)]
