@@ -107,6 +107,16 @@ def test_one_member_cannot_falsify_the_uplink_of_another():
     assert RATE / 2 < events(run, "0", LinksObserved)[1].uplink < 2 * RATE
 
 
+def test_slow_pings_do_not_make_an_uplink_seem_fast():
+    run = probed([RATE] * 4, rounds=2)
+    for peer in "123":
+        run.world.nodes[peer].machine.picker.record_round_trip("0", 5.0)
+
+    run.run()
+
+    assert events(run, "0", LinksObserved)[1].uplink == pytest.approx(RATE, rel=0.25)
+
+
 def test_members_of_earlier_versions_get_no_new_message(monkeypatch):
     monkeypatch.setattr(simulated_network, "REVISION", 3)
     run = probed([RATE] * 4, rounds=2)

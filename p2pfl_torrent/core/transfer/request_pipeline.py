@@ -168,6 +168,7 @@ class RequestPipeline:
     __slots__ = (
         "_burst_bytes",
         "_burst_seconds",
+        "_burst_since",
         "_busy_since",
         "_next_number",
         "_on_change",
@@ -211,6 +212,7 @@ class RequestPipeline:
         # none. Abandoned requests count, since their pieces use the link too.
         self._busy_since = 0.0
         self._burst_bytes, self._burst_seconds = 0, 0.0
+        self._burst_since = 0.0  # includes the round trip, since a ping may have waited for long
         self._sample_bytes = 0
         self._sample_seconds = 0.0
 
@@ -319,7 +321,7 @@ class RequestPipeline:
         expected = self.latency + (self.in_flight + size) / self._rate()
         request = BlockRequest(self.peer, number, *key, block, count, size, now, expected)
         if not self.open and not self.abandoned:
-            self._busy_since = first_byte_at
+            self._busy_since, self._burst_since = first_byte_at, now
         self.open[request.number] = request
         self.in_flight += size
         if len(self.open) == 1:
@@ -395,12 +397,11 @@ class RequestPipeline:
         return burst
 
     def _update_rate(self, size: int, now: float) -> None:
-        seconds = max(0.0, now - self._busy_since)
         self._burst_bytes += size
-        self._burst_seconds += seconds
+        self._burst_seconds += now - self._burst_since
         self._sample_bytes += size
-        self._sample_seconds += seconds
-        self._busy_since = now
+        self._sample_seconds += max(0.0, now - self._busy_since)
+        self._busy_since = self._burst_since = now
         if self._sample_seconds < MIN_SAMPLE_SECONDS:
             return
         sample = self._sample_bytes / self._sample_seconds
