@@ -1,7 +1,8 @@
-"""``<state>/checkpoints/download``: a checkpoint or a patch that is being downloaded.
+"""``<state>/checkpoints/download``: a checkpoint that is being downloaded.
 
-``download.json`` names it, and lists the missing bytes. ``downloaded-HASH`` has verified weights
-with which no round has begun yet. No file is synchronised: hashes show if a power cut damaged them.
+``download.json`` names it, and lists the missing bytes. A patch uses ``download-patch`` and
+``download-patch.json`` instead. ``downloaded-HASH`` has verified weights with which no round has
+begun yet. No file is synchronised: hashes show if a power cut damaged them.
 """
 
 from __future__ import annotations
@@ -84,7 +85,7 @@ class PartialDownload:
 
 @contextmanager
 def open_download(
-    directory: Path, size: int, model_hash: bytes | None = None
+    directory: Path, size: int, model_hash: bytes | None = None, *, is_patch: bool = False
 ) -> Iterator[PartialDownload]:
     """Open the file for a download.
 
@@ -95,7 +96,7 @@ def open_download(
     Raises:
         StoreError: the disk is full or fails, also during the block.
     """
-    path = download_path(directory)
+    path = download_path(directory, is_patch=is_patch)
     try:
         if model_hash is None:
             with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
@@ -107,18 +108,27 @@ def open_download(
         raise storage_error(path, error) from error
 
 
-def delete_downloads(directory: Path, keep: bytes = b"") -> None:
-    """Delete the directory's download, and all downloaded weights but those with one hash."""
+def delete_downloads(directory: Path) -> None:
+    """Delete the directory's unfinished downloads and downloaded weights."""
+    _delete_weights(directory, keep=b"")
+    for is_patch in (False, True):
+        _delete_download(download_path(directory, is_patch=is_patch))
+
+
+def _delete_weights(directory: Path, keep: bytes) -> None:
     for model_hash, path in downloaded_weights(directory).items():
         if model_hash != keep:
             remove(path)
-    for name in ("download.json", "download"):
-        remove(directory / name)
 
 
-def download_path(directory: Path) -> Path:
-    """Return the path of the directory's download."""
-    return directory / "download"
+def _delete_download(path: Path) -> None:
+    remove(path.with_suffix(".json"))
+    remove(path)
+
+
+def download_path(directory: Path, *, is_patch: bool = False) -> Path:
+    """Return the path of the directory's download of a checkpoint, or of a patch."""
+    return directory / ("download-patch" if is_patch else "download")
 
 
 def unfinished_download(directory: Path, size: int) -> tuple[bytes, int] | None:
@@ -138,15 +148,22 @@ def downloaded_weights(directory: Path) -> dict[bytes, Path]:
     return {bytes.fromhex(match[1]): directory / match[0] for match in matches if match}
 
 
-def finish_download(directory: Path, weights: Path, model_hash: bytes) -> None:
+def finish_download(
+    directory: Path, weights: Path, model_hash: bytes, *, is_patch: bool = False
+) -> None:
     """Keep a file with verified weights, in place of the download and of older such weights.
+
+    Args:
+        is_patch: whether they result from a patch. An unfinished checkpoint then stays, since the
+            rest of the chain may be wrong.
 
     Raises:
         StoreError: the disk fails.
     """
     try:
         replace(weights, directory / f"downloaded-{model_hash.hex()}")
-        delete_downloads(directory, keep=model_hash)
+        _delete_weights(directory, keep=model_hash)
+        _delete_download(download_path(directory, is_patch=is_patch))
     except OSError as error:
         raise storage_error(weights, error) from error
 

@@ -70,14 +70,12 @@ class FileFetcher:
         progress: Progress,
         *,
         is_kept: bool = True,
-        is_patch: bool = False,
     ) -> _T | None:
         """Download a file, and return the result of its check; None if all holders have failed.
 
         Args:
             is_kept: whether it is the directory's download, which is passed on and survives a
                 restart. There is one at a time.
-            is_patch: nobody is blamed for a failed check, since this peer may have miscalculated.
 
         Raises:
             StoreError: the disk is full or fails.
@@ -111,14 +109,14 @@ class FileFetcher:
             refuted |= download.corrupt
             if file is not None:
                 refuted |= download.vouchers
-                self._blame(() if is_patch else download.vouchers)
+                self._blame(() if wanted.is_patch else download.vouchers)
                 postponed.clear()
             elif download.rivals or download.has_stalled:
                 postponed = (postponed if download.rivals else set()) | download.vouchers
                 patience *= 2
             else:
                 break
-        for peer in () if is_patch else holders():
+        for peer in () if wanted.is_patch else holders():
             if peer in download.unreached - download.vouchers:
                 result = await self._fetch_whole(peer, wanted, check, progress, is_kept=is_kept)
                 if result is not None:
@@ -206,11 +204,11 @@ class _Destination(ExitStack):
         directory, file_id, size = self._directory, self._wanted.file_id, self._wanted.size
         if self._shared is None:
             return self.enter_context(open_download(directory, size))
-        file = self.enter_context(open_download(directory, size, file_id))
+        is_patch = self._wanted.is_patch
+        file = self.enter_context(open_download(directory, size, file_id, is_patch=is_patch))
+        path = download_path(directory, is_patch=is_patch)
         self._served = self.enter_context(
-            self._shared.share_download(
-                file_id, download_path(directory), requests.pieces, requests.held
-            )
+            self._shared.share_download(file_id, path, requests.pieces, requests.held)
         )
         return file
 

@@ -40,6 +40,7 @@ class WantedFile:
         holders: the members that should have all of it. One of them provides the piece list.
         helpers: other peers that may have pieces.
         similar: local files that may have some of the pieces, at the same offsets.
+        is_patch: nobody is blamed if a patch fails its check, since this peer may miscalculate.
     """
 
     file_id: bytes
@@ -47,6 +48,7 @@ class WantedFile:
     holders: Peers
     helpers: Peers = tuple
     similar: Sequence[ReadAt] = ()
+    is_patch: bool = False
 
 
 class PieceDownload:

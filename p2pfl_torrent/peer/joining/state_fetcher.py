@@ -22,7 +22,12 @@ from typing import TypeVar
 import trio
 
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED, Derivation
+from p2pfl_torrent.core.exchange.state_votes import (
+    ASK_PATIENCE,
+    MAX_ASKED,
+    MAX_EXTENSIONS,
+    Derivation,
+)
 from p2pfl_torrent.core.model.chunking import Layout, checkpoint_layout, decode_plain_chunk
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, array_bytes, model_hash
@@ -43,6 +48,8 @@ from p2pfl_torrent.store.checkpoints import CheckpointWriter, checkpoint_files, 
 from p2pfl_torrent.system.files import open_file, remove
 
 RETRY_DELAY = 5.0  # seconds before a download is tried again
+CHAIN_PATIENCE = 30.0  # seconds for which a chain of patches may stall; longer for a large model
+MIN_CHAIN_RATE = 16 << 10  # bytes per second that are enough for a chain, whatever the model's size
 
 _T = TypeVar("_T")
 
@@ -268,7 +275,7 @@ class StateFetcher:
         """As ``fetch_from_all``, but only by patches, and only if that takes fewer bytes.
 
         Args:
-            patience: seconds until the first deadline.
+            patience: the most seconds until the first deadline of each chain.
         """
         if self._patching is None:
             return None
@@ -277,9 +284,11 @@ class StateFetcher:
         if (begun := downloads.unfinished_download(self._directory, self._size)) is not None:
             missing.setdefault(*begun)
         direct = missing.pop(base_hash, self._size)
-        progress = Progress(patience, self._size, self._emit)
-        with progress.scope:
-            for start, lacking in missing.items():
+        # A single member can invent a chain, which must not delay the checkpoint for long.
+        patience = min(patience, max(CHAIN_PATIENCE, self._size / MAX_EXTENSIONS / MIN_CHAIN_RATE))
+        for start, lacking in missing.items():
+            progress = Progress(patience, self._size, self._emit)
+            with progress.scope:
                 chain, holders = await self._ask_chain(members, start, base_hash, direct - lacking)
                 if not chain:
                     continue
@@ -330,11 +339,11 @@ class StateFetcher:
         async def check(file: memoryview) -> Weights | None:
             return await trio.to_thread.run_sync(call_with_subnormals, partial(apply, file))
 
-        wanted = WantedFile(patch.file_id, patch.size, holders, self._helpers)
-        fetch = partial(self._files.fetch, wanted, check, progress, is_patch=True)
+        wanted = WantedFile(patch.file_id, patch.size, holders, self._helpers, is_patch=True)
+        fetch = partial(self._files.fetch, wanted, check, progress)
         try:
             if (weights := await self._when_disk_has_room(fetch, progress)) is not None:
-                downloads.finish_download(self._directory, draft, patch.result)
+                downloads.finish_download(self._directory, draft, patch.result, is_patch=True)
         finally:
             with suppress(OSError):
                 remove(draft)

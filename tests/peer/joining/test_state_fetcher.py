@@ -278,6 +278,36 @@ async def test_a_wrong_patch_is_replaced_by_another_or_by_the_checkpoint(
     assert (wrong.sent + honest.sent < SIZE / 8) == (holders == "ab")
 
 
+async def test_a_chain_whose_pieces_are_never_offered_is_replaced_by_the_checkpoint(
+    sites, autojump_clock
+):
+    stalling = sites.start("a").finish(2, 3)
+    first, _ = stalling.files.chain(hash_after(1), hash_after(3))
+    async with stalling.files.open(first.file_id, "z") as file:
+        file.held[:] = False
+    sites.start("b").finish(3)
+    with trio.fail_after(60.0):
+        assert await sites.start("z").finish(1).fetch("ab", 3, timeout=86_400.0)
+
+
+@pytest.mark.parametrize("wrong_round", [2, 3])
+async def test_a_wrong_chain_leaves_an_unfinished_checkpoint_intact(
+    wrong_round, sites, autojump_clock
+):
+    wrong, honest = sites.start("a"), sites.start("b").finish(3)
+    for round in (2, 3):
+        wrong.finish(round, change=2 * CHANGE if round == wrong_round else CHANGE)
+    wrong.checkpoints.path(3).unlink()
+    honest.files.chain = lambda start, result: ()
+    site = sites.start("z").finish(1)
+    await interrupted(site.fetch("b", 3))
+    assert await site.fetch("ab", 3)
+    assert wrong.sent > CHANGE.nbytes
+    assert honest.sent < 1.05 * SIZE
+    site.fetcher.delete_downloads()
+    assert list(site.directory.iterdir()) == [site.checkpoints.path(1)]
+
+
 async def test_deleted_checkpoints_are_pinned_within_bounds(sites, autojump_clock):
     async def served():
         found = []
