@@ -40,6 +40,12 @@ def quorum_round(claims: Mapping[PeerId, Claim], quorum: float) -> int:
     return rounds[max(0, math.ceil(quorum * len(rounds)) - 1)] if rounds else 0
 
 
+def confirmed_round(claims: Mapping[PeerId, Claim], num_asked: int) -> int:
+    """The latest round that two members have reached, or the only member; 0 if too few answered."""
+    rounds = sorted((round for round, _ in claims.values()), reverse=True)
+    return max(rounds[1:] if num_asked > 1 else rounds, default=0)
+
+
 def rank_states(
     claims: Mapping[PeerId, Claim], at_least: int, asked: Sequence[PeerId], quorum: float
 ) -> list[tuple[int, bytes, bool]]:

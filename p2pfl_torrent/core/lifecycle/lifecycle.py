@@ -15,6 +15,7 @@ from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.state_votes import (
     ASK_PATIENCE,
     Derivation,
+    confirmed_round,
     quorum_round,
     rank_states,
 )
@@ -203,7 +204,9 @@ class Lifecycle:
         while taken.round <= self.total:
             asked = sorted(runtime.others())
             claims = await runtime.ask_claims(asked, CATCH_UP_PATIENCE)
-            later = rank_states(claims, taken.round + 1, asked, terms.quorum)
+            ranked = rank_states(claims, taken.round + 1, asked, terms.quorum)
+            furthest = confirmed_round(claims, len(asked))  # a quorum can be a single member
+            later = [state for state in ranked if state[0] <= furthest]
             if not later:
                 break
             round, base_hash, attested = later[0]

@@ -263,3 +263,22 @@ async def test_a_slow_download_follows_the_swarm(
     taken = await life.take(1, 60.0)
     assert taken is not None
     assert (taken.round, taken.behind) == expected
+
+
+@pytest.mark.parametrize(
+    ("num_members", "claimed", "behind"),
+    [(2, [1_000_000, 4], 3), (2, [19, 1], 0), (2, [19], 0), (4, [19], 0), (1, [4], 3)],
+)
+async def test_one_of_several_members_cannot_postpone_a_newcomer(num_members, claimed, behind):
+    async def fetch_slowly(holders, base_hash, until):
+        runtime.time += 30.0
+        runtime.claims = {OTHERS[k]: (round, b"later") for k, round in enumerate(claimed)}
+        return WEIGHTS if base_hash == bytes([1]) else None
+
+    runtime: Any = MovingSwarm([1], has_patches=False)
+    runtime.members, runtime.fetch_state = lambda: OTHERS[:num_members], fetch_slowly
+    life = lifecycle(runtime)
+    life.total = 20
+    taken = await life.take(1, 60.0)
+    assert taken is not None
+    assert (taken.round, taken.behind) == (1, behind)
