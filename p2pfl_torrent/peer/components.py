@@ -246,7 +246,9 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
             )
             feed.emit(StorageChanged("damaged", detail))
         is_own = manifest.owner == exchange.machine.local and not manifest.has_averages
-        if is_own and manifest.update != store.published and len(recorded) < len(held):
+        is_finished = last is not None and manifest.round <= last[0]  # its files may be deleted
+        is_interrupted = not is_finished and len(recorded) < len(held)
+        if is_own and is_interrupted and manifest.update != store.published:
             # A kill interrupted it before it was published, so no peer knows it. Delete it: the new
             # update for this round must be the only one, since two would look like equivocation.
             store.forget([manifest.update])

@@ -123,6 +123,18 @@ async def test_an_unpublished_update_is_deleted(tmp_path: Path) -> None:
         assert manifest.update not in {m.update for m in node.member.store.manifests()}
 
 
+async def test_an_update_of_a_finished_round_is_known_without_its_files(tmp_path: Path) -> None:
+    await one_round(tmp_path)
+    following = write_unpublished_update(tmp_path)
+    async with run_peer(restarted(tmp_path)) as node:
+        store = node.member.store
+        [finished] = [each.update for each in store.manifests() if each.owner == node.peer_id]
+        store.delete_files([finished])
+        store.publish(following)
+    async with run_peer(restarted(tmp_path)) as node:
+        assert node.member.connection.exchange.machine.registry.owner_of(finished) == node.peer_id
+
+
 async def test_a_damaged_checkpoint_is_an_error(tmp_path: Path) -> None:
     await one_round(tmp_path)
     path = tmp_path / "checkpoints" / "round-1.safetensors"
