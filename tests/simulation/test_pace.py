@@ -243,3 +243,8 @@ def test_a_site_that_returns_from_an_outage_causes_no_time_out(seed):
     assert run.run().violation == ""
     latest = {200072: 930.0, 200286: 5535.0}[seed]  # ten seconds after that site has trained
     assert all(each.closed_at.get(2, 0.0) < latest for each in run.network.nodes.values())
+
+
+@pytest.mark.slow
+def test_a_site_that_returns_after_the_run_does_not_wait_for_members_that_have_finished():
+    assert SimulatedRun(Case("pace", 4, 3, 200211, draws_settings=True)).run().violation == ""

@@ -99,6 +99,8 @@ class OwnActivity:
             self._stuck_at = self._runtime.now()
             self.announce()
             self._runtime.set_ready(self._state.round)
+        if task is Task.LEAVING and self._announced is not None:
+            self.announce()  # or an earlier activity would stand for good after a quick handover
         self._announce_if_prompt()
         try:
             yield
