@@ -266,7 +266,7 @@ def test_a_stream_names_an_update_by_its_hash_but_once() -> None:
 
 def test_every_message_has_its_vector() -> None:
     assert m.PROTOCOL_ID == EXCHANGE["protocol"]
-    assert len({case["name"] for case in EXCHANGE["messages"]}) == 16
+    assert len({case["name"] for case in EXCHANGE["messages"]}) == 17
 
 
 def test_a_hello_without_a_revision_has_the_first() -> None:
