@@ -237,6 +237,11 @@ def test_the_simulation_notices_a_clock_that_never_stands_still(monkeypatch):
     assert "has worked, and has not counted" in violation
 
 
+def test_an_update_counts_although_its_owner_already_sits_out_the_next_round():
+    case = Case("pace", 5, 3, 300001, None, "swarm", changes={"federate.sample": 2})
+    assert SimulatedRun(case).run().violation == ""
+
+
 @pytest.mark.parametrize("seed", [200072, 200286], ids=["missed the draw", "skips a round"])
 def test_a_site_that_returns_from_an_outage_causes_no_time_out(seed):
     run = SimulatedRun(Case("pace", 4, 3, seed, draws_settings=True))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -57,6 +57,8 @@ class EverybodyRoute(Route):
         self._all = Bitfield.full(exchange.num_chunks)  # returned to callers, so never changed
         self._caught_up_round = 0  # the last round whose start weights came from other members
         self._awaited: PeerId | None = None  # one of the members that the round waits for
+        self._last_live = exchange.live
+        self._gone_ahead: set[PeerId] = set()  # were awaited until they sat out the next round
         is_layered = exchange.layout.compression.is_layered
         self._deliveries = DeliveryTimes(exchange) if is_layered else None
 
@@ -129,6 +131,7 @@ class EverybodyRoute(Route):
     # --- updates that weights from other members contain ---------------------------------------
 
     def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
+        self._gone_ahead.clear()
         if event.caught_up:
             self._caught_up_round = event.round
         effects: list[TransferEffect] = []
@@ -142,6 +145,9 @@ class EverybodyRoute(Route):
 
     def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
         effects = super().members_changed(roster)
+        before, self._last_live = self._last_live, self.exchange.live
+        ahead = filter(self._is_ahead, before.keys() & roster.live.keys())
+        self._gone_ahead.update(peer for peer in ahead if before[peer] <= self.exchange.round)
         for known in list(self.registry) if self._caught_up_round else ():
             effects += self._skip_if_merged(
                 known.manifest.update
@@ -201,6 +207,9 @@ class EverybodyRoute(Route):
         assert clock is not None
         if self._is_waiting() and not clock.is_over(now) and now < exchange.give_up_at(now):
             return None
+        may_be_underway = not all(map(self._has_published, self._gone_ahead))
+        if may_be_underway and not clock.is_over(now) and not exchange.has_settled(now):
+            return None  # a member's record can overtake its manifest
         return close_decision(
             self.progress(),
             exchange.window(now),
@@ -216,10 +225,24 @@ class EverybodyRoute(Route):
 
     def _is_awaited(self, member: PeerId) -> bool:
         exchange = self.exchange
-        is_expected = self.waits_for(member, exchange.round)
-        return is_expected and is_awaited(
-            member, self.local, exchange.round, self.registry, exchange.live
-        )
+        expected = self._expected([member] if member in exchange.live else [])
+        return is_awaited(member, self.local, exchange.round, self.registry, expected)
+
+    def _expected(self, members: Iterable[PeerId]) -> dict[PeerId, int]:
+        """Return the live members whose updates are needed, each with its first such round."""
+        round, live = self.exchange.round, self.exchange.live
+        return {
+            peer: round if self._is_ahead(peer) and self._has_published(peer) else live[peer]
+            for peer in members
+            if self.waits_for(peer, round)
+        }
+
+    def _is_ahead(self, member: PeerId) -> bool:
+        """Whether a member sits out the next round. It may have trained in this one."""
+        return self.has_common_model and self.exchange.live[member] > self.exchange.round + 1
+
+    def _has_published(self, member: PeerId) -> bool:
+        return self.registry.find(member, self.exchange.round) is not None
 
     def progress(self) -> RoundProgress:
         exchange = self.exchange
@@ -230,7 +253,7 @@ class EverybodyRoute(Route):
             round_terms=exchange.round_terms,
             registry=self.registry,
             downloads=_MemberDownloads(exchange.picker, live),
-            expected={peer: since for peer, since in live.items() if self.waits_for(peer, round)},
+            expected=self._expected(live),
         )
 
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:

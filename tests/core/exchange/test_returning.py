@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
@@ -81,3 +83,19 @@ def test_a_late_update_is_merged_in_the_next_round_which_waits_for_the_peer() ->
         assert world[name].closed[C + 1].closed_by == "complete"
         assert ("h", C, 10.0 * staleness_factor(1)) in counted(world, name, C + 1)
         assert ("h", C + 1, 10.0) in counted(world, name, C + 1)
+
+
+@pytest.mark.parametrize("has_update", [True, False])
+def test_a_record_for_a_later_round_may_overtake_the_manifest(has_update: bool) -> None:
+    world = World("abh")
+    world.begin(1)
+    for name in "ab":
+        world.publish(name)
+    world.run(2.0)
+    live = {PeerId("a"): 1, PeerId("b"): 1, PeerId("h"): 3}
+    world.feed("a", ev.RosterUpdated(live, frozenset()))
+    if has_update:
+        world.publish("h")
+    close(world, "a", 1)
+    assert len(counted(world, "a", 1)) == 2 + has_update
+    assert world.now < 3.0
