@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from bisect import bisect_left
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import ConfigError
@@ -58,7 +59,7 @@ class LoopSchedule(ExchangeSchedule):
         self._plan = peer if isinstance(peer, PeerPlan) else None
         source = peer.config if isinstance(peer, PeerPlan) else peer
         super().__init__(source, steps_per_round or self._total // rounds, num_samples)
-        self._has_left = self._has_undone = False
+        self._has_left = self._has_undone = self._has_warned_of_start = False
 
     @property
     def has_peer(self) -> bool:
@@ -72,7 +73,30 @@ class LoopSchedule(ExchangeSchedule):
 
     def _make_peer(self) -> Peer | DistributedPeer:
         assert self._plan is not None
-        return self._plan.make_peer()
+        peer = self._plan.make_peer()
+        peer._checkpoint_round = self._checkpoint_round()
+        return peer
+
+    def _checkpoint_round(self) -> int:
+        """Return the round of the last step that the loaded checkpoint has done; 0 if none."""
+        rounds = range(self.config.federate.total_round_num + 1)
+        return bisect_left(rounds, self._training.step, key=self._steps_until)
+
+    def _restore_start(self) -> None:
+        """Keep a checkpoint from within the current round, or warn that its training is lost."""
+        step, round = self._training.step, self._checkpoint_round()
+        is_trained = not self.is_over and round >= self._round
+        if is_trained and self.peer._holds_checkpoint(round):
+            return
+        super()._restore_start()
+        is_published = self.config.federate.overlap and step == self._steps_until(self._round)
+        if is_trained and not is_published and not self._has_warned_of_start:
+            warn_user(
+                f"This site continues from the weights with which round {self._round} starts, so "
+                f"it lacks the training of steps {self._steps_until(self._round - 1) + 1} to "
+                f"{step}. To train the whole round, keep the site's storage.state_dir, and "
+                "start from a checkpoint that was saved between two rounds."
+            )
 
     def _steps_until(self, round: int) -> int:
         rounds = self.config.federate.total_round_num
@@ -88,6 +112,7 @@ class LoopSchedule(ExchangeSchedule):
                 f"swarm is only in round {round}: count this run's steps from 0, or start with the "
                 "storage.state_dir of the run that the checkpoint is from."
             )
+        self._has_warned_of_start = True
         warn_user(
             f"The loop begins after step {self.step_count}, but the swarm is only in round "
             f"{round}, so this site's rounds are shorter until the swarm has caught up. To "

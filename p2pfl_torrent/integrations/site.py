@@ -39,7 +39,8 @@ def attach(
             save(model)
 
     Call it after you have loaded your checkpoint, and at every rank. The model then holds the
-    swarm's weights. A *step* is whatever you call ``Site.step`` after: a batch or an epoch.
+    swarm's weights, or still the checkpoint's if this site continues the round in which it was
+    saved. A *step* is whatever you call ``Site.step`` after: a batch or an epoch.
 
     Args:
         model: any ``torch.nn.Module``. Or a peer inside its ``with`` block, which then stays in the

@@ -124,6 +124,9 @@ class Peer:
         self._scope = trio.CancelScope()
         self._error: BaseException | None = None
         self._progress_at = 0.0
+        self._has_controls = controls is not None
+        self._checkpoint_round = 0  # in which the user's checkpoint was saved; 0 if unknown
+        self._has_kept_checkpoint = False
         self._output = ProgressOutput(self._inner, lambda: self._token, is_on=show_progress)
 
     def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
@@ -217,8 +220,7 @@ class Peer:
                 while not self._ready.wait(SIGNAL_LATENCY):
                     self._issue_warnings()  # joining can take a day
             if self._error is None:
-                inner = self._inner
-                self._model.begin(inner.round, inner.start_weights(), inner.own_controls())
+                self._load_start()
             self._issue_warnings()
         except BaseException:  # such as Ctrl-C; the block is not entered, so no __exit__ follows
             self._end(self._scope.cancel)
@@ -227,6 +229,15 @@ class Peer:
             _wait(self._ended)
             raise self._error
         return self
+
+    def _load_start(self) -> None:
+        """Load the round's start weights, unless the training goes on from a checkpoint."""
+        inner, start = self._inner, self._inner.start_weights()
+        if self._checkpoint_round == inner.round:
+            self._has_kept_checkpoint = self._can_continue() or self._model.holds(start)
+        self._model.begin(
+            inner.round, start, inner.own_controls(), is_trained=self._has_kept_checkpoint
+        )
 
     def __exit__(
         self,
@@ -397,6 +408,18 @@ class Peer:
         if (final := self._inner.final_weights) is not None:  # a temporary state directory is gone
             return self._model.restore(final.weights, None)
         return self._model.restore(self._inner.start_weights(), self._inner.own_controls())
+
+    def _can_continue(self) -> bool:
+        """Whether the training can go on from a checkpoint of the current round."""
+        if self._has_controls:  # they need all steps of the round, which no checkpoint records
+            return False
+        return self._inner.member.has_same_start
+
+    def _holds_checkpoint(self, round: int) -> bool:
+        """Whether the model holds a checkpoint of this round from which the training can go on."""
+        if round != self._inner.round:
+            return False
+        return self._has_kept_checkpoint or (self._can_continue() and self._model.is_changed())
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> None:
         try:

@@ -68,6 +68,7 @@ class DistributedPeer:
         self._ranks: SiteRanks | None = None
         self._statistics: PeerStatistics | None = None
         self._is_drawn = True
+        self._checkpoint_round = 0  # as in `Peer`
         self._summed = ""  # a hash of the values that this rank has last passed to `sum`
         make: Callable[..., Peer] = partial(Peer, config, model)
 
@@ -103,6 +104,7 @@ class DistributedPeer:
         self._origins.enter_block()
 
         def join() -> None:
+            self._peer._checkpoint_round = self._checkpoint_round
             self._peer.__enter__()
             self._is_running = True
 
@@ -213,6 +215,9 @@ class DistributedPeer:
     def restore_weights(self) -> bool:
         """As ``Peer.restore_weights``."""
         return self._call("restore_weights", lambda: self._peer.restore_weights(), bool)
+
+    def _holds_checkpoint(self, round: int) -> bool:
+        return self._call("attach", lambda: self._peer._holds_checkpoint(round), bool)
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """As ``Peer.progress`` at rank 0; does nothing at other ranks."""

@@ -222,6 +222,7 @@ class SwarmMember:
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
+        self._resumed_round = 0  # a round that this peer had begun before it was started again
         self._has_joined = self._is_exchanging = False
         self._departures = Departures(self.life, lists_sites=bool(config.swarm.sites))
         self._farewell = Farewell.ENDED  # why this peer leaves, unless the run is over
@@ -270,6 +271,7 @@ class SwarmMember:
         own, damage = await self.runtime.load_own_state()
         if own is not None and self._decisions is not None:
             self._decisions.follow(own.round - 1)
+        had_initial_weights = 0 in self.checkpoints.rounds()
         procedure = JoinProcedure(self.life, own, damage, has_bootstrap=self._has_bootstrap)
         with self._joining:
             if self._join_result is None:
@@ -282,6 +284,10 @@ class SwarmMember:
         if self._decisions is not None:
             self._decisions.follow(self.life.round - 1)
         self.was_finished = self.life.round > self.life.total
+        if own is not None and own.base_hash == self.life.base_hash and not self.was_finished:
+            self._resumed_round = own.round
+        elif own is None and had_initial_weights:
+            self._resumed_round = 1
         if self.life.is_networked:
             await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
             await connection.uplink_meter.measure()
@@ -374,6 +380,13 @@ class SwarmMember:
     def round(self) -> int:
         """The round that the user trains or exchanges."""
         return self._user_rounds.round
+
+    @property
+    def has_same_start(self) -> bool:
+        """Whether the user has trained this round from the same weights before a restart."""
+        # With overlap, the training began before the previous round's aggregate was known.
+        was_early = self._local.config.federate.overlap and self.round > 1
+        return self.round == self._resumed_round and not was_early
 
     def has_next_round(self) -> bool:
         """Whether there is a round to train. If the privacy budget is used up, warn of that."""

@@ -114,22 +114,89 @@ def test_a_report_has_the_mean_loss_of_its_round():
     assert [report.metrics for report in site.reports] == [{"loss": 1.5}, {}]
 
 
-@pytest.mark.parametrize(
-    ("steps_done", "begins_after", "ends"),
-    [(0, 3, [6, 9]), (3, 3, [6, 9]), (4, 4, [6, 9]), (6, 6, [7, 9])],
-    ids=["no checkpoint", "between rounds", "within a round", "a round ahead"],
-)
-def test_a_restarted_loop_continues_the_swarms_round(tmp_path, steps_done, begins_after, ends):
-    options = {"total_steps": 9, "rounds": 3, "storage__state_dir": str(tmp_path)}
-    site = alone(model := Counter(), **options)
+def interrupt(model, **options):
+    """Train until step 4 of 9, and leave."""
+    site = attach(model, num_samples=1, total_steps=9, **options)
     for _ in range(4):
         model.learn()
         site.step()
+    site.close()
+
+
+@pytest.fixture
+def interrupted(tmp_path):
+    """The model of an interrupted site, and the options with which it joins again."""
+    options = {**ALONE, "rounds": 3, "storage__state_dir": str(tmp_path)}
     with pytest.warns(P2PFLWarning, match="ended after step 4 of 9, in round 2 of 3"):
-        site.close()
-    site = alone(model, steps_done=steps_done, **options)
-    assert (model.value, site.steps_done) == (3, begins_after)
+        interrupt(model := Counter(), **options)
+    return model, options
+
+
+@pytest.mark.parametrize(
+    ("steps_done", "value", "begins_after", "ends"),
+    [(0, 3, 3, [6, 9]), (3, 3, 3, [6, 9]), (4, 4, 4, [6, 9]), (6, 4, 6, [7, 9])],
+    ids=["no checkpoint", "between rounds", "within a round", "before the exchange"],
+)
+def test_a_restarted_loop_continues_the_swarms_round(
+    interrupted, steps_done, value, begins_after, ends
+):
+    model, options = interrupted
+    site = alone(model, total_steps=9, steps_done=steps_done, **options)
+    assert (model.value, site.steps_done) == (value, begins_after)
     assert round_ends(site) == ends
+
+
+def test_a_checkpoint_of_a_later_round_is_replaced_with_a_warning(interrupted):
+    model, options = interrupted
+    with pytest.warns(P2PFLWarning, match="lacks the training of steps 4 to 7"):
+        site = alone(model, total_steps=9, steps_done=7, **options)
+    assert (model.value, round_ends(site)) == (3, [8, 9])
+
+
+def test_an_attached_peer_keeps_only_a_checkpoint_that_is_loaded_in_its_block(interrupted):
+    model, options = interrupted
+    loop = {"num_samples": 1, "total_steps": 9, "steps_done": 5}
+    with join(model, **options) as peer:
+        with pytest.warns(P2PFLWarning, match="lacks the training of steps 4 to 5"):
+            attach(peer, **loop)
+        model.learn(2)
+        site = attach(peer, **loop)
+        assert (model.value, round_ends(site)) == (5, [6, 9])
+
+
+def test_a_checkpoint_with_which_the_swarm_starts_needs_no_warning():
+    (model := Counter()).learn(2)
+    site = alone(model, total_steps=3, rounds=1, steps_done=2)
+    assert (model.value, round_ends(site)) == (2, [3])
+
+
+def test_a_checkpoint_from_another_start_is_replaced_with_a_warning():
+    def program(number, model, options):
+        model.learn(7 * number)
+        site = attach(model, num_samples=1, total_steps=3, steps_done=2 * number, **options)
+        return model.value, round_ends(site)
+
+    with pytest.warns(P2PFLWarning, match="lacks the training of steps 1 to 2"):
+        assert together(program, rounds=1) == [(0, [3])] * 2
+
+
+@pytest.mark.filterwarnings("ignore:The loop has ended", "ignore:The model was changed after")
+@pytest.mark.parametrize("rounds", [1, 3], ids=["in round 1", "in round 2"])
+def test_loops_with_their_own_count_lose_no_training_in_a_restart(tmp_path, rounds):
+    def first(number, model, options):
+        interrupt(model, storage__state_dir=str(tmp_path / str(number)), **options)
+
+    def second(number, model, options):
+        options = {**options, "storage__state_dir": str(tmp_path / str(number))}
+        model.learn(4)
+        site = attach(model, num_samples=1, total_steps=9, steps_done=4, **options)
+        for _ in range(4, 9):
+            model.learn()
+            site.step()
+        return model.value, site.is_finished
+
+    together(first, rounds=rounds)
+    assert together(second, rounds=rounds) == [(9, True)] * 2
 
 
 def test_a_loop_that_restarts_after_the_last_round_still_comes_to_its_last_step(tmp_path):

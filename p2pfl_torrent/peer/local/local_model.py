@@ -222,17 +222,24 @@ class LocalModel:
         """Return a copy of the exchanged tensors."""
         return copy_arrays(self.spec, to_arrays(self._exchanged, self.spec), self._state_dir)
 
-    def begin(self, round: int, arrays: Arrays, own_controls: Arrays | None) -> None:
+    def begin(
+        self, round: int, arrays: Arrays, own_controls: Arrays | None, *, is_trained: bool = False
+    ) -> None:
         """Write the weights with which this peer joins into the model.
 
         Args:
             arrays: the weights, and the swarm's control variates if it has any.
             own_controls: this peer's control variates; None for zeros.
+            is_trained: the model was trained from these weights, and keeps its own.
         """
         buffers = tuple(each for each in self.spec.tensors if each.name in self.spec.buffers)
         own = to_arrays(self._exchanged, ModelSpec(buffers))
         self._replaced = replaced_buffers(self.spec, own, arrays)
-        self.load(arrays, own_controls)
+        if is_trained:
+            self.load({**arrays, **self.copy()}, own_controls)  # so that all ranks are equal
+            self._given, self._loaded = model_hash(self.spec, arrays), (arrays, own_controls)
+        else:
+            self.load(arrays, own_controls)
         self._unshared.record(self.spec)
         if round == 1:
             self._check_ranges()
@@ -260,12 +267,20 @@ class LocalModel:
                 "the peer, or list them in chunk.exclude, at every site."
             )
 
+    def holds(self, arrays: Arrays) -> bool:
+        """Whether the model has these weights."""
+        return self._hash() == model_hash(self.spec, arrays)
+
+    def is_changed(self) -> bool:
+        """Whether the model has other weights than those from which its round starts."""
+        return self._hash() != self._given
+
     def restore(self, start: Arrays, own_controls: Arrays | None) -> bool:
         """Write the weights that the user last got again; return whether the model had others.
 
         Args: as ``begin``, for the current round. They are used after a round without an average.
         """
-        if self._hash() == self._given:
+        if not self.is_changed():
             return False
         if self._loaded is None and model_hash(self.spec, start) != self._given:
             return False  # those weights were only in the model
