@@ -253,3 +253,7 @@ def test_a_site_that_returns_from_an_outage_causes_no_time_out(seed):
 @pytest.mark.slow
 def test_a_site_that_returns_after_the_run_does_not_wait_for_members_that_have_finished():
     assert SimulatedRun(Case("pace", 4, 3, 200211, draws_settings=True)).run().violation == ""
+
+
+def test_a_site_that_drew_itself_from_a_part_of_the_members_counts():
+    assert SimulatedRun(Case("pace", 4, 3, 200602, draws_settings=True)).run().violation == ""

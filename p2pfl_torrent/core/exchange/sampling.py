@@ -32,13 +32,14 @@ class Draw:
     def with_returned(self, terms: Terms, live: Mapping[PeerId, int]) -> Draw:
         """Add the members that were away at this draw, and draw themselves now that they are back.
 
-        They would otherwise train for a round that does not wait for them.
+        They would otherwise train for a round that does not wait for them. A runner-up may have
+        drawn itself while it saw only some members; if it has not, it announces that.
         """
         returned = {peer for peer in live.keys() - self.members if live[peer] <= self.round}
         theirs = draw_members(terms, self.round, live) if returned else None
         if theirs is None:
             return self
-        return replace(self, drawn=self.drawn | (theirs.drawn & returned))
+        return replace(self, drawn=self.drawn | ((theirs.drawn | theirs.runners_up) & returned))
 
     def awaited_from(self, live: Mapping[PeerId, int]) -> dict[PeerId, int]:
         """Return for each live member the first round that waits for it."""
