@@ -77,7 +77,7 @@ def test_the_first_commands_of_a_new_user_work(installed: Path, tmp_path: Path) 
 def test_the_description_for_package_indexes_has_no_relative_links(installed: Path) -> None:
     [about] = installed.glob("*.dist-info/METADATA")
     text = about.read_text(encoding="utf-8")
-    assert "peer.exchange(num_samples=len(x))" in text
+    assert "site.step(loss)" in text
     assert "the first swarm (`docs/tutorials/first-swarm.md`)" in text
     links = re.findall(r"\]\(([^)]*)\)", text)
     assert links
