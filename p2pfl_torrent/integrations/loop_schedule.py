@@ -121,7 +121,7 @@ class LoopSchedule(ExchangeSchedule):
 
     def begin(self, training: Training) -> None:
         super().begin(training)
-        self.peer._origins.trainer = TrainerPhase.NONE  # sums are told apart by their lines
+        self.peer._origins.trainer = TrainerPhase.NONE  # the calling line identifies a sum
         self._leave_if_over()
 
     def step(self, loss: Callable[[], float | None]) -> bool:
