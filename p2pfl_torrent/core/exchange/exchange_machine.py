@@ -198,9 +198,8 @@ class ExchangeMachine:
             effects.extend(self._members_now(self._roster, now))
         effects.extend(self.route.round_opened(event, last_round, now))
         self.registry.remove_headers_before(state.oldest_round())
-        self.downloader.set_awaiting_state(
-            state.round > self.round_terms.total
-        )  # no chunk is of use
+        # After the last round, chunks are of use only if this peer's loop goes on.
+        self.downloader.set_awaiting_state(state.round > self.round_terms.total)
         self.downloader.prefetch_manifests(True)
         self.downloader.drop_manifests_before(state.oldest_round())
         for owner in self.registry.publishers(state.round):

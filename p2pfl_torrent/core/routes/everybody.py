@@ -139,7 +139,8 @@ class EverybodyRoute(Route):
             effects += self._skip_if_merged(known.manifest.update)
             if event.caught_up:
                 effects += self._skip_if_in_time(known, seen)
-            if known.merged_in is not None or event.round > self.exchange.round_terms.total:
+            is_over = known.manifest.round <= self.exchange.round_terms.total < event.round
+            if known.merged_in is not None or is_over:
                 effects += self.exchange.downloader.stop_update(known.manifest.update)
         return effects
 

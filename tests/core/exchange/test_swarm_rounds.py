@@ -77,6 +77,19 @@ def test_ten_rounds_run_one_after_the_other() -> None:
         assert {count[1] for count in world["a"].counts(round)} == {round}
 
 
+def test_an_early_update_for_a_round_after_the_last_is_downloaded() -> None:
+    world = World("ab", terms=terms(total=1), rate=5_000.0)
+    world.play(1)
+    world.begin(2, "a")
+    world.publish("a", 2)
+    world.run_until(lambda: world["b"].machine.registry.find(PeerId("a"), 2) is not None)
+    world.begin(2, "b")
+    world.publish("b", 2)
+    finish(world, "ab", 2)
+    assert closings(world, "ab", 2) == {"complete"}
+    assert agree(world, "ab", 2)
+
+
 def test_the_same_seed_gives_the_same_events() -> None:
     def history() -> list[str]:
         world = World("abcd", seed=7)
