@@ -1,8 +1,7 @@
 """Drives one membership machine: its timers, probes, synchronisation and gossip.
 
 The node that owns the driver reports what it receives on the chunk streams, and builds the overlay
-from the roster. All methods except ``run``, ``introduce`` and ``leave`` are synchronous, and none
-fails because of data from another peer, unless its docstring says so.
+from the roster. No method fails because of data from another peer, unless its docstring says so.
 """
 
 from __future__ import annotations
@@ -55,6 +54,7 @@ MAX_QUEUED_SYNCS = 64  # peers to synchronise with, including those that wait; g
 # same statements
 MAX_WAITING_GOSSIP = 64  # batches; synchronisation delivers the rest
 LEAVE_TIMEOUT = 2.0
+ANNOUNCE_TIMEOUT = 2.0
 
 
 class MemberNetwork(Protocol):
@@ -192,6 +192,16 @@ class MembershipDriver:
         effect = SyncWith(node, tuple(addrs), self.machine.policy.sync_timeout)
         for _ in range(2):  # the first time, it may only learn of the swarm
             await self._synchronise_with(effect)
+
+    async def announce_to(self, members: Iterable[PeerId]) -> None:
+        """Send this peer's record to members. Returns when they have it, or after two seconds."""
+        request = Probe(self._genesis.swarm_id, self.machine.record())
+        timeout = self.machine.policy.sync_timeout
+        with trio.move_on_after(ANNOUNCE_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for peer in members:
+                    addrs = self.machine.addrs(peer)
+                    nursery.start_soon(self._request, peer, addrs, request, timeout)
 
     def round_changed(self, round: int) -> None:
         """See ``Membership.round_changed``."""

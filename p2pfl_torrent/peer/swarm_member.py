@@ -290,6 +290,7 @@ class SwarmMember:
             self._resumed_round = 1
         if self.life.is_networked:
             await self._accountant.resume(self.life.round, 0 if own is None else own.round - 1)
+            await self._announce_return()
             await connection.uplink_meter.measure()
             self._nursery.start_soon(self.life.activity.run)
         self._resumed = self._with_old_remainder(await self.rounds.resume())
@@ -302,6 +303,12 @@ class SwarmMember:
             self._note_member_change(MemberChanged(member, "left"))
         self.value_sums.joined()
         return None
+
+    async def _announce_return(self) -> None:
+        """Make sure that the leads of a resumed round wait for this peer, before it trains."""
+        route = self.life.machine.route
+        if self._resumed_round and route.has_committees:
+            await self.connection.membership.announce_to(route.group.keys() - {self._local.id})
 
     def _present(self) -> set[str]:
         machine = self.connection.membership.machine

@@ -4,9 +4,10 @@ import pytest
 import torch
 import trio
 
-from p2pfl_torrent import Participation
+from p2pfl_torrent import AsyncPeer, Participation
 from p2pfl_torrent.core.exchange import pace
 from p2pfl_torrent.core.lifecycle import join_procedure, own_activity
+from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from tests.peer.sites import REDUCE, Sites, are_equal, mean, nudge, stopping_in
 
 MODEL = torch.nn.Linear(8, 4)
@@ -122,3 +123,37 @@ async def test_a_member_that_begins_late_misses_no_round_that_draws_it(tmp_path,
     reports = [report for site in await sites.run(MODEL) for report in site.reports.values()]
 
     assert {len(report.counted) for report in reports if report.owners} == {2}
+
+
+async def test_members_know_that_a_site_is_back_before_it_trains(tmp_path, monkeypatch):
+    sites = Sites(tmp_path, 3, REDUCE)
+    is_away, is_back, rosters = trio.Event(), trio.Event(), []
+
+    async def program(site):
+        await site.peer.exchange(1)
+        if site.number < 2:
+            await is_back.wait()
+        else:
+            is_away.set()
+
+    def ignore(*arguments):
+        pass
+
+    async def start_again():
+        await is_away.wait()
+        *others, third = sites.running.values()
+        await third.has_left.wait()
+        # Whatever spreads its record in the background is late.
+        monkeypatch.setattr(MembershipDriver, "_start", ignore)
+        for site in others:
+            monkeypatch.setattr(site.peer._inner.member.connection.membership, "_receive", ignore)
+        async with AsyncPeer(third.peer._inner.config, third.model):
+            rosters.extend(set(site.peer._inner.member.life.machine.live) for site in others)
+            monkeypatch.undo()
+            is_back.set()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(start_again)
+        await sites.run(MODEL, program=program)
+
+    assert rosters == [set(sites.ids)] * 2
