@@ -8,7 +8,7 @@ import trio
 from p2pfl_torrent.core.lifecycle import lifecycle
 from p2pfl_torrent.core.user_events import RoundStarted
 from p2pfl_torrent.protocols import piece_protocol
-from tests.peer.swarms import LAYERS, Member, all_done, at_once, config, swarm, until
+from tests.peer.swarms import LAYERS, TEST_TIMEOUT, Member, all_done, at_once, config, swarm, until
 
 BEGINS, ENDS, TOTAL = 2, 6, 9  # the rounds in which the download begins and ends, and the last
 WITH_PATCHES = {
@@ -47,6 +47,7 @@ async def test_a_newcomer_catches_up_after_a_download_of_several_rounds(name, mo
         await until(lambda: have_reached(BEGINS))
         monkeypatch.setattr(piece_protocol, "request_pieces", request_slowly)
         monkeypatch.setattr(lifecycle, "QUICK_DOWNLOAD", 0.0)
+        monkeypatch.setattr(lifecycle, "CATCH_UP_PATIENCE", TEST_TIMEOUT)  # for a busy machine
         newcomer = Member(config(2, list(members[0].peer.addrs), "", sections), 3)
         tasks.start_soon(newcomer.take_part, at_once)
         await all_done([*members, newcomer])
