@@ -81,7 +81,9 @@ class FileFetcher:
             StoreError: the disk is full or fails.
         """
         refuted: set[PeerId] = set()
-        postponed: set[PeerId] = set()  # their list has made no progress
+        postponed: set[PeerId] = set()  # their list has made no progress, or was outvoted
+        is_first = True  # only the first list can be outvoted, since a majority may be wrong too
+        can_resume = False  # whether the holders of a postponed list were still connected
         patience = min(FIRST_PATIENCE, progress.patience / 4)
 
         def holders() -> list[PeerId]:
@@ -96,7 +98,9 @@ class FileFetcher:
                     attempt, self._swarm, self._open_stream, target.open, progress
                 )
                 try:
-                    file = await download.run(patience, has_rivals=bool(postponed))
+                    file = await download.run(
+                        patience, has_rivals=bool(postponed), can_be_outvoted=is_first
+                    )
                 finally:
                     self._blame(download.corrupt)
                 if file is not None:
@@ -107,6 +111,7 @@ class FileFetcher:
                         self.last_senders = download.senders | download.vouchers
                         return result
             refuted |= download.corrupt
+            is_first = False
             if file is not None:
                 refuted |= download.vouchers
                 self._blame(() if wanted.is_patch else download.vouchers)
@@ -114,6 +119,9 @@ class FileFetcher:
             elif download.rivals or download.has_stalled:
                 postponed = (postponed if download.rivals else set()) | download.vouchers
                 patience *= 2
+                can_resume |= download.has_stalled
+            elif postponed and can_resume:
+                postponed, can_resume = set(), False
             else:
                 break
         for peer in () if wanted.is_patch else holders():

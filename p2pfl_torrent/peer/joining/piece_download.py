@@ -94,12 +94,15 @@ class PieceDownload:
         self._changed = trio.Event()
         self._milestone = wanted.size, trio.current_time()  # bytes that were missing, and when
 
-    async def run(self, patience: float, *, has_rivals: bool) -> PartialDownload | None:
+    async def run(
+        self, patience: float, *, has_rivals: bool, can_be_outvoted: bool
+    ) -> PartialDownload | None:
         """Return the file when it matches the list; None if all holders have failed.
 
         Args:
             patience: seconds after which a stalled attempt ends, if there is another list.
             has_rivals: whether peers that are not asked this time have another list.
+            can_be_outvoted: whether the attempt ends as soon as it has more rivals than vouchers.
 
         Raises:
             OSError, StoreError: the disk is full or fails.
@@ -117,7 +120,8 @@ class PieceDownload:
                 await _pause(self._changed)
                 self._report()
                 is_slow = trio.current_time() > self._milestone[1] + patience
-                self.has_stalled = is_slow and (has_rivals or bool(self.rivals))
+                is_outvoted = can_be_outvoted and len(self.rivals) > len(self.vouchers)
+                self.has_stalled = is_outvoted or (is_slow and (has_rivals or bool(self.rivals)))
             nursery.cancel_scope.cancel()
         if self._disk_error is not None:
             raise self._disk_error

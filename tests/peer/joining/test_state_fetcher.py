@@ -175,6 +175,27 @@ async def test_a_wrong_piece_list_whose_pieces_never_come_is_replaced(
     assert trio.current_time() < 30.0
 
 
+async def test_a_slow_member_with_a_wrong_piece_list_is_outvoted(sites, autojump_clock):
+    damage(sites.start("a", SIZE / 500).finish(1).checkpoints.path(1), [1000])
+    sites.start("b").finish(1), sites.start("c").finish(1)
+    assert await sites.start("z").fetch("abc")
+    assert trio.current_time() < 0.7 * SIZE / RATE
+
+
+@pytest.mark.parametrize(("holders", "rate"), [("ab", SIZE / 1000), ("abc", RATE)])
+async def test_a_slow_or_outvoted_member_is_asked_again_if_its_rivals_fail(
+    holders, rate, sites, autojump_clock
+):
+    sites.start("a", rate).finish(1)
+    for name in holders[1:]:
+        wrong = sites.start(name).finish(1)
+        damage(wrong.checkpoints.path(1), EVERYWHERE)
+        wrong.alter = lambda data: data[::-1]
+    site = sites.start("z")
+    assert await site.fetch(holders)
+    assert sorted(site.blamed) == list(holders[1:])
+
+
 @both_versions
 async def test_wrong_weights_of_the_only_member_are_not_used(knows_pieces, sites, autojump_clock):
     wrong, site = sites.start("a").finish(1), sites.start("z")
