@@ -147,6 +147,8 @@ class SwarmMember:
         initial = bytes.fromhex(genesis.initial_hash)
         sharing = WeightSharing(local, plan, initial, self.store, self.checkpoints, self.connection)
         self.shared_files = self._resources.enter_context(closing(sharing.files))
+        self._sharing = sharing
+        nursery.start_soon(sharing.files.run)
         self.runtime = PeerRuntime(
             genesis=genesis,
             start=setup.start,
@@ -502,6 +504,8 @@ class SwarmMember:
             await self.keeper.complete()
             for event in participation(self.life, self.keeper.record):
                 self._local.feed.emit(event)
+        if self.life.round > self.life.total:
+            self._sharing.delete_patches()
         await self.leave()
 
     async def _hand_over(self) -> None:

@@ -32,6 +32,7 @@ from p2pfl_torrent.store.patch_files import PatchFiles
 from p2pfl_torrent.system.files import open_file, read_at
 
 MAX_PINNED = 2  # size of all pinned files, in checkpoints
+MAX_PINNED_FILES = 16  # each takes a file descriptor, and a patch can be tiny
 MAX_ABSENCE = 600.0  # seconds for which a file stays pinned for a peer that may be restarting
 HASHED_AT_A_TIME = 2 << 20  # bytes between two pauses for other tasks: a few milliseconds
 
@@ -71,7 +72,7 @@ class SharedFile:
 
 
 class SharedFiles:
-    """Implements ``PieceSource``. Call ``trim`` after each round, and ``close`` at the end.
+    """Implements ``PieceSource``. Start ``run``, ``trim`` after each round, and ``close`` it.
 
     Args:
         find_checkpoint: returns where the weights with a hash were stored; None if they never were.
@@ -163,21 +164,35 @@ class SharedFiles:
         )
         return shared
 
+    async def run(self) -> None:
+        """Close abandoned files also while no round ends, as happens when the disk is full."""
+        while True:
+            await trio.sleep(MAX_ABSENCE / 10)
+            self._close_unneeded()
+
+    def _close_unneeded(self) -> None:
+        """Close the files that nobody needs, since deleting an open file frees no space."""
+        for file_id, shared in list(self._files.items()):
+            if shared.is_complete and not shared.is_needed:
+                self._remove(file_id)
+
     def trim(self, caught_up: Collection[PeerId] = ()) -> None:
-        """Close the deleted files that nobody needs, and those beyond ``MAX_PINNED``.
+        """Close the files that nobody needs, and the pinned files beyond the limits.
 
         Files with open streams stay first, and of these the oldest, whose downloads are furthest.
 
         Args:
             caught_up: peers that have taken part in the last round.
         """
-        room = MAX_PINNED * self.checkpoint_size
-        for file_id, shared in sorted(self._files.items(), key=lambda item: _rank(item[1])):
+        for shared in self._files.values():
             shared.takers.difference_update(caught_up)
+        self._close_unneeded()
+        room, slots = MAX_PINNED * self.checkpoint_size, MAX_PINNED_FILES
+        for file_id, shared in sorted(self._files.items(), key=lambda item: _rank(item[1])):
             if not shared.is_complete or self._path(file_id) is not None:
                 self._follow_replacement(file_id)
-            elif shared.is_needed and shared.pieces.size <= room:
-                room -= shared.pieces.size
+            elif slots and shared.pieces.size <= room:
+                room, slots = room - shared.pieces.size, slots - 1
             else:
                 self._remove(file_id)
 

@@ -96,6 +96,10 @@ class WeightSharing:
         if close.averages and merged.start_hash != merged.model_hash:
             await self._store_patch(context, close, merged)
 
+    def delete_patches(self) -> None:
+        """Free the space of all patches, when the run is over."""
+        self._patches.make_room(0)
+
     async def _store_patch(
         self, context: Context, close: ev.CloseRound, merged: MergedRound
     ) -> None:
