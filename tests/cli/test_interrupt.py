@@ -13,7 +13,6 @@ import pytest
 
 from p2pfl_torrent.runlog import read_statistics
 from tests.cli.terminal import Terminal
-from tests.testnet.waiting import eventually
 
 CONFIG = """
 federate: {{client_num: 2, join_timeout: 600.0, train_timeout: {wait}, total_round_num: 1}}
@@ -21,7 +20,6 @@ bittorrent: {{timeout: {wait}, linger: 600.0}}
 task: {{epochs: {epochs}}}
 """
 FOR_EVER = 1_000_000  # epochs
-SOME = 8  # epochs, which take a second or more
 ADDRESS = re.compile(rb"(/ip4/127\.0\.0\.1/tcp/\d+/p2p/\w+)\r\n")
 
 
@@ -87,13 +85,8 @@ def test_while_exchanging_and_while_training(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.quiet
 def test_while_seeding_at_the_end(tmp_path: Path) -> None:
-    with two_members(tmp_path, wait=1.0, epochs=SOME) as (quick, slow):
+    with two_members(tmp_path, wait=1.0, epochs=1) as (quick, slow):
         slow.wait_until("training")
-        log = quick.folder / "run" / "events.jsonl"
-        # Until then, it would wait for the stopped member to join again.
-        eventually(lambda: "RoundStarted" in log.read_text(), "the quick member begins its round")
-        slow.process.send_signal(signal.SIGSTOP)  # or its network thread would download the update
-        quick.wait_until("seeding")
+        quick.wait_until("seeding")  # for as long as the slow member lacks the final model
         quick.interrupt(signal.SIGTERM)
-        slow.process.send_signal(signal.SIGCONT)
         slow.interrupt(signal.SIGINT)
