@@ -7,11 +7,11 @@ if the same updates gave another model. Members' ``Derivation`` tells the two ap
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import ModelMismatchError
-from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Derivation
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED, Derivation
 from p2pfl_torrent.core.lifecycle.final_handover import most_common
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
@@ -63,7 +63,7 @@ class ModelCheck:
             return None
         votes, last = {**signers, **owners}, life.round - 1
         asked = sorted(self._runtime.others(), key=lambda peer: votes.get(peer) == own)[:MAX_ASKED]
-        answers = await self._runtime.ask_derivations(asked, last, PATIENCE)
+        answers = await self._ask(asked, last)
         votes |= {peer: answer.model_hash for peer, answer in answers.items()}
         if _has_majority(own, votes):
             return None
@@ -92,6 +92,18 @@ class ModelCheck:
         is_half = 2 * len(holders) >= max(len(votes), len(asked) + 1)
         is_chosen = is_half and most_common(votes.values()) == theirs
         return CommonStart(theirs, holders) if is_chosen else None
+
+    async def _ask(self, members: Sequence[PeerId], round: int) -> Mapping[PeerId, Derivation]:
+        """Ask members how they got the model of a round.
+
+        A few silent members delay the round only briefly. If most are silent, this peer or its link
+        is probably busy, so it waits longer. Without answers, it cannot recognise a fault.
+        """
+        answers = dict(await self._runtime.ask_derivations(members, round, PATIENCE))
+        silent = [peer for peer in members if peer not in answers]
+        if len(silent) > len(answers):
+            answers.update(await self._runtime.ask_derivations(silent, round, ASK_PATIENCE))
+        return answers
 
     def _votes(self) -> tuple[Votes, Votes]:
         """Return the votes of the owners of updates, and of members that only sign averages.

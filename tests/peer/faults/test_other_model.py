@@ -9,8 +9,11 @@ import msgspec
 import numpy as np
 import pytest
 import torch
+import trio
 
 from p2pfl_torrent import ModelMismatchError, WarningIssued
+from p2pfl_torrent.core.lifecycle.model_check import PATIENCE
+from p2pfl_torrent.peer.joining import state_fetcher
 from tests.peer.swarms import LAYERS, Member, all_done, swarm, until
 
 SETTINGS: dict[str, dict[str, dict[str, Any]]] = {
@@ -85,6 +88,19 @@ async def test_a_site_with_another_result_is_warned_and_takes_the_common_model(n
     assert have_one_model(members)
     second = {r.model_hash for member in members for r in member.reports if r.round == 2}
     assert len(second) == (0 if name == "overlap" else 1)  # with overlap, no call returns it
+
+
+async def test_slow_answers_do_not_hide_another_result(skipping_clock, monkeypatch):
+    request_derivation = state_fetcher.request_derivation
+
+    async def request_slowly(*arguments):
+        await trio.sleep(PATIENCE + 1)
+        return await request_derivation(*arguments)
+
+    monkeypatch.setattr(state_fetcher, "request_derivation", request_slowly)
+    members = await run(3, 2, {}, faulty={2}, rounds={1})
+    assert [topics(member) for member in members] == [set(), {"other result"}, set()]
+    assert have_one_model(members)
 
 
 @pytest.mark.parametrize("name", ["swarm", "layers", "overlap"])
