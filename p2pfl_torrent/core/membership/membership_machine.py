@@ -28,6 +28,7 @@ Methods return effects, which the caller carries out in order. None of them bloc
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Iterable, Sequence
 
 from p2pfl_torrent.core.errors import LocalProtocolError
@@ -58,6 +59,7 @@ from p2pfl_torrent.core.membership.statements import (
     Farewell,
     MemberRecord,
     Suspicion,
+    duplicate_entry,
     encode_batch,
     result_entry,
     sign_record,
@@ -68,6 +70,7 @@ from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.user_events import MemberChanged
 
 MAX_FOREIGN_RECORDS = 4  # after a restart, several members may each send an old one
+KEPT_RECORDS = 8  # of this process; a second process with its key names a recent one
 NUM_DIRECT = 2
 """Members that get important statements directly too, since gossip may run through a dead one."""
 
@@ -136,6 +139,8 @@ class Membership:
         self._last_tick = now
         self._must_refute = False
         self._foreign_records = 0  # received records of this peer that another process signed
+        self._duplicate_record: bytes | None = None  # the one that revealed a second process
+        self._recent_records: deque[bytes] = deque(maxlen=KEPT_RECORDS)
         # The last times at which this peer was disconnected from most members, at which they must
         # have declared it dead, and at which it refuted a suspicion.
         self._disconnected_at = float("-inf")
@@ -243,6 +248,8 @@ class Membership:
         """
         if self._own_record.status != LEFT:
             self._activity = None
+            if self._duplicate_record is not None:
+                self._addrs = (duplicate_entry(self._duplicate_record), *self._addrs)
             if self.result is not None:
                 self._addrs = (result_entry(*self.result), *self._addrs)
             elif self.farewell is not None:
@@ -367,6 +374,7 @@ class Membership:
         record = signed.statement
         assert isinstance(record, MemberRecord)
         self._own_record = record
+        self._recent_records.append(self.record())
         self._must_refute = False
         self._effects.append(GossipStatements(self.record()))
         self._update_status(self.local)
@@ -376,15 +384,22 @@ class Membership:
 
         A few such records are left from before a restart. More of them come from a second process
         with the same key, for example on a machine that was set up from a copy of this one's disk.
+        The process that notices this first may leave before the other has received enough records,
+        so its last record names one that the other has signed.
         """
-        addrs = self.addrs(self.local)
+        foreign, encoded = self.member_table.get(self.local), self.record()
+        assert foreign is not None
+        is_named = any(duplicate_entry(own) in foreign.addrs for own in self._recent_records)
         self._publish_record()
         self._foreign_records += 1
-        if self._foreign_records < MAX_FOREIGN_RECORDS:
+        if self._duplicate_record is not None:
+            return
+        if is_named or self._foreign_records >= MAX_FOREIGN_RECORDS:
+            self._duplicate_record = encoded
+            self._effects.append(DuplicateIdentity(foreign.multiaddrs))
+        else:
             # If there is a second process, it soon sends another such record.
             self._sync_scheduler.sync_now(now)
-        elif self._foreign_records == MAX_FOREIGN_RECORDS:
-            self._effects.append(DuplicateIdentity(addrs))
 
     def _refute(self, now: float) -> None:
         """Refute a suspicion of this peer.

@@ -165,6 +165,11 @@ def result_entry(last_round: int, model_hash: bytes = b"") -> str:
     return f"{RESULT}{last_round}/{model_hash.hex()}"
 
 
+def duplicate_entry(record: bytes) -> str:
+    """Return the entry that names a record of a second process with the same key."""
+    return f"{RESULT}duplicate/{hashlib.sha256(record).digest()[:FINGERPRINT_BYTES].hex()}"
+
+
 def sign_statement(statement: Statement, sign: Sign) -> SignedStatement:
     """Encode a statement canonically and sign it."""
     raw = _encode(statement)
