@@ -51,7 +51,7 @@ class PickerPolicy:
             requests for whole chunks, a slow one for single blocks. Also the size of a delivery.
         starved_seconds: a holder with less than this in flight, in seconds of its rate beyond its
             latency, may begin a chunk in excess of ``pending_chunks``.
-        initial_window: bytes in flight until the rate was measured; half a second at 1 Mbit/s.
+        initial_window: bytes in flight before the first answer; half a second at 1 Mbit/s.
         max_candidates: chunks to consider for a holder when others will deliver the best ones
             sooner. A slow holder then delivers chunks that only it has.
         tie_break_weight: weight of the random tie-break in a chunk's score. It is worth two ranks
@@ -235,7 +235,8 @@ class RequestPipeline:
         # Send only full requests. Filling what is left of the window would create many small ones.
         size = min(blocks * block_size, largest)
         if self.rate is None:
-            fits = self.in_flight + size <= self._policy.initial_window
+            # The window grows, since single answers that are quicker than the ping show no rate.
+            fits = self.in_flight + size <= self._policy.initial_window + self.bytes_received
         else:
             enough = max(size, self.rate * self.latency + self._policy.queue_size(self.rate))
             fits = self.in_flight <= enough

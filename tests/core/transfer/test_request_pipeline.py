@@ -14,16 +14,21 @@ BLOCK = 64 << 10
 
 
 def utilisation(
-    bytes_per_second: float, round_trip: float, queueing: float = 0.0, seconds: float = 60.0
+    bytes_per_second: float,
+    round_trip: float,
+    queueing: float = 0.0,
+    seconds: float = 60.0,
+    ping_delay: float = 0.0,
 ) -> float:
     """Share of a link's rate that the requests to one holder make use of.
 
     Args:
         queueing: seconds that each request waits behind other data on its way. Pings do not show
             it.
+        ping_delay: seconds for which a busy processor has held up the only ping.
     """
     pipeline = RequestPipeline(PeerId("holder"), PickerPolicy())
-    pipeline.record_round_trip(round_trip)
+    pipeline.record_round_trip(round_trip + ping_delay)
     now = free_at = 0.0
     got = 0
     in_flight: list[tuple[float, int, int]] = []
@@ -79,3 +84,7 @@ def test_the_window_recovers_after_a_holder_was_busy() -> None:
         pipeline.close_request(pipeline.match_piece(min(pipeline.open), 1024, step / 10 + 0.1))
         asked(step / 10 + 0.1)
     assert asked(7.0) == normal
+
+
+def test_a_late_ping_does_not_limit_a_distant_holder_to_one_block_at_a_time() -> None:
+    assert utilisation(50e6 / 8, 0.16, seconds=10, ping_delay=0.2) > 0.8
