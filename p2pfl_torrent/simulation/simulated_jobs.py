@@ -30,6 +30,8 @@ async def do_job(job: ev.Job, node: SimulatedNode, merger: RoundMerger) -> list[
         return [await merger.sum(job)]
     if job.round != node.machine.round or node.start is None:
         return []
+    if node.rounds is not None:
+        node.rounds.make_room()
     if node.cheat == "omit" and job.level is not Level.COPY:
         tasks = (task._replace(sources=task.sources[1:], check=None) for task in job.tasks)
         job = replace(job, tasks=tuple(tasks))

@@ -322,7 +322,8 @@ class SimulatedNetwork:
     def _start_job(self, node: SimulatedNode, job: ev.Job) -> None:
         async def work() -> None:
             if not node.killed and self.nodes[node.name] is node:
-                for event in await do_job(job, node, node.merger or self._plain_merger(node)):
+                merger = node.rounds.merger if node.rounds else self._plain_merger(node)
+                for event in await do_job(job, node, merger):
                     self._job_done(node, event)
 
         self.later(node, JOB_SECONDS, lambda: run_task(work()))

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.round_merger import RoundMerger
+from p2pfl_torrent.core.round.round_runner import RoundRunner
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId, block_hashes
 from p2pfl_torrent.core.user_events import PeerEvent
@@ -44,7 +44,7 @@ class SimulatedNode:
         cheat: how it falsifies the averages that it computes, one of ``simulated_jobs.CHEATS``;
             empty if it does not.
         start, start_hash: the weights that its round starts from; None if it has not begun one.
-        merger: does its jobs; None until it has one.
+        rounds: does its jobs; None if it only exchanges.
         payload_bytes: received in pieces, with duplicates.
         state_bytes_sent: of weights that others have downloaded.
         ahead: seconds by which its clock is ahead of the network's.
@@ -69,7 +69,7 @@ class SimulatedNode:
     cheat: str = ""
     start: Arrays | None = None
     start_hash: bytes = bytes(HASH_BYTES)
-    merger: RoundMerger | None = None
+    rounds: RoundRunner | None = None
     payload_bytes: int = 0
     state_bytes_sent: int = 0
     ahead: float = 0.0

@@ -81,7 +81,7 @@ class TrainingPeer(ABC):
         )
         context = network.context(node, self._storage, FunctionRanker(self._ranks), sums)
         self._rounds = self._make_rounds(context)
-        node.merger = self._rounds.merger
+        node.rounds = self._rounds
 
     def _make_rounds(self, context: Context) -> RoundRunner:
         return RoundRunner(context, self.life, self._record_round)

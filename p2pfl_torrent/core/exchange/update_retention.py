@@ -65,3 +65,16 @@ def superseded(
 
     stored = (known.manifest for known in registry if known.has_files)
     return [manifest.update for manifest in stored if is_useless(manifest)]
+
+
+def passed_averages(
+    registry: UpdateRegistry, round: int, members: Iterable[PeerId]
+) -> list[UpdateId]:
+    """The averages of earlier rounds, once every member has published an update of this one.
+
+    That includes those that have died since the round before, because they may wake up in it.
+    """
+    if not registry.publishers(round).issuperset([*members, *registry.publishers(round - 1)]):
+        return []
+    stored = (known.manifest for known in registry if known.has_files)
+    return [each.update for each in stored if each.has_averages and each.round < round]

@@ -13,7 +13,7 @@ from functools import partial
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.state_votes import Derivation
-from p2pfl_torrent.core.exchange.update_retention import superseded
+from p2pfl_torrent.core.exchange.update_retention import passed_averages, superseded
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import ModelCheck
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
@@ -120,8 +120,13 @@ class RoundRunner:
         if isinstance(job, ev.SumChunks):
             self.life.runtime.feed(await self.merger.sum(job))
         elif job.round == self.round:
+            self.make_room()
             averages, start_hash = await self.merger.average(job, self.base_hash)
             self.life.runtime.feed(await self.merger.sign(job, averages, start_hash))
+
+    def make_room(self) -> None:
+        """Delete earlier averages that no member needs, before those of this round are stored."""
+        self._delete_files(passed_averages(self.context.registry, self.round, self._machine.live))
 
     # --- one exchange ------------------------------------------------------------------------
 
@@ -296,7 +301,10 @@ class RoundRunner:
 
     def _delete_superseded(self, close: ev.CloseRound, carried: UpdateId | None) -> None:
         num_chunks = len(self._plan.layout.chunks)
-        if updates := superseded(self.context.registry, close, num_chunks, carried):
+        self._delete_files(superseded(self.context.registry, close, num_chunks, carried))
+
+    def _delete_files(self, updates: list[UpdateId]) -> None:
+        if updates:
             self.life.runtime.feed(ev.FilesDeleted(frozenset(updates)))
             self._storage.delete_files(updates)
 
