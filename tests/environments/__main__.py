@@ -52,15 +52,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(others))
     parser.add_argument("--build", action="store_true", help="build them, and run no tests")
+    parser.add_argument("--without", choices=others, help="leave this one out")
     words = sys.argv[1:]
     end = words.index("--") if "--" in words else len(words)
     options, arguments = parser.parse_args(words[:end]), words[end + 1 :]
     if unknown := set(options.names) - set(others):
         parser.error(f"there is no environment {min(unknown)}: use {', '.join(others)}")
+    chosen = [name for name in options.names or others if name != options.without]
     began = time.monotonic()
     os.environ["CI"] = "1"  # hypothesis tries the same examples everywhere
     with ThreadPoolExecutor(AT_A_TIME) as pool:
-        outcomes = list(pool.map(try_to_build, options.names or others))
+        outcomes = list(pool.map(try_to_build, chosen))
         if not options.build:
             built = [outcome.name for outcome in outcomes if outcome.state == "built"]
             os.environ[BUILT_VARIABLE] = " ".join(built)
