@@ -272,6 +272,8 @@ class Inbox:
             return self.ban_for_violation(error, via, now)
         if not self._is_current(manifest.signed):
             self._record_other_round(manifest.signed)
+            # No announcement follows a delivery, so remember whom to ask in that round.
+            self.downloader.seek_manifest(manifest.update, manifest.round, [via])
             self.downloader.defer_manifest(manifest.update, manifest.round, state.oldest_round())
             return []
         if manifest.owner not in state.members and manifest.owner not in state.dead:

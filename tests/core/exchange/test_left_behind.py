@@ -224,3 +224,17 @@ def test_an_update_that_arrives_after_its_round_closed_is_not_taken_as_merged() 
     known = world["a"].machine.registry.find(PeerId("x"), 1)
     assert known is not None
     assert known.merged_in is None
+
+
+def test_a_manifest_that_was_delivered_too_early_is_requested_in_its_round() -> None:
+    world = World("ah", terms=LONG, gossip=False)
+    world.play(1)
+    world.begin(2)
+    world.run(1.0)  # its standing request arrives
+    world.begin(5, "a")
+    world.publish("a", 5)
+    world.run(1.0)
+    assert world["h"].machine.registry.find(PeerId("a"), 5) is None
+    world.begin(5, "h")
+    world.run(1.0)
+    assert world["h"].machine.registry.find(PeerId("a"), 5) is not None
