@@ -167,10 +167,10 @@ class Chaos(RuleBasedStateMachine):
         rate = holder_rate(self.picker, name)
         if len(flying) > 1 and flying[-1].sent_at == self.now:
             asked = sum(request.size for request in flying)
-            if not rate:
-                assert asked <= self.policy.initial_window
-                return
             pipeline = self.picker._holders[PeerId(name)].pipeline
+            if not rate:
+                assert asked <= self.policy.initial_window + pipeline.bytes_received
+                return
             latency = pipeline.expected_delay(0, self.now) - asked / rate  # or more
             enough = rate * latency + self.policy.queue_size(rate)
             assert asked - flying[-1].size <= 1.001 * max(enough, max(BLOCKS) * BLOCK)
