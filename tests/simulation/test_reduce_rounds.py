@@ -89,6 +89,24 @@ def test_a_lead_that_is_killed_at_any_time_is_replaced(at):
     assert ended_at(run) < at + DETECTION_DELAY + 2
 
 
+def test_a_member_that_has_missed_a_manifest_reports_all_updates_in_its_model():
+    names = "abcdefghijklm"  # so many that one neither leads nor checks
+    chosen = Committees(0, 1, 6, rate_candidates(dict.fromkeys(names, 1), 1, {}, ()))
+    signers = {peer for chunk in range(6) for peer in chosen.of(chunk)[:2]}
+    owner, run = min(signers), reducing(names)
+    node = run.world.nodes[min(set(names) - signers)]
+    take = node.machine.route.take_manifest
+
+    def take_only_from_others(manifest, via, now):
+        is_lost = via == manifest.owner == owner and not manifest.has_averages
+        return [] if is_lost else take(manifest, via, now)
+
+    node.machine.route.take_manifest = take_only_from_others
+    run.run()
+    assert [each.manifest.owner for each in node.closed[1].contributions] == list(names)
+    assert node.closed[1].closed_by == "complete"
+
+
 def test_a_lead_that_is_alive_but_signs_nothing_is_replaced_before_the_deadline():
     lead, run = busiest_lead(), reducing()
     run.world.nodes[lead].machine.route.advance = lambda now: []

@@ -207,6 +207,9 @@ class CommitteeRoute(Route):
             job = duties.take_job(now)
             if job is not None:
                 effects += [*self._forwarding.announce_layers(self.state, job), job]
+        if self._result.has_requests:
+            self._result.has_requests = False
+            effects += exchange.request_all(now)
         return effects
 
     def _follow_uplink(self) -> list[TransferEffect]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from p2pfl_torrent.core.model.chunking import Layout
@@ -15,23 +15,16 @@ from p2pfl_torrent.core.transfer.manifest import Depths, Manifest, UpdateId
 from p2pfl_torrent.core.user_events import AverageRejected
 
 WRONG_COPY = "as a delegate it passed on another average than its group's"
-MANIFEST_PATIENCE = 0.5  # grace periods
 
 
 class GroupResult(RoundResult):
-    """The chosen total of each chunk. Of the updates in it, a peer knows those of its own group.
-
-    Attributes:
-        has_requests: whether it has asked the downloader for manifests that are not requested yet.
-    """
+    """The chosen total of each chunk. Of the updates in it, a peer knows its own group's."""
 
     def __init__(self, totals: TotalState, group: RoundState, layout: Layout) -> None:
         super().__init__(totals, layout)
         self._totals = totals
         self._group = group
         self._own_group = totals.committees.groups.group_of(totals.local)
-        self._sought: set[UpdateId] = set()
-        self.has_requests = False
 
     def _own_copy(self, total: Average, chunk: int) -> Manifest | None:
         """The manifest by which the average of this peer's group is in a total, if it is."""
@@ -43,30 +36,17 @@ class GroupResult(RoundResult):
                 return copy
         return None
 
-    def _unknown_copies(self, total: Average, chunk: int) -> list[UpdateId]:
+    def _unknown_sources(self, average: Average, chunk: int) -> list[UpdateId]:
         """The copies in a total whose manifests are missing, if one may be this group's."""
-        if self._own_copy(total, chunk) is not None:
-            return []
-        return [copy for copy in total.sources if copy not in self._totals.registry]
+        return [] if self._own_copy(average, chunk) else super()._unknown_sources(average, chunk)
 
-    def _is_final(self, average: Average, chunk: int, now: float) -> bool:
-        """Wait a little for the manifests that show which updates of this group a total has."""
-        unknown, totals = self._unknown_copies(average, chunk), self._totals
-        for copy in unknown:
-            if copy not in self._sought:
-                self._sought.add(copy)
-                self.has_requests = True
-                holders = *average.signatures, *self._group.live
-                totals.downloader.seek_manifest(copy, totals.round, holders)
-        until = average.seen_at + MANIFEST_PATIENCE * totals.grace_period
-        if unknown and not totals.poll_timer(until, now):
-            return False
-        return super()._is_final(average, chunk, now)
+    def _holders_of_sources(self, average: Average) -> Collection[PeerId]:
+        return *average.signatures, *self._group.live
 
     def undecided(self) -> frozenset[int]:
         """As ``RoundResult.undecided``."""
         here = self._here.items()
-        return frozenset(chunk for chunk, (total, _) in here if self._unknown_copies(total, chunk))
+        return frozenset(chunk for chunk, (total, _) in here if self._unknown_sources(total, chunk))
 
     def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:
         copy = self._own_copy(average, chunk)

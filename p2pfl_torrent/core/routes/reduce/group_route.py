@@ -138,13 +138,6 @@ class GroupRoute(CommitteeRoute):
     def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
         return super().was_cut_off(contributions) and not self._result.has_other_groups()
 
-    def advance(self, now: float) -> list[ev.ExchangeEffect]:
-        effects = super().advance(now)
-        if self._result.has_requests:
-            self._result.has_requests = False
-            effects += self.exchange.request_all(now)
-        return effects
-
     # --- who gets which manifests and chunks -------------------------------------------------
 
     def is_for(self, peer: PeerId, manifest: Manifest) -> bool:

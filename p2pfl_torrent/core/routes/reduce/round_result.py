@@ -18,6 +18,7 @@ from p2pfl_torrent.core.transfer.manifest import Depths, UpdateId
 from p2pfl_torrent.core.user_events import AverageRejected
 
 STALLED_AFTER = 0.5  # grace periods in which no average has arrived
+MANIFEST_PATIENCE = 0.5  # grace periods
 
 
 class RoundResult:
@@ -26,6 +27,7 @@ class RoundResult:
     Attributes:
         reviewed_at: when it may last have changed.
         fetch_seconds: the time in which any chosen average was missing.
+        has_requests: whether it has asked the downloader for manifests that are not requested yet.
     """
 
     def __init__(self, state: RoundState, layout: Layout) -> None:
@@ -36,6 +38,8 @@ class RoundResult:
         self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
         self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
         self._final: set[int] = set()  # chunks that are here, and await no other signature
+        self._sought: set[UpdateId] = set()
+        self.has_requests = False
         self.reviewed_at = 0.0
         self.fetch_seconds = 0.0
 
@@ -77,7 +81,24 @@ class RoundResult:
         return [] if is_checker or not averages[0].sources else [state.copy_of(averages[0], chunk)]
 
     def _is_final(self, average: Average, chunk: int, now: float) -> bool:
-        return self._state.is_final(average, chunk)
+        """Also wait a little for the manifests that show whose updates an average has."""
+        state, unknown = self._state, self._unknown_sources(average, chunk)
+        for source in unknown:
+            if source not in self._sought:
+                self._sought.add(source)
+                self.has_requests = True
+                holders = self._holders_of_sources(average)
+                state.downloader.seek_manifest(source, state.round, holders)
+        until = average.seen_at + MANIFEST_PATIENCE * state.grace_period
+        if unknown and not state.poll_timer(until, now):
+            return False
+        return state.is_final(average, chunk)
+
+    def _unknown_sources(self, average: Average, chunk: int) -> list[UpdateId]:
+        return [source for source in average.sources if source not in self._state.registry]
+
+    def _holders_of_sources(self, average: Average) -> Collection[PeerId]:
+        return average.signatures
 
     @property
     def is_complete(self) -> bool:
