@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Protocol
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -26,6 +27,7 @@ from p2pfl_torrent.core.membership.membership_effects import (
 )
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, Neighbours
+from p2pfl_torrent.core.membership.reconnect_schedule import CHECK_INTERVAL, ReconnectSchedule
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 
@@ -42,6 +44,7 @@ class ProcessNetwork(Protocol):
     ) -> None: ...
     def feed(self, peer: PeerId, event: ev.ExchangeEvent) -> object: ...
     def kill(self, peer: PeerId) -> None: ...
+    def is_answering(self, a: PeerId, b: PeerId) -> bool: ...
     def rests(self, resume: Callable[[], None]) -> bool: ...
     def wake(self) -> None: ...
     def overlay(self, roster: tuple[PeerId, ...], round: int) -> Neighbours: ...
@@ -112,6 +115,11 @@ class SimulatedProcess(SimulatedNode):
     _former_neighbours: set[PeerId] = field(default_factory=set)
     _is_redraw_planned: bool = False
     _drawn_at: float = float("-inf")
+    _reconnect_at: float = 0.0
+
+    @cached_property
+    def _reconnect_schedule(self) -> ReconnectSchedule:
+        return ReconnectSchedule(self.membership, lambda peer: not self.accepts(peer))
 
     @property
     def is_training(self) -> bool:
@@ -136,7 +144,18 @@ class SimulatedProcess(SimulatedNode):
         if self.network.rests(self._resume_ticks):
             return
         self.apply_effects(self.membership.tick(self.now))
+        if self.now >= self._reconnect_at:
+            self._reconnect_at = self.now + CHECK_INTERVAL
+            self._reconnect()
         self.network.later(self, self.membership.policy.tick, self._tick)
+
+    def _reconnect(self) -> None:
+        """Dial a lost member. Here a dial fails at once, where TCP would go on trying."""
+        if member := self._reconnect_schedule.begin_attempt(self.now):
+            if self.network.is_answering(self.name, member):
+                timeout = self.membership.policy.sync_timeout
+                self.rpc.request(self, SyncWith(member, self.membership.addrs(member), timeout))
+            self._reconnect_schedule.end_attempt(member)
 
     def leave(self) -> None:
         """Announce that the peer leaves, and end the process a moment later."""
