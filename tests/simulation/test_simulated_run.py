@@ -127,6 +127,25 @@ def test_a_peer_that_finds_too_few_members_at_the_end_takes_their_final_model() 
     assert not run(case).violation
 
 
+def test_a_restarted_peer_finds_members_that_were_taken_for_dead() -> None:
+    cuts = "7.92 cut 0.504 30.35", "13.31 cut 0.906 17.87", "14.22 cut 0.999 24.5"
+    faults = tuple(map(parse_fault, (*cuts, "11.87 door 0.756 0.0", "14.99 crash 0.107 2.71")))
+    assert not run(Case("partition", 5, 4, 310039, faults, draws_settings=True)).violation
+
+
+def test_a_restarted_peer_joins_the_members_that_return_while_it_asks() -> None:
+    texts = "13.07 cut 0.623 21.4", "13.6 crash 0.223 8.57", "16.94 cut 0.58 10.87"
+    case = Case("halves", 5, 4, 310048, tuple(map(parse_fault, texts)), draws_settings=True)
+    assert not run(case).violation
+
+
+def test_a_group_gets_start_weights_that_its_own_delegate_has_only_fetched() -> None:
+    case = Case(
+        "cheat", 5, 4, 310076, (parse_fault("5.59 cheat 0.787 14.73"),), draws_settings=True
+    )
+    assert not run(case).violation
+
+
 def test_no_request_stays_open_on_a_link_that_was_very_slow() -> None:
     assert not run(Case("slow", peers=7, rounds=4, seed=21)).violation
 

@@ -172,7 +172,9 @@ class RoundMerger:
         if wanted is None or wanted == base_hash:
             return base_hash, own
         if wanted not in self._fetched:
-            named = (*self._updates_of(round), *deciding)
+            # A signer of averages may only have fetched these weights, and cannot provide them.
+            of_round = (each.manifest for each in self._registry if each.manifest.round == round)
+            named = (*of_round, *deciding)
             owners = sorted({each.owner for each in named if each.header.base_hash == wanted})
             is_patient = self._plan.averages_need_start  # without them, no average can be read
             found = await self._storage.fetch_start(wanted, owners, is_patient=is_patient)
