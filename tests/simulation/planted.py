@@ -24,7 +24,6 @@ from p2pfl_torrent.core.lifecycle.gathering import Gatherer
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.membership.sync_scheduler import SyncScheduler
 from p2pfl_torrent.core.model import aggregation, averaging, layered_mean
 from p2pfl_torrent.core.model.codecs.int8 import Int8
 from p2pfl_torrent.core.model.codecs.progressive import Progressive
@@ -38,6 +37,7 @@ from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.transfer.uploader import Uploader
+from p2pfl_torrent.simulation.membership_rpc import MembershipRpc
 from p2pfl_torrent.simulation.seed_runner import run
 from p2pfl_torrent.simulation.simulated_run import Case, Result
 
@@ -156,9 +156,9 @@ BUGS = (
         lambda right: lambda self, round, max_staleness: right(self, round + 1, max_staleness + 1)),
     Bug("a suspected member does not refute", "partition", 0, (Membership, "_refute"),
         lambda right: lambda self, now: None),
-    Bug("dead members are never contacted again", "partition", 2, (SyncScheduler, "choose"),
-        lambda right: lambda self, *, near, alive, anybody, started:
-            right(self, near=near, alive=alive, anybody=alive, started=started)),
+    Bug("dead members are never contacted again", "partition", 2, (MembershipRpc, "request"),
+        lambda right: lambda self, process, effect:
+            None if effect.peer in process.membership.dead() else right(self, process, effect)),
     Bug("joining: a peer continues its own round while others are further", "churn", 0,
         (JoinProcedure, "_take_over"),
         lambda right: lambda self, furthest, *, is_expected: _resume_own_round(self)),
