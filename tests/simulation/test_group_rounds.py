@@ -8,12 +8,14 @@ import pytest
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.groups import Groups
+from p2pfl_torrent.core.routes.reduce.group_result import GroupResult
 from p2pfl_torrent.core.routes.reduce.totals import SectionCommittees
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import ManifestData
-from p2pfl_torrent.simulation import simulated_network
+from p2pfl_torrent.simulation import Link, simulated_network
 from p2pfl_torrent.simulation.learning_run import DETECTION_DELAY
 from tests.simulation.test_learning_run import Adder
+from tests.simulation.test_progressive_rounds import FAST, Learner, unstarted
 from tests.simulation.test_reduce_rounds import WINDOW, ended_at, reducing, rejections, values_of
 
 NAMES = "abcdefghijklmn"  # each peer adds its number, from 0
@@ -61,6 +63,41 @@ def test_unequal_groups_give_all_the_mean_of_all_members():
         assert [each.manifest.owner for each in close.contributions] == group
         assert (close.absentees.expected, close.absentees.absent) == (len(group), ())
         assert not rejections(run, peer)
+
+
+class SmallLearner(Learner):
+    shape = (32, 512)
+
+
+@pytest.mark.parametrize("odd_groups", [1, 3])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"federate.aggregator": "fedadam"},
+        {"federate.aggregator": "nesterov", "chunk.delta": True},
+        {"federate.aggregator": "nesterov", "chunk.compression": "int8"},
+        {"chunk.compression": "progressive", "chunk.progressive_share": 0.1},
+    ],
+    ids=["moments", "moments and changes", "moments and int8", "layers"],
+)
+def test_groups_with_different_models_have_one_again_after_a_round(
+    settings, odd_groups, monkeypatch
+):
+    sources = GroupResult.sources
+
+    def without_a_chunk(result):
+        found, group = sources(result), result._own_group
+        if result._totals.round == 1 and group < odd_groups:
+            del found[group]
+        return found
+
+    monkeypatch.setattr(GroupResult, "sources", without_a_chunk)
+    groups = {"federate.mode": "reduce", "topology.type": "groups", "topology.group_size": 4}
+    run = unstarted([Link(FAST, FAST)] * 12, groups | settings, rounds=2, learner=SmallLearner)
+    run.run()
+    lives = [node.life for node in run.world.nodes.values()]
+    first, second = ({life.derivations[k].model_hash for life in lives} for k in (1, 2))
+    assert len(first) > len(second) == 1
 
 
 def test_updates_and_the_averages_of_a_group_stay_in_that_group():

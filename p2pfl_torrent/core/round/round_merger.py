@@ -27,6 +27,7 @@ from p2pfl_torrent.core.routes.reduce.jobs import (
     copy_averages,
     files_read_by,
     sum_chunks,
+    updates_of,
 )
 from p2pfl_torrent.core.routes.reduce.masked_jobs import average_masked_chunks
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
@@ -144,7 +145,8 @@ class RoundMerger:
     def _manifests_that_choose_start(self, close: ev.CloseRound) -> list[Manifest]:
         """The manifests whose most common start weights the merge needs; none if any will do."""
         averages = close.averages or {}
-        if averages and self._layout.averages.compression.needs_base:
+        needs_base = self._layout.averages.compression.needs_base
+        if averages and (needs_base or self._plan.totals_choose_start):
             return self._manifests(update for _, update, _ in averages.values())
         if self._layout.is_masked and len(averages) < len(self._layout.chunks):
             # Only updates of equal weights can be summed. If members kept their different weights,
@@ -213,11 +215,14 @@ class RoundMerger:
         def read(update: UpdateId, chunk: int) -> File:
             return files[update, chunk]
 
-        deciding = self._manifests(u for u, _ in needed) if self._plan.averages_need_start else []
+        deciding = self._manifests_that_name_start(job)
+        start_hash = common_start(manifest.header for manifest in deciding) or base_hash
         if job.level is Level.COPY:
-            start_hash = common_start(manifest.header for manifest in deciding) or base_hash
             return copy_averages(job, read), start_hash
-        start_hash, start = await self._start(job.round, base_hash, deciding)
+        if self._plan.averages_need_start:
+            start_hash, start = await self._start(job.round, base_hash, deciding)
+        else:
+            start = self._storage.checkpoint(job.round - 1)
         if sums is None:
             compute = partial(average_chunks, job, self._layout, self._plan.terms, read, start)
             result = await self._storage.compute(partial(compute, self._storage.map_chunks))
@@ -225,6 +230,14 @@ class RoundMerger:
             result = await average_masked_chunks(job, self._layout, sums, read, start)
         self._report_refused(result.refused, job.round)
         return result.averages, start_hash
+
+    def _manifests_that_name_start(self, job: ev.AverageChunks) -> list[Manifest]:
+        """The manifests whose most common start weights a job's result names; none for its own."""
+        if self._plan.averages_need_start:
+            return self._manifests(update for update, _ in files_read_by(job))
+        if self._plan.totals_choose_start and job.level is not Level.GROUP:
+            return self._manifests(update for task in job.tasks for update in updates_of(task))
+        return []
 
     async def sign(
         self, job: ev.AverageChunks, averages: Mapping[int, AveragedChunk], start_hash: bytes
