@@ -89,12 +89,23 @@ def test_a_lead_that_is_killed_at_any_time_is_replaced(at):
     assert ended_at(run) < at + DETECTION_DELAY + 2
 
 
-def test_a_member_that_has_missed_a_manifest_reports_all_updates_in_its_model():
-    names = "abcdefghijklm"  # so many that one neither leads nor checks
+def run_with_idle_member():
+    """Return a run, one of its signers, and the node of a member that neither leads nor checks."""
+    names = "abcdefghijklm"
     chosen = Committees(0, 1, 6, rate_candidates(dict.fromkeys(names, 1), 1, {}, ()))
-    signers = {peer for chunk in range(6) for peer in chosen.of(chunk)[:2]}
-    owner, run = min(signers), reducing(names)
-    node = run.world.nodes[min(set(names) - signers)]
+    signers, run = {peer for chunk in range(6) for peer in chosen.of(chunk)[:2]}, reducing(names)
+    return run, min(signers), run.world.nodes[min(set(names) - signers)]
+
+
+def test_a_member_does_not_wait_for_a_manifest_that_it_would_refuse():
+    run, owner, node = run_with_idle_member()
+    node.machine.registry.has_equivocated = lambda peer, round: peer == owner
+    run.run()
+    assert node.closed_at[1] < max(run.world.nodes[owner].closed_at.values()) + 1
+
+
+def test_a_member_that_has_missed_a_manifest_reports_all_updates_in_its_model():
+    run, owner, node = run_with_idle_member()
     take = node.machine.route.take_manifest
 
     def take_only_from_others(manifest, via, now):
@@ -103,7 +114,7 @@ def test_a_member_that_has_missed_a_manifest_reports_all_updates_in_its_model():
 
     node.machine.route.take_manifest = take_only_from_others
     run.run()
-    assert [each.manifest.owner for each in node.closed[1].contributions] == list(names)
+    assert [each.manifest.owner for each in node.closed[1].contributions] == sorted(run.world.nodes)
     assert node.closed[1].closed_by == "complete"
 
 

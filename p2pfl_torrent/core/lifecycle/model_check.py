@@ -1,6 +1,6 @@
 """Notices that this peer has begun a round with another model than the other members.
 
-Every manifest names the weights that its round began with. A difference is normal if the round
+Every update names the weights that its round began with. A difference is normal if the round
 before ended with other updates at this peer, and the next common average removes it. It is a fault
 if the same updates gave another model. Members' ``Derivation`` tells the two apart.
 """

@@ -1,4 +1,4 @@
-"""Decides when to dial which of the members that do not answer."""
+"""Schedules dials to members that do not answer."""
 
 from __future__ import annotations
 

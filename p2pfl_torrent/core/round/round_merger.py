@@ -91,7 +91,7 @@ class RoundMerger:
             if base is not None:  # a second download could fail
                 self._fetched[self._registry[update].manifest.header.base_hash] = base
         start_hash, start = await self._start(
-            close.round, base_hash, self._manifests_that_choose_start(close), common
+            close.round, base_hash, self._start_votes_for_merge(close), common
         )
         self._fetched.clear()
         plan = replace(plan, sources=sources)
@@ -142,7 +142,7 @@ class RoundMerger:
             updates.intersection_update(plan.recycled)
         return [self._registry[update].manifest for update in sorted(filter(None, updates))]
 
-    def _manifests_that_choose_start(self, close: ev.CloseRound) -> list[Manifest]:
+    def _start_votes_for_merge(self, close: ev.CloseRound) -> list[Manifest]:
         """The manifests whose most common start weights the merge needs; none if any will do."""
         averages = close.averages or {}
         needs_base = self._layout.averages.compression.needs_base
@@ -174,7 +174,7 @@ class RoundMerger:
         if wanted is None or wanted == base_hash:
             return base_hash, own
         if wanted not in self._fetched:
-            # A signer of averages may only have fetched these weights, and cannot provide them.
+            # A signer of averages may name weights that it does not store.
             of_round = (each.manifest for each in self._registry if each.manifest.round == round)
             named = (*of_round, *deciding)
             owners = sorted({each.owner for each in named if each.header.base_hash == wanted})
@@ -215,7 +215,7 @@ class RoundMerger:
         def read(update: UpdateId, chunk: int) -> File:
             return files[update, chunk]
 
-        deciding = self._manifests_that_name_start(job)
+        deciding = self._start_votes_for_job(job)
         start_hash = common_start(manifest.header for manifest in deciding) or base_hash
         if job.level is Level.COPY:
             return copy_averages(job, read), start_hash
@@ -231,8 +231,11 @@ class RoundMerger:
         self._report_refused(result.refused, job.round)
         return result.averages, start_hash
 
-    def _manifests_that_name_start(self, job: ev.AverageChunks) -> list[Manifest]:
-        """The manifests whose most common start weights a job's result names; none for its own."""
+    def _start_votes_for_job(self, job: ev.AverageChunks) -> list[Manifest]:
+        """The manifests whose most common start weights a job's result names.
+
+        Empty if it names this peer's start weights.
+        """
         if self._plan.averages_need_start:
             return self._manifests(update for update, _ in files_read_by(job))
         if self._plan.totals_choose_start and job.level is not Level.GROUP:

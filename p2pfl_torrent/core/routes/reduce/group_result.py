@@ -38,7 +38,9 @@ class GroupResult(RoundResult):
 
     def _unknown_sources(self, average: Average, chunk: int) -> list[UpdateId]:
         """The copies in a total whose manifests are missing, if one may be this group's."""
-        return [] if self._own_copy(average, chunk) else super()._unknown_sources(average, chunk)
+        if self._own_copy(average, chunk) is not None:
+            return []
+        return [copy for copy in average.sources if copy not in self._totals.registry]
 
     def _holders_of_sources(self, average: Average) -> Collection[PeerId]:
         return *average.signatures, *self._group.live

@@ -27,7 +27,7 @@ class RoundResult:
     Attributes:
         reviewed_at: when it may last have changed.
         fetch_seconds: the time in which any chosen average was missing.
-        has_requests: whether it has asked the downloader for manifests that are not requested yet.
+        has_requests: whether requests for manifests are queued, but not sent yet.
     """
 
     def __init__(self, state: RoundState, layout: Layout) -> None:
@@ -81,7 +81,7 @@ class RoundResult:
         return [] if is_checker or not averages[0].sources else [state.copy_of(averages[0], chunk)]
 
     def _is_final(self, average: Average, chunk: int, now: float) -> bool:
-        """Also wait a little for the manifests that show whose updates an average has."""
+        """Whether an average awaits no signature and no manifest. Requests missing manifests."""
         state, unknown = self._state, self._unknown_sources(average, chunk)
         for source in unknown:
             if source not in self._sought:
@@ -95,7 +95,15 @@ class RoundResult:
         return state.is_final(average, chunk)
 
     def _unknown_sources(self, average: Average, chunk: int) -> list[UpdateId]:
-        return [source for source in average.sources if source not in self._state.registry]
+        """The missing manifests of an average, if one may be that of an awaited member.
+
+        Others may never be accepted, such as the second one of an owner.
+        """
+        state, registry = self._state, self._state.registry
+        unknown = [source for source in average.sources if source not in registry]
+        if unknown and all(registry.find(peer, state.round) for peer in state.awaited_members()):
+            return []
+        return unknown
 
     def _holders_of_sources(self, average: Average) -> Collection[PeerId]:
         return average.signatures
