@@ -8,7 +8,8 @@ from scripts.public_interface import QUICK, broken, released, results
 
 
 @pytest.mark.parametrize("section", QUICK)
-def test_released_names_have_not_changed(section: str) -> None:
+def test_released_names_have_not_changed(section: str, monkeypatch) -> None:
+    monkeypatch.delenv("XDG_CACHE_HOME", raising=False)  # some defaults follow it
     assert not broken(released()[section], dict(QUICK[section]()))
 
 
