@@ -1,4 +1,7 @@
-"""Files written by released versions, in one folder for each format of the state directory."""
+"""Files written by released versions, in one folder for each format of the state directory.
+
+A folder whose name ends with a commit has what that later release has added to the format.
+"""
 
 from __future__ import annotations
 

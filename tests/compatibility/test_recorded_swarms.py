@@ -25,6 +25,7 @@ ARCHIVES = [
     for name in SWARMS
     for path in folder.glob(f"{name}.tar.xz")
 ]
+WITH_REMAINDERS = [each for each in ARCHIVES if each.values[0].match("format-3/*layers*")]
 
 
 def logged_rounds(folder: Path) -> dict[Path, list[int]]:
@@ -43,6 +44,7 @@ def first_state_dir(folder: Path) -> Path:
 @pytest.mark.parametrize("archive", ARCHIVES)
 async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_path: Path) -> None:
     logged = logged_rounds(unpack(archive, tmp_path))
+    has_record = (first_state_dir(tmp_path) / "record.log").exists()
     reports = await run_swarm(tmp_path, TOTAL_ROUNDS)
     rounds = list(range(RECORDED_ROUNDS + 1, TOTAL_ROUNDS + 1))
     assert [[report.round for report in of_peer] for of_peer in reports] == [rounds] * len(reports)
@@ -56,7 +58,8 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
     model = tmp_path / "model.safetensors"
     exported = export_model(first_state_dir(tmp_path), model)
     verified = verify_files(model, exported.record)
-    assert [each.round for each in verified.rounds if each.counted] == rounds
+    signed = list(range(1, TOTAL_ROUNDS + 1)) if has_record else rounds
+    assert [each.round for each in verified.rounds if each.counted] == signed
     assert len(verified.confirmed_by) == len(reports)
 
 
@@ -65,7 +68,7 @@ def mean_weight(state_dir: Path, round: int) -> float:
     return float(load_file(path)["0.weight"].mean())
 
 
-@pytest.mark.parametrize("archive", [each for each in ARCHIVES if "layers" in each.id])
+@pytest.mark.parametrize("archive", WITH_REMAINDERS)
 async def test_what_a_swarm_with_layers_has_stored_counts_at_most_once(
     archive: Path, tmp_path: Path
 ) -> None:
