@@ -23,7 +23,7 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file, save_file
 
-from p2pfl_torrent import ManifestSeen, Site, attach
+from p2pfl_torrent import ManifestSeen, Peer, Site, attach
 from scripts.record_studies import SITES, site_settings
 from scripts.record_swarms import PATIENCE, command, merged, pack, small_model, train
 
@@ -106,6 +106,7 @@ def run_until_killed() -> None:
 
     def stops(number: int, site: Site) -> bool:
         if site.steps_done == RECORDED_STEPS:
+            assert isinstance(site.peer, Peer)
             events = site.peer.events()
             halfway.wait(PATIENCE)
             if number != 1:
