@@ -25,6 +25,10 @@ FALLBACK_DELAY = 1.0
 """Seconds before a peer is dialled through a relay while its direct addresses, or another relay, do
 not answer."""
 
+FALLBACK_RETRY = 2.0
+"""Seconds before a relay that has failed is asked again, while other attempts still hang. The peer
+may have returned to its relay, and an attempt at a firewall hangs until the dial is given up."""
+
 MAX_ADDRESSES = 16
 """Addresses tried for one peer. Other peers supply them, so their number must be limited."""
 
@@ -162,7 +166,8 @@ async def happy_eyeballs(
     Returns None after a success, or else the messages of all failures.
 
     Args:
-        fallbacks: tried in turn when all addresses have failed, or after FALLBACK_DELAY.
+        fallbacks: tried in turn when all addresses have failed, or after FALLBACK_DELAY. Each is
+            repeated until all addresses and fallbacks have failed once.
     """
     failures: list[str] = []
     succeeded = False
@@ -172,11 +177,18 @@ async def happy_eyeballs(
         try:
             await attempt(address)
         except DialError as error:
-            failures.append(str(error))
+            if not failed.is_set():
+                failures.append(str(error))
             failed.set()
+            if address in fallbacks:
+                race.start_soon(try_again, address, failed)
         else:
             succeeded = True
             race.cancel_scope.cancel()
+
+    async def try_again(address: str, failed: trio.Event) -> None:
+        await trio.sleep(FALLBACK_RETRY)
+        await try_one(address, failed)
 
     async def try_all(addresses: Sequence[str], delay: float, all_failed: trio.Event) -> None:
         async with trio.open_nursery() as nursery:
@@ -194,6 +206,8 @@ async def happy_eyeballs(
             with trio.move_on_after(FALLBACK_DELAY):
                 await all_failed.wait()
             await try_all(fallbacks, FALLBACK_DELAY, trio.Event())
+            await all_failed.wait()
+            race.cancel_scope.cancel()
     return None if succeeded else failures
 
 

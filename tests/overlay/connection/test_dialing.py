@@ -79,3 +79,17 @@ async def test_fallbacks_wait_for_the_other_addresses(
     assert await happy_eyeballs(direct, attempts, fallbacks=["0.05 ok"]) is None
     assert attempts.reached == [reached]
     assert trio.current_time() == pytest.approx(seconds)
+
+
+async def test_a_fallback_is_tried_again_until_the_addresses_have_failed(autojump_clock) -> None:
+    attempts = Addresses()
+    assert await happy_eyeballs(["6 no"], attempts, fallbacks=["0 no"])
+    assert attempts.tried == [(0, "6 no"), (1, "0 no"), (3, "0 no"), (5, "0 no")]
+    assert trio.current_time() == 6
+
+
+async def test_a_fallback_is_tried_again_while_another_one_hangs(autojump_clock) -> None:
+    attempts = Addresses()
+    assert await happy_eyeballs([], attempts, fallbacks=["0 no", "3 no"])
+    assert attempts.tried == [(0, "0 no"), (0, "3 no"), (2, "0 no")]
+    assert trio.current_time() == 3
