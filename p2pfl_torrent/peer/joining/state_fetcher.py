@@ -7,7 +7,6 @@ is right.
 
 from __future__ import annotations
 
-import math
 import random
 from bisect import bisect_right
 from collections import Counter
@@ -154,7 +153,13 @@ class StateFetcher:
     # --- checkpoints -------------------------------------------------------------------------
 
     async def fetch_from_all(
-        self, members: Peers, base_hash: bytes, deadline: float, similar: Arrays | None = None
+        self,
+        members: Peers,
+        base_hash: bytes,
+        deadline: float,
+        similar: Arrays | None = None,
+        *,
+        is_kept: bool = True,
     ) -> Weights | None:
         """Fetch the weights with this hash from several members at once; faster ones send more.
 
@@ -165,6 +170,8 @@ class StateFetcher:
             members: those that have the weights.
             deadline: trio's time at which to give up. Progress postpones it; see `Progress`.
             similar: weights that may have some of the pieces, beside this peer's checkpoints.
+            is_kept: False for weights that only a merge needs. Their download can run beside
+                another, so it leaves no file, uses no patches, and does not wait for a full disk.
 
         Returns:
             The weights as views of a mapped file; None if no member has them, or they did not
@@ -176,25 +183,20 @@ class StateFetcher:
         patience = deadline - trio.current_time()
         stored = downloads.downloaded_weights(self._directory).get(base_hash)
         weights = await self._load(stored, base_hash)
-        weights = weights or await self.fetch_by_patches(members, base_hash, patience, similar)
+        if weights is None and is_kept:
+            weights = await self.fetch_by_patches(members, base_hash, patience, similar)
         progress = Progress(patience, self._size, self._emit)
         deadline = progress.scope.deadline
         with progress.scope:
             while weights is None:
-                weights = await self._fetch_checkpoint(members, base_hash, progress, similar)
+                weights = await self._fetch_checkpoint(
+                    members, base_hash, progress, similar, is_kept=is_kept
+                )
                 if weights is None:
                     if trio.current_time() < deadline or not self._files.honest(members()):
                         break  # the caller may ask for other weights or members
                     await trio.sleep(RETRY_DELAY)
         return weights
-
-    async def fetch(self, peer: PeerId, base_hash: bytes) -> Weights | None:
-        """Fetch weights from one member, beside any other download; None if that fails."""
-        with suppress(DiskFullError), self._similar_files(None) as files:
-            wanted = WantedFile(base_hash, self._size, lambda: [peer], similar=files)
-            check, progress = partial(self._decode, base_hash), Progress(math.inf, self._size)
-            return await self._files.fetch(wanted, check, progress, is_kept=False)
-        return None
 
     def delete_downloads(self) -> None:
         """Free the space of finished and unfinished downloads."""
@@ -203,11 +205,19 @@ class StateFetcher:
         self._shared.trim()
 
     async def _fetch_checkpoint(
-        self, members: Peers, base_hash: bytes, progress: Progress, similar: Arrays | None
+        self,
+        members: Peers,
+        base_hash: bytes,
+        progress: Progress,
+        similar: Arrays | None,
+        *,
+        is_kept: bool = True,
     ) -> Weights | None:
         with self._similar_files(similar) as files:
             wanted = WantedFile(base_hash, self._size, members, self._helpers, files)
             fetch = partial(self._files.fetch, wanted, partial(self._decode, base_hash), progress)
+            if not is_kept:
+                return await fetch(is_kept=False)
             weights = await self._when_disk_has_room(fetch, progress)
         if weights is not None:
             path = downloads.download_path(self._directory)

@@ -9,9 +9,11 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 
 import trio
 
+from p2pfl_torrent.core.errors import DiskFullError
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -20,7 +22,6 @@ from p2pfl_torrent.store import Checkpoints, Store, StoreError
 
 MAX_FETCHED = 2  # bases fetched in one round; each is a whole model in memory until the merge
 MAX_BASE_SHARES = 2  # bases that may share a slot's time, if there are more bases than slots
-MAX_OWNER_SHARES = 4  # owners that may share a base's time; a large model needs much of it
 
 
 class BaseModels:
@@ -62,8 +63,8 @@ class BaseModels:
         At most ``MAX_FETCHED`` bases are fetched, in parallel slots and in the order of
         `_FetchFairness`. If a base cannot be fetched, its slot tries the next one. The whole call
         takes ``timeout`` seconds at most. If there are more bases than slots, each base gets a
-        share of that time, and each owner a share of its base's. So an owner that names a base
-        which nobody has, or sends one slowly, does not keep others from being fetched.
+        share of that time. So an owner that names a base which nobody has, or sends one slowly,
+        does not keep others from being fetched.
         """
         missing = {update for update, base in bases.items() if base is None}
         owners: defaultdict[bytes, set[PeerId]] = defaultdict(set)
@@ -98,16 +99,11 @@ class BaseModels:
         self, base_hash: bytes, owners: Collection[PeerId], timeout: float | None = None
     ) -> Arrays | None:
         """Fetch start weights from the peers that trained from them; None if that fails."""
-        timeout = timeout or self._timeout
-        timeout_per_owner = timeout / min(len(owners), MAX_OWNER_SHARES)
-        with trio.move_on_after(timeout):
-            for owner in self._fairness.by_last_failure(owners):
-                with trio.move_on_after(timeout_per_owner):
-                    self._fairness.record_request(owner)
-                    base = await self._state_fetcher.fetch(owner, base_hash)
-                    if base is not None:
-                        self._fairness.record_success(owner)
-                        return base
+        # Progress does not postpone this deadline, since the round waits for the result.
+        with trio.move_on_after(timeout or self._timeout) as limit, suppress(DiskFullError):
+            return await self._state_fetcher.fetch_from_all(
+                sorted(owners).copy, base_hash, limit.deadline, is_kept=False
+            )
         return None
 
     async def _load(self, base_hash: bytes) -> Arrays | None:
@@ -135,7 +131,6 @@ class _FetchFairness:
         self._num_calls = 0  # of `order`; the unit of all times here
         # The keys are members, of which a run has a limited number.
         self._last_slot: dict[PeerId, int] = {}
-        self._last_failure: dict[PeerId, int] = {}
 
     def order(self, owners: Mapping[bytes, Set[PeerId]]) -> list[bytes]:
         """Return the bases to fetch in this call, those that have waited longest first."""
@@ -152,15 +147,3 @@ class _FetchFairness:
     def record_slot(self, owners: Set[PeerId]) -> None:
         """Note that a base of these owners got a slot, whether it arrives or not."""
         self._last_slot.update(dict.fromkeys(owners, self._num_calls))
-
-    def by_last_failure(self, owners: Collection[PeerId]) -> list[PeerId]:
-        """Return the owners of a base, in the order to ask them: recent failures come last."""
-        return sorted(owners, key=lambda owner: (self._last_failure.get(owner, 0), owner))
-
-    def record_request(self, owner: PeerId) -> None:
-        """Note a request. It counts as failed until ``record_success`` is called."""
-        self._last_failure[owner] = self._num_calls
-
-    def record_success(self, owner: PeerId) -> None:
-        """Note that an owner sent a base: earlier failures no longer count."""
-        self._last_failure.pop(owner, None)

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.transfer.checkpoint_pieces import PIECE_UNIT
 from p2pfl_torrent.core.user_events import StateProgress, StorageChanged
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.peer.joining.shared_files import MAX_ABSENCE
+from p2pfl_torrent.peer.local.base_models import BaseModels
 from tests.peer.disks import Disk
 from tests.peer.joining.weight_sites import (
     CHANGE,
@@ -68,10 +69,24 @@ async def test_a_site_with_the_same_body_fetches_only_the_head(sites, autojump_c
     assert trio.current_time() < 0.1
 
 
+def bases_of(site):
+    """With time for one and a half transfers of the model."""
+    return BaseModels(None, site.checkpoints, site.fetcher, b"", timeout=1.5 * SIZE / RATE)
+
+
+@pytest.mark.parametrize("rates", [[RATE / 4] * 4, [1, 1, 1, RATE]], ids=["slow", "silent"])
+async def test_a_base_is_downloaded_once_from_all_its_owners(rates, sites, autojump_clock):
+    owners = [sites.start(name, rate).finish(1) for name, rate in zip("abcd", rates, strict=True)]
+    site = sites.start("z")
+    assert await bases_of(site).fetch_start_weights(hash_after(1), "abcd")
+    assert sum(owner.sent for owner in owners) < 1.2 * SIZE
+    assert not list(site.directory.glob("download*"))
+
+
 async def test_a_base_is_completed_from_the_last_checkpoint(sites, autojump_clock):
     holder, site = sites.start("a").finish(1), sites.start("z").finish(1)
     damage(site.checkpoints.path(1), [0, SIZE // 2])
-    found = await site.fetcher.fetch("a", hash_after(1))
+    found = await bases_of(site).fetch_start_weights(hash_after(1), "a")
     assert (found["body"] == weights_after(1)["body"]).all()
     assert holder.sent == 2 * PIECE_UNIT
 

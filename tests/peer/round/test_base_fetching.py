@@ -33,8 +33,8 @@ class Owners(StateFetcher):
     def __init__(self, responsive: Set[str]) -> None:
         self._responsive = responsive
 
-    async def fetch(self, peer: PeerId, base_hash: bytes) -> dict[str, Array] | None:
-        if peer not in self._responsive:
+    async def fetch_from_all(self, members, base_hash, deadline, *, is_kept) -> dict[str, Array]:
+        if self._responsive.isdisjoint(members()):
             await trio.sleep_forever()
         return {"base": np.frombuffer(base_hash, np.uint8)}
 
@@ -134,12 +134,4 @@ async def test_a_silent_owner_does_not_block_other_bases(
         (update(1, "a"), update(2, "b")), key=lambda manifest: manifest.header.base_hash
     )
     assert await fetched(tmp_path, [stalls, gives], {gives.owner}) == [False, True]
-    assert trio.current_time() <= BASE_TIMEOUT
-
-
-async def test_a_silent_owner_does_not_block_other_owners_of_the_same_base(
-    tmp_path: Path, autojump_clock: trio.testing.MockClock
-) -> None:
-    owners = sorted((update(1, name) for name in "abcd"), key=lambda manifest: manifest.owner)
-    assert await fetched(tmp_path, owners, {owners[-1].owner}) == [True] * 4
     assert trio.current_time() <= BASE_TIMEOUT
