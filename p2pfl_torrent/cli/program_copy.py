@@ -21,8 +21,8 @@ from p2pfl_torrent.system.processes import usable_cores
 SHOWN_LINES = 20  # of a program's output
 SHOWN_BYTES = 1 << 14
 NOT_JOINED = (
-    "{} ended without joining the swarm: the program must train in a "
-    "`with p2pfl_torrent.join(...)` block, or with one of the callbacks."
+    "{} ended without joining the swarm: the program must call `p2pfl_torrent.attach`, train in a "
+    "`with p2pfl_torrent.join(...)` block, or use one of the callbacks."
 )
 
 
@@ -97,8 +97,12 @@ def run_program(command: Sequence[str]) -> None:
     sys.path[0] = str(Path(command[0]).resolve().parent)
     try:
         runpy.run_path(command[0], run_name="__main__")
+    except SystemExit as ending:
+        if ending.code:  # no warning at exit should follow the program's own last line
+            sys.last_value = ending
+        raise
     except Exception as error:  # noqa: BLE001 - printed as Python does, without this module's frames
-        frames = error.__traceback__
+        sys.last_value, frames = error, error.__traceback__  # exit handlers look there
         while frames is not None and frames.tb_frame.f_code.co_filename != command[0]:
             frames = frames.tb_next
         sys.excepthook(type(error), error.with_traceback(frames), frames)

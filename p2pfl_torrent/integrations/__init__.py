@@ -3,6 +3,7 @@
 exchange_schedule  counts steps into rounds, and keeps the trainer in step with the swarm
 loop_schedule      the same for a loop that cannot be stopped
 site               `attach`, for a program's own loop
+program_end        finds out why a program has ended
 sample_counts      finds out how many samples a data loader trains on
 forked_reports     brings a worker process's reports back to the program
 huggingface        a callback for transformers' Trainer

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import math
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, quoted
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
+from p2pfl_torrent.integrations.program_end import ProgramEnd
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.rank_group import count_ranks
@@ -215,7 +217,8 @@ class ExchangeSchedule:
         _close_abandoned()
         self._peer = self._make_peer().__enter__()
         _joined[self] = os.getpid(), threading.current_thread()
-        atexit.register(self._close_at_exit)  # not every trainer tells its callbacks of an error
+        # Not every trainer tells its callbacks of an error.
+        atexit.register(self._at_exit, os.getpid(), ProgramEnd())
 
     def _make_peer(self) -> Peer | DistributedPeer:
         config = self.config
@@ -335,20 +338,29 @@ class ExchangeSchedule:
         finally:
             self.close()
 
-    def close(self) -> None:
-        """Leave the swarm at once, if this schedule has joined it and not left."""
+    def close(self, cause: BaseException | None = None) -> None:
+        """Leave the swarm at once, if this schedule has joined it and not left.
+
+        Args:
+            cause: by default the exception that is being handled, or else a stop.
+        """
         self._unregister()
         if self._peer is not None:
             self._peer._origins.trainer = TrainerPhase.ENDED
         if self._joins and self._peer is not None:
             peer, self._peer = self._peer, None
-            peer.__exit__(KeyboardInterrupt, KeyboardInterrupt(), None)
+            cause = cause or sys.exc_info()[1] or SystemExit()
+            peer.__exit__(type(cause), cause, None)
 
-    def _close_at_exit(self) -> None:
-        self.close()
+    def _at_exit(self, process: int, end: ProgramEnd) -> None:
+        if process == os.getpid():  # a forked child would wait for a thread that it lacks
+            self._close_at_exit(end.cause())
+
+    def _close_at_exit(self, cause: BaseException) -> None:
+        self.close(cause)
 
     def _unregister(self) -> None:
-        atexit.unregister(self._close_at_exit)
+        atexit.unregister(self._at_exit)
         _joined.pop(self, None)
 
 

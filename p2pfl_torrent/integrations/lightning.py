@@ -152,7 +152,7 @@ class LightningCallback(Callback):
     ) -> None:
         """Leave the swarm at once, if this callback has joined it."""
         self._is_training = False
-        self._schedule.close()
+        self._schedule.close(exception)
 
     def on_test_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Warn if the trainer has loaded a checkpoint, such as its best, over the final model."""

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.program_end import uncaught_error
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
@@ -167,22 +168,23 @@ class LoopSchedule(ExchangeSchedule):
             self.peer.__exit__(None, None, None)
 
     def end(self) -> None:
-        """Leave in order, with a warning if rounds are left."""
+        """Leave in order, with a warning if rounds are left; at once during an exception."""
         try:
             if self.has_peer and not self.is_over:
                 self._warn_of_early_end()
-                self._leave()
+                if isinstance(sys.exc_info()[1], StopIteration | None):
+                    self._leave()
         finally:
             self.close()
 
-    def close(self) -> None:
+    def close(self, cause: BaseException | None = None) -> None:
         if self._has_left and isinstance(self._peer, Peer):
             self._peer = None  # a second exit would undo the site's own tuning if there is noise
-        super().close()
+        super().close(cause)
 
-    def _close_at_exit(self) -> None:
-        self.close()
-        if getattr(sys, "last_value", None) is None:  # an uncaught error tells the user enough
+    def _close_at_exit(self, cause: BaseException) -> None:
+        self.close(cause)
+        if uncaught_error() is None:  # an error tells the user enough
             self._warn_of_early_end()
 
     def _warn_of_early_end(self) -> None:

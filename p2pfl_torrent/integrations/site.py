@@ -171,7 +171,8 @@ class Site:
         """Leave the swarm, with a warning if rounds are left. From now on, ``step`` only counts.
 
         You need this only if the program goes on after it has left the loop early, or if it tunes
-        the final model in a loop that calls ``step``.
+        the final model in a loop that calls ``step``. During an exception, as in a ``finally``
+        clause, the site leaves at once, and the others learn that it has failed or was stopped.
         """
         if not self._is_closed:
             self._is_closed = True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import TypeVar
@@ -11,7 +12,7 @@ from exceptiongroup import BaseExceptionGroup
 
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.arithmetic_check import check_arithmetic
-from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.kernels.loading import install_in_background
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
@@ -33,6 +34,7 @@ async def run_peer(peer: ArrayPeer) -> AsyncIterator[ArrayPeer]:
     members do not wait until they detect that it is gone.
     """
     try:
+        _check_main_guard()
         existing_key(peer.config)  # fails before any directory is made
         with keeping_subnormals():
             async with (
@@ -84,6 +86,15 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
         raise
     finally:
         peer.close(reason)
+
+
+def _check_main_guard() -> None:
+    """Refuse to run while a worker imports the program, by the flag that Python itself checks."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise ConfigError(
+            "A worker process, such as a DataLoader's, has imported the program and would start a "
+            'second peer: move the training under `if __name__ == "__main__":`.'
+        )
 
 
 def _load_kernels(peer: ArrayPeer) -> None:

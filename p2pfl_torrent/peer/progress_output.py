@@ -72,7 +72,8 @@ class ProgressOutput:
             progress = PeerProgress(line, activity, self._reported, self._names)
             thread = threading.Thread(target=run, args=(progress,), name="progress", daemon=True)
             try:
-                thread.start()
+                with suppress(RuntimeError):  # early Python 3.12 starts no thread at exit
+                    thread.start()
                 yield
             finally:
                 stop.release()

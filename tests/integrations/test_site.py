@@ -1,9 +1,6 @@
 """A loop with `attach` and `step` saves the swarm's model, however it begins and ends."""
 
-import atexit
 import gc
-import sys
-import warnings
 import weakref
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -221,19 +218,6 @@ def test_a_loop_does_not_hang_in_its_last_step_if_a_round_keeps_repeating(monkey
         site.step()
     with pytest.warns(P2PFLWarning, match="not the swarm's final model"):
         site.close()
-
-
-@pytest.mark.parametrize("has_failed", [False, True])
-def test_a_program_that_ends_early_leaves_with_a_warning(monkeypatch, has_failed):
-    handlers = []
-    monkeypatch.setattr(atexit, "register", handlers.append)
-    monkeypatch.setattr(sys, "last_value", ValueError() if has_failed else None, raising=False)
-    peer = alone().peer
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        handlers[-1]()
-    assert ["step 0 of 10" in str(each.message) for each in caught] == [True] * (not has_failed)
-    assert peer.snapshot() is None
 
 
 def test_a_second_attach_takes_the_place_of_the_first(tmp_path):

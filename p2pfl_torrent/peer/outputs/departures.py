@@ -26,8 +26,14 @@ _OTHERS = {
 }
 
 
+class LoopEnded(BaseException):
+    """The cause of leaving for a program that has come to its end before the last round."""
+
+
 def farewell_after(error: BaseException) -> Farewell:
     """Return what the others learn of an error. Its text stays here: it may reveal data."""
+    if isinstance(error, LoopEnded):
+        return Farewell.ENDED
     if isinstance(error, UpdateError):
         return Farewell.UPDATE
     if isinstance(error, ConfigError):

@@ -1,0 +1,58 @@
+"""However a program with `attach` starts or ends, its user and the other sites learn the cause."""
+
+import pytest
+
+from tests.forked import Program
+
+PROGRAM = """\
+import atexit, os, signal, sys, threading, torch, p2pfl_torrent
+atexit.register(lambda: print(membership.farewell.name))
+site = p2pfl_torrent.attach(torch.nn.Linear(2, 2), num_samples=1, bittorrent__enable=False)
+membership = site.peer._inner.member.life.membership
+def refuse(thread):
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+"""
+WARNING = "The loop has ended"
+
+
+def run(folder, text):
+    (folder / "mine.py").write_text(text)
+    with Program("p2pfl_torrent.cli.program_copy", "mine.py", cwd=folder) as program:
+        return program.communicate()
+
+
+@pytest.mark.parametrize(
+    ("ending", "farewell", "message"),
+    [
+        ("", "ENDED", WARNING),
+        ("site.close(); sys.exit()", "ENDED", WARNING),
+        ("threading.Thread.start = refuse", "ENDED", WARNING),  # as Python 3.12.1 does
+        ("signal.raise_signal(signal.SIGTERM)", "STOPPED", ""),
+        ("raise KeyboardInterrupt", "STOPPED", "KeyboardInterrupt"),
+        ("sys.exit('no data')", "STOPPED", "no data"),
+        ("1 / 0", "ERROR", "ZeroDivisionError"),
+        ("try: 1 / 0\nfinally: site.close()", "ERROR", "ZeroDivisionError"),
+    ],
+)
+def test_a_site_leaves_with_the_true_reason(tmp_path, ending, farewell, message):
+    out, errors = run(tmp_path, PROGRAM + ending)
+    assert out.split()[-1] == farewell
+    assert message in ["", *(line for line in errors.splitlines() if line[:1].strip())][-1]
+    assert (WARNING in errors) == (message == WARNING or "close" in ending)
+
+
+def test_a_forked_child_exits_without_its_parents_peer(tmp_path):
+    ending = "if not os.fork(): signal.alarm(10); sys.exit()\nprint('status', os.wait()[1])"
+    assert "status 0" in run(tmp_path, PROGRAM + ending)[0]
+
+
+def test_a_worker_that_imports_the_program_names_the_missing_guard(tmp_path):
+    (tmp_path / "unguarded.py").write_text(PROGRAM.replace("atexit.register", ""))
+    as_a_worker = """\
+import multiprocessing.spawn, os, pickle
+reader, writer = os.pipe()
+os.write(writer, pickle.dumps({"init_main_from_path": "unguarded.py"}))
+os.close(writer)
+multiprocessing.spawn._main(reader, None)
+"""
+    assert 'if __name__ == "__main__":' in run(tmp_path, as_a_worker)[1]
