@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -43,7 +42,7 @@ from testnet.processes import forkserver, process_tags
 from testnet.processes.daemonize import STARTED
 from testnet.processes.resource_limits import LimitCheck, LimitEnforcer
 from testnet.processes.signal_mask import ignore_interrupts
-from testnet.programs import inputs, node, peer_files, work_directory
+from testnet.programs import inputs, node, overlays, peer_files, protection
 from testnet.programs.supervision import Supervisor
 from testnet.programs.workload import Workload
 from testnet.runs import run_directory
@@ -232,6 +231,8 @@ class FleetLauncher:
         for sentence in plan.not_enforced:
             self._log_and_print("limits", sentence)
         self._prepare()
+        if warning := protection.protect_files(self.run, plan, self.job.workload):
+            self._log_and_print("files", warning)
         self._log_and_print("build", f"building {len(plan.peers)} nodes on {plan.backend}")
         self.backend.build()
         if plan.backend == "ray":
@@ -287,9 +288,7 @@ class FleetLauncher:
         limited_disks.unmount(self.run)
 
     def _tidy_work_directories(self) -> None:
-        for name in self.state.peers:
-            work = self.run.node_folder(name) / node.WORK
-            work_directory.keep_only_results(work, Path(self.job.workload.directory))
+        protection.keep_only_results(self.run, self.job.plan)
 
     def print_output(self) -> None:
         """Print the last lines of a user's program: of the first copy that failed, or of peer-1."""
@@ -310,6 +309,8 @@ class FleetLauncher:
         hints = [f"`p2pfl-torrent report {self.run.name}` draws the run"]
         if self.job.workload.program:
             hints.append(f"The program's files are in {self.run.node_folder('*') / node.WORK}")
+        if any((self.run.node_folder(n) / overlays.CHANGED).exists() for n in self.state.peers):
+            hints[-1] += f" and {self.run.node_folder('*') / overlays.CHANGED}"
         self.console.print("\n".join(hints), markup=False, soft_wrap=True)
         return self._result()
 

@@ -11,7 +11,7 @@ from testnet.backends import BOOTSTRAP, Backend, ProcessSpec
 from testnet.faults import clocks
 from testnet.plans import gpu
 from testnet.plans.plan import PeerPlan, Plan
-from testnet.programs import node, peer_files
+from testnet.programs import node, overlays, peer_files
 from testnet.runs.run_directory import RunDir
 
 MODULE = "p2pfl_torrent"
@@ -58,7 +58,10 @@ def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
         own = run.node_folder(name) / peer_files.SITE_FILE
         files = [run.swarm, own] if own.exists() else [run.swarm]
         module, first = MODULE, ["join", *map(backend.path_in_node, files), "--plain"]
-    return ProcessSpec(module, [*first, *arguments], environment, run.log(name))
+    if has_overlays := (run.node_folder(name) / overlays.FILE).exists():
+        folder = backend.path_in_node(run.node_folder(name))
+        module, first = overlays.MODULE, [folder, plan.backend, module, *first]
+    return ProcessSpec(module, [*first, *arguments], environment, run.log(name), has_overlays)
 
 
 def start_mark(run: RunDir, name: str) -> int:

@@ -48,12 +48,14 @@ class ProcessSpec:
         arguments: paths in them must be as the node sees them; see ``Backend.path``.
         environment: variables in addition to those of the back end.
         log: file in the run directory to which stdout and stderr are appended.
+        is_privileged: whether the module needs the privileges of its node, and drops them itself.
     """
 
     module: str
     arguments: Sequence[str]
     environment: Mapping[str, str]
     log: Path
+    is_privileged: bool = False
 
 
 class Backend(Protocol):

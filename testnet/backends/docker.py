@@ -20,7 +20,7 @@ from testnet.backends.docker_labels import for_each_parallel, ignore_if_done
 from testnet.engine import connect, engine_errors
 from testnet.image import find
 from testnet.plans.plan import GpuShare, Limits, LinkShape, Plan
-from testnet.programs.inputs import container_user
+from testnet.programs.inputs import container_groups, container_user
 from testnet.testnet_errors import BackendError, Unavailable
 
 CONGESTION = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
@@ -210,11 +210,14 @@ class DockerBackend:
             str(self.run_dir): {"bind": made.RUN_DIR_MOUNT, "mode": "ro"},
             str(own): {"bind": self.path_in_node(own), "mode": "rw"},
         }
+        if mounts:  # a user's program must not see the other peers' folders
+            settings["tmpfs"] = {**settings["tmpfs"], self.path_in_node(own.parent): "size=1m"}
         endpoint = self._client.api.create_endpoint_config(ipv4_address=address)
         with engine_errors(f"{node} cannot be made"):
             self._client.containers.create(
                 **settings,
                 volumes=volumes,
+                group_add=container_groups(self.plan),
                 mounts=[
                     {"Type": "bind", "Source": path, "Target": path, "ReadOnly": True}
                     for path in mounts

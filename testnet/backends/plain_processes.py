@@ -67,7 +67,7 @@ class ProcessBackend:
             code=str(code),
             groups=[str(file) for file in self._groups(node)],
             network=self._network_file(node),
-            dropping=self.plan.backend != "process",
+            dropping=self.plan.backend != "process" and not process.is_privileged,
             executes=not self._is_preloaded(process),
         )
         try:

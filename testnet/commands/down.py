@@ -10,6 +10,7 @@ from testnet.backends.factory import open_backend
 from testnet.faults import limited_disks
 from testnet.launcher import describe_remains
 from testnet.processes import process_tags
+from testnet.programs import protection
 from testnet.runs import run_directory
 from testnet.runs.run_directory import RunDir, RunError
 from testnet.testnet_errors import TestnetError, Unavailable
@@ -87,6 +88,7 @@ def take_down(run: RunDir) -> None:
         still = describe_remains(run)
         if still is not None:
             raise RunError(f"{still} of run {run.name} are left: run the command again.")
+        protection.keep_only_results(run, run.read_plan())
         run.log_event(run_directory.REMOVED, "")
         if not run.ended():
             run.log_event(ENDED_EVENT, "the run was taken down")

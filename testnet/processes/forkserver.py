@@ -246,7 +246,7 @@ def set_up_fork(request: ForkRequest) -> None:
     os.close(log)
     if request.network:
         network = os.open(request.network, os.O_RDONLY)
-        _check_call(_libc().setns, network, CLONE_NEWNET)
+        call_libc("setns", network, CLONE_NEWNET)
         os.close(network)
     if request.dropping:
         drop_privileges()
@@ -278,12 +278,12 @@ def set_node_tag(node: str) -> None:
 def drop_privileges() -> None:
     """Give up all capabilities for good, as ``setpriv --bounding-set -all --no-new-privs`` does."""
     libc = _libc()
-    _check_call(libc.prctl, PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    call_libc("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     last = int(Path("/proc/sys/kernel/cap_last_cap").read_text())
     for number in range(last + 1):
         libc.prctl(PR_CAPBSET_DROP, number, 0, 0, 0)  # fails without privileges, which is fine
     header = (ctypes.c_uint32 * 2)(CAPABILITY_VERSION, 0)
-    _check_call(libc.capset, header, (ctypes.c_uint32 * 6)())
+    call_libc("capset", header, (ctypes.c_uint32 * 6)())
 
 
 def _environment_block() -> tuple[int, int]:
@@ -295,10 +295,11 @@ def _libc() -> Any:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _check_call(function: Any, *arguments: Any) -> None:
-    if function(*arguments) != 0:
+def call_libc(name: str, *arguments: Any) -> None:
+    """Call a function of the C library; OSError unless it returns 0."""
+    if getattr(_libc(), name)(*arguments) != 0:
         code = ctypes.get_errno()
-        raise OSError(code, f"{function.__name__}: {os.strerror(code)}")
+        raise OSError(code, f"{name}: {os.strerror(code)}")
 
 
 class ForkExit:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+import pwd
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
 
 from testnet.backends.containers import USER
 from testnet.plans.plan import Plan
+from testnet.programs.link_targets import link_targets
 from testnet.programs.workload import DATA_VARIABLE, Workload
 from testnet.testnet_errors import DescriptionError, Unavailable
 
@@ -40,6 +42,19 @@ def container_user(plan: Plan) -> tuple[int, int]:
         if os.path.exists(path):
             return os.stat(path).st_uid, os.stat(path).st_gid
     return USER, USER
+
+
+def container_groups(plan: Plan) -> list[str]:
+    """Return the other groups of the containers' user, through which data is often shared."""
+    if not plan.peers[0].mounts:
+        return []
+    if os.geteuid() != 0:
+        return [str(group) for group in os.getgroups()]
+    user, group = container_user(plan)
+    try:
+        return [str(each) for each in os.getgrouplist(pwd.getpwuid(user).pw_name, group)]
+    except KeyError:  # the owner has no account here
+        return []
 
 
 def data_folder(workload: Workload, number: int) -> str:
@@ -78,7 +93,7 @@ def advice(error: str, backend: str) -> str:
         how = "Add its package with --package" if backend == "docker" else "Install its package"
         return f". {how}."
     if "Read-only file system" in error:
-        return ". In containers your folders are read-only: write to a new, relative path."
+        return ". In containers, your large files and folders are read-only: write to a new folder."
     if error.startswith("PermissionError") and backend == "netns" and os.geteuid() == 0:
         return ". Peers give up root's privileges: let them read it, or start without sudo."
     if "offline" in error.lower():
@@ -91,7 +106,7 @@ def program_command(workload: Workload, number: int) -> list[str]:
     command = [workload.program, *(file.path for file in workload.files_of(number))]
     for word in workload.arguments:
         option, value = _split_option(workload.expand(word, number))
-        is_outside = value.split("/")[0] == ".."
+        is_outside = _leads_outside(value)
         command.append(
             option + (os.path.normpath(Path(workload.directory, value)) if is_outside else value)
         )
@@ -99,13 +114,40 @@ def program_command(workload: Workload, number: int) -> list[str]:
 
 
 def model_caches() -> dict[str, str]:
-    """Return the folders with the user's downloaded models, by the variables that name them."""
+    """Return the folders with the user's downloads, by the variables that name them."""
     home = os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}")
     cache = os.environ.get("XDG_CACHE_HOME") or f"{home}/.cache"
-    hub = f"{os.environ.get('HF_HOME') or f'{cache}/huggingface'}/hub"  # the token is beside it
-    usual = {"HF_HUB_CACHE": hub, "TORCH_HOME": f"{cache}/torch"}
+    hf_home = os.environ.get("HF_HOME") or f"{cache}/huggingface"  # not all: it has the token
+    usual = {
+        "HF_HUB_CACHE": f"{hf_home}/hub",
+        "HF_DATASETS_CACHE": f"{hf_home}/datasets",
+        "TORCH_HOME": f"{cache}/torch",
+    }
     folders = {name: os.environ.get(name) or folder for name, folder in usual.items()}
     return {name: os.path.abspath(each) for name, each in folders.items() if os.path.isdir(each)}
+
+
+def reachable_folders(workload: Workload, peers: int) -> set[str]:
+    """Return the user's folders to which the relative paths of a program can lead."""
+    paths = {workload.directory, os.path.dirname(workload.program)}
+    for number in range(1, peers + 1):
+        paths.update(filter(None, [data_folder(workload, number)]))
+        values = (_split_option(workload.expand(word, number))[1] for word in workload.arguments)
+        paths.update(os.path.join(workload.directory, v) for v in values if _leads_outside(v))
+    paths.update(link_targets(paths, hidden=True))
+    real = (Path(os.path.realpath(path)) for path in paths)
+    kept = (path for path in real if path != Path(os.devnull))
+    return {str(next(filter(os.path.isdir, (path, *path.parents)))) for path in kept}
+
+
+def outermost(paths: Iterable[str]) -> tuple[str, ...]:
+    """Return the paths that a mount may hide, without those that are inside others."""
+    kept = dict.fromkeys(Path(path) for path in paths if path not in IMAGE_FOLDERS)
+    return tuple(str(path) for path in kept if kept.keys().isdisjoint(path.parents))
+
+
+def _leads_outside(path: str) -> bool:
+    return path.split("/")[0] == ".."
 
 
 def _mounts(workload: Workload, number: int) -> tuple[str, ...]:
@@ -118,17 +160,16 @@ def _mounts(workload: Workload, number: int) -> tuple[str, ...]:
             "program and its data into a folder of their own, and start there."
         )
     named = [os.path.normpath(path) for path in (*needed, *_named_paths(workload, number))]
-    with_targets = dict.fromkeys([*named, *map(os.path.realpath, named)])
-    paths = [Path(path) for path in with_targets if path not in IMAGE_FOLDERS]
-    return tuple(str(path) for path in paths if set(paths).isdisjoint(path.parents))
+    targets = link_targets(needed, hidden=False)
+    named += [path for path in targets if os.path.isdir(path) or os.path.isfile(path)]
+    return outermost([*named, *map(os.path.realpath, named)])
 
 
 def _named_paths(workload: Workload, number: int) -> Iterator[str]:
-    """Yield the paths in a program's arguments, the links in its directory, and the caches."""
+    """Yield the paths in a program's arguments, and the caches."""
     if not workload.program:
         return
     words = [_split_option(word)[1] for word in program_command(workload, number)]
-    words += [name for name in sorted(os.listdir(workload.directory)) if not name.startswith(".")]
     for word in words:
         path = os.path.join(workload.directory, word)
         if (os.path.isabs(word) or os.path.islink(path)) and (

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,8 @@ MODULE = "testnet.programs.node"
 WORK = "work"
 """The program's working directory, beside its run directory."""
 
+DATASETS, DATASETS_VARIABLE = "datasets", "HF_DATASETS_CACHE"
+
 
 @dataclass(frozen=True, slots=True)
 class ProgramCopy:
@@ -32,7 +35,7 @@ class ProgramCopy:
 
     Attributes:
         command: the program and its arguments.
-        directory, data, room: for ``work_directory.fill``.
+        directory, data, room, runs: for ``work_directory.fill``.
         defaults: keys that apply unless the program sets them.
         overrides: keys that replace the program's.
         environment: further variables.
@@ -45,6 +48,7 @@ class ProgramCopy:
     defaults: dict[str, Any]
     overrides: dict[str, Any]
     environment: dict[str, str]
+    runs: str = ""
 
 
 def main() -> None:
@@ -62,9 +66,13 @@ def main() -> None:
     ):
         file.write_text(yaml.safe_dump(keys), encoding="utf-8")
         os.environ[variable] = str(file)
-    work_directory.fill(folder / WORK, Path(copy.directory), copy.data, copy.room)
+    work_directory.fill(folder / WORK, Path(copy.directory), copy.data, copy.room, copy.runs)
     os.chdir(folder / WORK)
     os.environ.update(copy.environment, PWD=os.getcwd())
+    if cache := copy.environment.get(DATASETS_VARIABLE):  # even reading it creates lock files
+        work_directory.fill(folder / DATASETS, Path(cache), "", room=0)
+        os.environ[DATASETS_VARIABLE] = str(folder / DATASETS)
+    sys.dont_write_bytecode = True  # it would be beside the user's modules
     if FRACTION_VARIABLE in os.environ:
         from p2pfl_torrent.cli.training_task import choose_device
 

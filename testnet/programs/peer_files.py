@@ -11,6 +11,7 @@ import msgspec
 import yaml
 
 from p2pfl_torrent.cli import program_copy
+from p2pfl_torrent.fleetlog import runs_root
 from testnet.plans.plan import PeerPlan, Plan
 from testnet.programs import inputs, work_directory
 from testnet.programs.node import ProgramCopy
@@ -73,6 +74,7 @@ def peer_file(
         defaults={**device, **without_replaced(workload.file_keys(peer.number))},
         overrides={**workload.overrides(peer.number), **own, **member_keys(workload, sites)},
         environment={DATA_VARIABLE: data, **_environment(plan, peer, folder)},
+        runs=os.path.realpath(runs_root()),
     )
     return PROGRAM_FILE, msgspec.json.format(msgspec.json.encode(copy)).decode()
 

@@ -17,7 +17,6 @@ from testnet import from_arguments
 from testnet.arguments import parse
 from testnet.entry import main
 from testnet.plans.description import peer_config
-from testnet.programs import work_directory
 from tests.testnet.machines import a_machine
 from tests.testnet.test_render import SCHEMA, VERSIONS
 
@@ -109,18 +108,19 @@ def test_containers_mount_the_data_of_a_recipe(project):
     assert file["services"]["peer-1"]["volumes"][0]["source"] == str(project / "pictures")
 
 
-def test_a_copy_writes_beside_the_users_files_and_only_its_results_stay(project):
-    work, data = project.with_name("work"), project.with_name("site")
-    data.mkdir()
-    Path("model.pt").write_text("old")
-    Path("large").write_bytes(bytes(2000))
-    work_directory.fill(work, project, str(data), room=1000)
-    assert [(work / name).resolve() for name in ("data", "large")] == [data, project / "large"]
-    (work / "model.pt").write_text("newer")
-    work_directory.fill(work, project, str(data), room=1000)  # after a restart
-    work_directory.keep_only_results(work, project)
-    assert {path.name: path.read_text() for path in work.iterdir()} == {"model.pt": "newer"}
-    assert Path("model.pt").read_text() == "old"
+@pytest.mark.parametrize("links", [1, 300])
+def test_containers_mount_linked_data_and_downloaded_data_sets(tmp_path, monkeypatch, links):
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
+    monkeypatch.delenv("HF_DATASETS_CACHE", raising=False)
+    for name in ("hf/datasets", "archive", "site/pictures"):
+        (tmp_path / name).mkdir(parents=True)
+    for number in range(links):
+        (tmp_path / f"archive/{number}").touch()
+        (tmp_path / f"site/pictures/{number}").symlink_to(f"../../archive/{number}")
+    [file] = rendered("two.toml mine.py --data ../site")
+    mounted = {each.get("source") for each in file["services"]["peer-1"]["volumes"]}
+    needed = "hf/datasets", "archive/0" if links == 1 else "archive"
+    assert {str(tmp_path / name) for name in needed} <= mounted
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,109 @@
+"""Whatever a copy of a program writes, the user's files stay as they are."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from testnet.entry import main
+from testnet.machine import why_no_namespaces
+from testnet.programs import work_directory
+from testnet.runs import run_directory
+
+
+def write(*names, text="old"):
+    for path in map(Path, names):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+
+
+def contents(folder):
+    files = (path for path in Path(folder).rglob("*") if path.is_file())
+    return {str(path.relative_to(folder)): path.read_text() for path in files}
+
+
+@pytest.fixture
+def work(project):
+    return project.with_name("work")
+
+
+@pytest.mark.parametrize(
+    "name", ["saved/1/last.pt", "saved/new", ".cache/a", ".log", "scratch/a", "data/a", "latest"]
+)
+def test_a_relative_path_leads_to_a_private_file(project, work, name):
+    write("saved/1/last.pt", ".cache/a", ".log", "../far/scratch/a", "../far/site/a")
+    Path("scratch").symlink_to("../far/scratch")
+    Path("scratch/circle").symlink_to(".")
+    Path("latest").symlink_to(project / "saved/1/last.pt")
+    before = contents(project), contents("../far")
+    work_directory.fill(work, project, str(project.with_name("far") / "site"), room=1000)
+    with (work / name).open("a") as file:
+        file.write(", new")
+    assert (contents(project), contents("../far")) == before
+    work_directory.keep_only_results(work)
+    result = "saved/1/last.pt" if name == "latest" else name
+    assert contents(work) == {result: ", new" if name == "saved/new" else "old, new"}
+
+
+def test_a_restart_keeps_what_the_copy_has_written_and_deleted(project, work):
+    write("model.pt", "cache/a")
+    work_directory.fill(work, project, "", room=1000)
+    write(work / "model.pt", text="new")
+    shutil.rmtree(work / "cache")
+    work_directory.fill(work, project, "", room=1000)
+    assert not (work / "cache").exists()
+    work_directory.keep_only_results(work)
+    assert (os.listdir(work), contents(work)) == (["model.pt"], {"model.pt": "new"})
+
+
+def test_only_large_files_and_crowded_folders_are_linked(project, work, monkeypatch):
+    monkeypatch.setattr(work_directory, "MAX_ENTRIES", 20)
+    write("saved/deep/small", *(f"pictures/{number}" for number in range(21)))
+    write("saved/large", text="x" * 2000)
+    work_directory.fill(work, project, "", room=1000)
+    assert {path.name for path in work.rglob("*") if path.is_symlink()} == {"pictures", "large"}
+
+
+def test_runs_inside_the_project_are_left_out(project):
+    write("out/runs/two/peers/peer-1/work/result", "out/mine")
+    work = project / "out/runs/two/peers/peer-2/work"
+    work_directory.fill(work, project, "", room=1000, runs=str(project / "out/runs"))
+    assert os.listdir(work / "out") == ["mine"]
+
+
+WRITES_EVERYWHERE = """\
+import os, sys, helper
+beside = os.path.dirname(__file__)
+for name in "saved/large", "saved/far/a", "data/a", f"{beside}/log", sys.argv[1]:
+    assert open(name).read() == "old", name
+    open(name, "a").write(", new")
+os.remove(f"{beside}/helper.py")
+sys.exit(f"sees {len(os.listdir('../..'))} peer")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(why_no_namespaces()), reason="needs namespaces")
+@pytest.mark.parametrize("backend", ["process", "netns"])
+def test_files_that_are_not_copied_are_protected_too(project, monkeypatch, capsys, backend):
+    monkeypatch.setattr(work_directory, "COPIED_BYTES", 0)
+    write("saved/large", "log", "../far/linked/a", "../far/site/a", "../far/out/a")
+    Path("saved/far").symlink_to("../../far/linked")
+    Path("helper.py").touch()
+    Path("mine.py").write_text(WRITES_EVERYWHERE)
+    before = contents(project), contents("../far")
+    main(f"up two.toml mine.py --backend {backend} --data ../far/site -- ../far/out/a".split())
+    assert (contents(project), contents("../far")) == before
+    assert "failed: sees 1 peer" in capsys.readouterr().err
+    changed = run_directory.find("two").path.glob(f"peers/*/changed{project}/saved/large")
+    assert "old, new" in [path.read_text() for path in changed]
+
+
+@pytest.mark.slow
+def test_files_that_cannot_be_protected_are_named_before_the_start(monkeypatch, capsys):
+    monkeypatch.setattr(work_directory, "COPIED_BYTES", 1000)
+    monkeypatch.setattr("testnet.programs.overlays.MODULE", "absent_module")
+    write("saved/large", text="x" * 2000)
+    main(["up", "two.toml", "mine.py"])
+    assert "too large to copy: saved/large." in capsys.readouterr().out.partition("building")[0]
