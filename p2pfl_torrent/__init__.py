@@ -60,6 +60,7 @@ if TYPE_CHECKING:
         StorageChanged,
         TrainingProgress,
         UpdateRefused,
+        WaitingForAbsent,
         WaitingForMembers,
         WaitingForWork,
         WarningIssued,
@@ -136,6 +137,7 @@ __all__ = [
     "WaitingForMembers",
     "Participation",
     "WaitingForWork",
+    "WaitingForAbsent",
     "WarningIssued",
     # errors and warnings
     "ConfigError",

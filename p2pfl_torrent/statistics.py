@@ -37,6 +37,7 @@ from p2pfl_torrent.core.user_events import (
     StorageChanged,
     TrainingProgress,
     UpdateRefused,
+    WaitingForAbsent,
     WaitingForMembers,
     WaitingForWork,
     WarningIssued,
@@ -77,5 +78,6 @@ __all__ = [
     "WaitingForMembers",
     "Participation",
     "WaitingForWork",
+    "WaitingForAbsent",
     "WarningIssued",
 ]

@@ -65,6 +65,7 @@ ON_THE_PAGE_OF_LOGS = {
         "Joined",
         "WaitingForMembers",
         "WaitingForWork",
+        "WaitingForAbsent",
         "JoinRefused",
         "MemberChanged",
         "EdgeChanged",

@@ -14,6 +14,7 @@ import msgspec
 from rich.console import Console
 
 from p2pfl_torrent.cli import program_copy
+from p2pfl_torrent.cli.ended_copies import EndedCopies
 from p2pfl_torrent.config import PeerConfig, combine_sources
 from p2pfl_torrent.fleetlog import ENDED_EVENT, FleetFile, FleetPeer, write_fleet
 from p2pfl_torrent.progress.display import Display
@@ -414,6 +415,7 @@ class FleetLauncher:
             LauncherError: they did not end in time.
         """
         player = ActionScheduler(self.actions)
+        ended = EndedCopies({name: self.run.state(name) for name in self.state.peers})
         while True:
             now = time.monotonic()
             status = self._status(now)  # before reading the logs, so that they are complete below
@@ -424,6 +426,7 @@ class FleetLauncher:
                     self._supervisor.started(name, now)
             for name, event in events:
                 self._supervisor.handle_event(name, event)
+                ended.handle_event(name, event)
                 if isinstance(event, RoundStarted):
                     player.round_started(event.round, now)
             for figures in limiter.limit_started():
@@ -437,6 +440,11 @@ class FleetLauncher:
                 return
             if status is not None and not self.job.workload.is_built_in:
                 self._supervise(status, player, now)
+            gone = (name for name in self.outcome.exit_codes if not player.will_start(name))
+            if status is not None and (
+                notice := ended.go_on_without({self.state.peers[name].peer: name for name in gone})
+            ):
+                self._log("waiting", notice)
             if now > deadline:
                 raise LauncherError(
                     f"The fleet did not finish within {self.job.max_seconds:.0f} s, the sum of its "

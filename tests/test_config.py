@@ -308,7 +308,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "bittorrent.fill": "renormalise", "bittorrent.fill_decay": 0.5,
         "bittorrent.critical_share": 0.5,
         "federate.mode": "neighbour", "topology.redraw": 3, "federate.overlap": True,
-        "federate.clip_norm": 3.0, "federate.wait_timeout": 5.0,
+        "federate.clip_norm": 3.0, "federate.wait_timeout": 5.0, "federate.absence_timeout": 5.0,
         "storage.state_dir": "s", "storage.run_dir": "r", "storage.keep_rounds": 5,
         "metrics.prometheus_port": 9100, "metrics.prometheus_host": "::1",
         "privacy.clip_norm": 1.0, "privacy.delta": 1e-6, "federate.start_weights": "same",

@@ -40,6 +40,7 @@ from p2pfl_torrent.core.user_events import (
     StorageChanged,
     TrainingProgress,
     UpdateRefused,
+    WaitingForAbsent,
     WaitingForMembers,
     WaitingForWork,
     WarningIssued,
@@ -91,6 +92,7 @@ EVERY_KIND: tuple[PeerEvent, ...] = (
     Joined("swarm", A, 1, 2),
     WaitingForMembers(1, 2, 60.0),
     WaitingForWork(3, {PeerId("b"): 7140}, "bittorrent.timeout"),
+    WaitingForAbsent(3, {PeerId("b"): "silent"}, 600.0, "state/go-on"),
     Participation(3, {PeerId("b"): 2}),
     JoinRefused(PeerId("b"), "it needs the swarm's current file"),
     MemberChanged(B, "dead", (A,)),
@@ -150,7 +152,8 @@ def test_encoding_and_decoding_give_the_same_event(event: PeerEvent) -> None:
 def test_a_line_has_the_documented_fields() -> None:
     line = json.loads(encode_event(1.0, DeadlineSet(2, 30.0, "quorum")))
     assert line == {
-        "t": 1.0, "event": "DeadlineSet", "round": 2, "in_seconds": 30.0, "why": "quorum"
+        "t": 1.0, "event": "DeadlineSet", "round": 2, "in_seconds": 30.0, "why": "quorum",
+        "is_configured": True,
     }  # fmt: skip
 
 

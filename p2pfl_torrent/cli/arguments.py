@@ -407,6 +407,12 @@ def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
         help="with --mode auto or reduce: average in groups, as topology.group_size")  # fmt: skip
     add("--secure-sums", action="store_true",
         help="with --mode auto or reduce: mask updates, as federate.secure_sums")  # fmt: skip
+    add("--deadline", choices=("yes", "no"),
+        help="whether rounds have a deadline (as the scenario says)")  # fmt: skip
+    add("--absence-timeout", type=_whole_number(0), metavar="SECONDS",
+        help="how long rounds wait for a lost peer, as federate.absence_timeout")  # fmt: skip
+    add("--chunks", type=int, choices=range(1, 9), default=8, metavar="N",
+        help="chunks of the model, 1 to 8 (8); fewer are quicker")  # fmt: skip
     add("--draw-settings", action="store_true",
         help="let each seed also choose mode, codec, aggregator and the rest")  # fmt: skip
     add("--seed", type=_whole_number(0), metavar="S",

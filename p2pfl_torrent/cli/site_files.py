@@ -11,8 +11,12 @@ from p2pfl_torrent.config import MAX_BOOTSTRAP
 from p2pfl_torrent.core.errors import ConfigError
 
 HOUR = 3600.0
-SITE_TIMEOUTS = {"federate.wait_timeout": 24 * HOUR, "bittorrent.linger": HOUR / 6}
-"""Longer waits for sites that are down, perhaps for a night. Neither leaves a site out."""
+SITE_TIMEOUTS = {
+    "federate.wait_timeout": 24 * HOUR,
+    "federate.absence_timeout": 24 * HOUR,
+    "bittorrent.linger": HOUR / 6,
+}
+"""Longer waits for sites that are down, perhaps for a night. None of them leaves a site out."""
 
 FIRST_ADDRESS = "/ip4/127.0.0.1/tcp/4001"  # libp2p's usual port
 ANY_MACHINE = ("/ip4/0.0.0.0/", "/ip6/::/")

@@ -335,6 +335,15 @@ class FederateSection:
         Bounds(0, WEEK),
         unit=TIME,
     )
+    absence_timeout: float = local_key(
+        600.0,
+        "seconds that rounds without a deadline wait for a member that is lost or stopped. If it "
+        "is not set, that is three trainings and at least this default, but 0 in rounds of under a "
+        "minute or with more than 20 members",
+        "enough to restart a machine",
+        Bounds(0, WEEK),
+        unit=TIME,
+    )
     train_timeout: float = shared_key(
         3600.0,
         "seconds of training after which the exchange begins, however few have published. If it is "

@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any
 
 from p2pfl_torrent.config.sections import Config, Origin, Sections
+from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.genesis import TIMING_DEFAULTS, Timing
 from p2pfl_torrent.core.model.aggregators import defaults_of
 
@@ -21,7 +22,7 @@ TIMING_KEYS: dict[Timing, str] = {
     "exchange_timeout": "bittorrent.timeout",
     "quorum": "federate.quorum",
 }
-PACE_KEYS = (*TIMING_KEYS.values(), "federate.wait_timeout")
+PACE_KEYS = (*TIMING_KEYS.values(), "federate.wait_timeout", "federate.absence_timeout")
 UNSET = "_unset"  # in the section federate of ``to_mapping``: the PACE_KEYS that were not given
 OPEN_KEYS = (
     "federate.server_lr", "federate.server_beta1", "topology.type", "chunk.compression",
@@ -42,6 +43,18 @@ def given_in(data: Mapping[str, Any]) -> Origin:
 def is_given(config: Sections, path: str) -> bool:
     """Whether the user has set one of ``PACE_KEYS``, if only to its default."""
     return path in config._origin.given or attrgetter(path)(config) != attrgetter(path)(Sections())
+
+
+def patience_of(config: Sections) -> Patience:
+    """Return how long a peer waits for other members."""
+    is_set = is_given(config, "federate.absence_timeout")
+    return Patience(
+        edges=config.topology.timeout,
+        members=config.federate.wait_timeout,
+        linger=config.bittorrent.linger,
+        is_members_written=is_given(config, "federate.wait_timeout"),
+        away=config.federate.absence_timeout if is_set else None,
+    )
 
 
 def written_defaults(config: Sections) -> tuple[Timing, ...]:

@@ -78,6 +78,25 @@ class WaitingForWork:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitingForAbsent:
+    """This peer waits for members that are away, so that they count in this round.
+
+    Attributes:
+        round: the round.
+        causes: for each of these members ``silent`` if it does not answer, ``stopped`` after a
+            signal, ``failed`` after an error, or ``starting`` while it joins again.
+        in_seconds: until this peer stops waiting.
+        go_on_file: the path of a file that ends the wait when it is created; empty if too few
+            members would remain.
+    """
+
+    round: int
+    causes: dict[PeerId, str]
+    in_seconds: float
+    go_on_file: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class JoinRefused:
     """Another peer has tried to join through this one, and could not.
 
@@ -339,11 +358,14 @@ class DeadlineSet:
         in_seconds: from now to the deadline.
         why: "quorum", "train_timeout", "extension", or "resumed" after members have worked. Unless
             ``bittorrent.timeout`` is set, the deadline is put off while they do.
+        is_configured: whether the user has set a deadline. If not, the time runs only while the
+            round waits for nobody's work or return.
     """
 
     round: int
     in_seconds: float
     why: str
+    is_configured: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -481,6 +503,7 @@ PeerEvent = (
     Joined
     | WaitingForMembers
     | WaitingForWork
+    | WaitingForAbsent
     | JoinRefused
     | MemberChanged
     | EdgeChanged

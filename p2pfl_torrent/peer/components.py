@@ -12,14 +12,14 @@ from functools import partial
 import msgspec
 import trio
 
-from p2pfl_torrent.config.open_keys import is_given
+from p2pfl_torrent.config.open_keys import patience_of
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
-from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
@@ -202,12 +202,7 @@ def make_lifecycle(
         connection.exchange.machine,
         connection.membership.machine,
         genesis,
-        Patience(
-            edges=config.topology.timeout,
-            members=config.federate.wait_timeout,
-            linger=config.bittorrent.linger,
-            is_members_written=is_given(config, "federate.wait_timeout"),
-        ),
+        patience_of(config),
         is_networked=config.bittorrent.enable,
         recent_members=partial(recent_members, store),
         sums=sums,

@@ -13,11 +13,11 @@ from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.pace import transfer_seconds
+from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
-from p2pfl_torrent.core.lifecycle.own_activity import STUCK
+from p2pfl_torrent.core.lifecycle.own_activity import FAILING, STUCK
 from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.membership.member_messages import Welcome
 from p2pfl_torrent.core.membership.statements import Farewell
@@ -59,6 +59,7 @@ from p2pfl_torrent.peer.local.outlier_check import OutlierCheck
 from p2pfl_torrent.peer.local.peer_storage import PeerStorage
 from p2pfl_torrent.peer.local.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.local.secure_sums import SecureSums
+from p2pfl_torrent.peer.local.stored_absences import start_absences
 from p2pfl_torrent.peer.local.stored_record import start_record, start_record_download
 from p2pfl_torrent.peer.local.stored_sums import start_value_sums
 from p2pfl_torrent.peer.local_peer import LocalPeer
@@ -171,6 +172,7 @@ class SwarmMember:
             self._reviews.append(secure_sums.review)
             sums = secure_sums.rounds
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
+        start_absences(local, genesis.swarm_id, self.life, nursery)
         self.value_sums = start_value_sums(local, genesis, self.life, self.connection, nursery)
         timeout = transfer_seconds(self.life.round_terms, plan.state.nbytes, FETCH_SHARE)
         bases = BaseModels(self.store, self.checkpoints, sharing.fetcher, initial, timeout)
@@ -231,7 +233,7 @@ class SwarmMember:
         self._has_adopted = False  # whether most members had other final weights
 
     def _emit(self, event: PeerEvent) -> None:
-        is_urgent = isinstance(event, WarningIssued) and event.topic == STUCK
+        is_urgent = isinstance(event, WarningIssued) and event.topic in (STUCK, FAILING)
         self._local.feed.emit(self.refusals.with_absent(event), is_urgent=is_urgent)
 
     async def _do_jobs(self, nursery: trio.Nursery) -> None:

@@ -64,6 +64,7 @@ class EventNarrator:
                 events.BlockRefused()
                 | events.JoinRefused()
                 | events.WaitingForWork()
+                | events.WaitingForAbsent()
                 | events.PeerDiscovered()
                 | events.PeerDropped()
                 | events.ReachabilityChanged()
@@ -84,7 +85,7 @@ class EventNarrator:
                 who = "each drawn peer" if is_sampled else "each peer"
                 text = f"round {event.round} begins: {who} trains on its own data"
                 key = (event.round,)
-            case events.DeadlineSet():
+            case events.DeadlineSet(is_configured=True):
                 key = (event.round, event.why)
             case events.ImportanceSwitched():
                 key = (text,)

@@ -27,6 +27,10 @@ MEMBER_CHANGES = {
     "joined": "has joined", "suspected": "has not answered for a while",
     "dead": "is considered dead: it answers no member", "left": "has left", "returned": "is back",
 }  # fmt: skip
+ABSENCE_CAUSES = {
+    "silent": "does not answer", "stopped": "was stopped", "failed": "ended with an error",
+    "starting": "is starting again",
+}  # fmt: skip
 DEADLINE_REASONS = {
     "quorum": "enough members have published their updates",
     "train_timeout": "the time for training is over",
@@ -54,6 +58,8 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return _describe_wait(event, name_of)
         case events.WaitingForWork():
             return _describe_work(event, name_of)
+        case events.WaitingForAbsent():
+            return f"{describe_absence(event, name_of)}. {_advise_on_absence(event)}"
         case events.JoinRefused():
             return f"refused {name_of(event.peer)}: {event.reason}"
         case events.MemberChanged(is_revoked=True):
@@ -104,7 +110,7 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.PeerDropped():
             how_long = f" for {event.seconds:.0f} s" if event.seconds else ""
             return f"ignores {name_of(event.peer)}{how_long}: {event.reason}"
-        case events.DeadlineSet():
+        case events.DeadlineSet(is_configured=True):
             why = DEADLINE_REASONS.get(event.why, event.why)
             return f"round {event.round} closes within {event.in_seconds:.0f} s: {why}"
         case events.RoundFinished():
@@ -144,6 +150,21 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
     if event.key == "bittorrent.linger":
         advice = f"with {event.key}: 0, it would leave them without the final model"
     return f"round {event.round}: waits for {some_of(members)}; {advice}"
+
+
+def describe_absence(event: events.WaitingForAbsent, name_of: NameOf) -> str:
+    """Describe for which absent members a round waits, and for how long."""
+    members = [f"{name_of(m)} ({ABSENCE_CAUSES.get(why, why)})" for m, why in event.causes.items()]
+    return f"round {event.round}: waits up to {duration(event.in_seconds)} for {some_of(members)}"
+
+
+def _advise_on_absence(event: events.WaitingForAbsent) -> str:
+    if not event.go_on_file:
+        return "Too few sites remain to go on (federate.min_members), so start the others again."
+    return (
+        f"To go on now, create the file {event.go_on_file} here, and go-on in the state "
+        "directories of the other sites. federate.absence_timeout limits this wait."
+    )
 
 
 def _describe_wait(event: events.WaitingForMembers, name_of: NameOf) -> str:

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 from p2pfl_torrent import statistics as events
 from p2pfl_torrent.fleetlog.run_history import short_id
-from p2pfl_torrent.progress.event_text import describe_event, describe_round
+from p2pfl_torrent.progress.event_text import describe_absence, describe_event, describe_round
 from p2pfl_torrent.progress.status_line import StatusLine
-from p2pfl_torrent.wording import counted, duration, rate, size
+from p2pfl_torrent.wording import counted, duration, rate, size, some_of
 
 BAR_WIDTH = 16  # columns
 WINDOW = 10.0  # seconds of progress from which the remaining time is estimated
@@ -18,7 +18,7 @@ WINDOW = 10.0  # seconds of progress from which the remaining time is estimated
 PRINTED = (
     events.Joined, events.ReachabilityChanged, events.StorageChanged, events.BlockRefused,
     events.UpdateRefused, events.AverageRejected, events.PeerDropped, events.JoinRefused,
-    events.WaitingForWork, events.Participation,
+    events.WaitingForWork, events.WaitingForAbsent, events.Participation,
 )  # fmt: skip
 """Events that always get a line. Python itself prints warnings and errors."""
 
@@ -43,6 +43,7 @@ class PeerProgress:
         self._line, self._idle, self._reported = line, idle, reported
         self._wait: events.WaitingForMembers | events.StateProgress | None = None
         self._wait_began = 0.0
+        self._absent: tuple[events.WaitingForAbsent, float] | None = None  # with its limit
         self._verified: deque[tuple[float, int]] = deque()
 
     def _name_of(self, peer: str) -> str:
@@ -55,6 +56,8 @@ class PeerProgress:
             case events.WaitingForMembers():
                 self._wait, self._wait_began = event, seconds
                 is_printed = bool(event.advice) or not self._line.is_live
+            case events.WaitingForAbsent():
+                self._absent = event, seconds + event.in_seconds
             case events.StateProgress():
                 self._wait = event
             case events.RoundStarted():
@@ -87,11 +90,24 @@ class PeerProgress:
             left = max(0, round(wait.in_seconds - (seconds - self._wait_began)))
             now = replace(wait, in_seconds=left, advice="")
             status = (describe_event(now, self._name_of) or "") if self._line.is_live else ""
+        elif snapshot is not None and (absence := self._describe_absence(snapshot, seconds)):
+            status = absence if self._line.is_live else ""
         elif snapshot is not None and snapshot.phase in ("exchanging", "aggregating"):
             status = f"round {snapshot.round}: {self._describe_exchange(snapshot, seconds)}"
         else:
             status = self._idle
         self._line.show(status, seconds)
+
+    def _describe_absence(self, snapshot: events.PeerStatistics, seconds: float) -> str:
+        """Describe the last wait for absent members; empty if that is over."""
+        if self._absent is None:
+            return ""
+        event, until = self._absent
+        causes = {peer: why for peer, why in event.causes.items() if peer not in snapshot.members}
+        if not causes or seconds >= until or snapshot.deadline_in is not None:
+            return ""
+        now = replace(event, causes=causes, in_seconds=round(until - seconds))
+        return describe_absence(now, self._name_of)
 
     def _describe_exchange(self, snapshot: events.PeerStatistics, seconds: float) -> str:
         if snapshot.phase == "aggregating":
@@ -107,7 +123,8 @@ class PeerProgress:
         if snapshot.is_waiting:
             deadline = snapshot.deadline_in
             limit = "" if deadline is None else f" up to {duration(max(1, round(deadline)))}"
-            return f"waits{limit} for {training} to finish training"
+            names = some_of(list(map(self._name_of, snapshot.waiting_for)))
+            return f"waits{limit} for the update of {names}"
         then, before = self._verified[0]
         # Not the links' rate: in the mode reduce, they also carry what this peer averages.
         speed = (done - before) / (seconds - then) if seconds > then else 0.0

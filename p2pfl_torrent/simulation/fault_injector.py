@@ -8,21 +8,23 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
 from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
 from p2pfl_torrent.simulation.simulated_jobs import CHEATS
 from p2pfl_torrent.simulation.simulated_links import SharedLinks
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.simulated_process import LEAVE_SECONDS, SimulatedProcess
 
-MIN_RUNNING = 3  # peers that keep running; the fault "decimate" spares only two
+MIN_RUNNING = 3  # peers that keep running in a larger swarm; "decimate" spares only two
 FIRST_CONTACT = 2.0  # seconds after the start by which the first peers have found each other
 SLOWDOWN = 20.0  # factor
 FAULT_SHARE = 0.75  # share of the run in which faults begin, so that their consequences show
 
 KINDS = {
     "crash": "a peer is killed and restarts with its disk",
+    "stop": "a peer is stopped by a signal and restarts with its disk",
     "wipe": "a peer is killed and restarts with only its key",
     "gone": "a peer is killed and does not come back",
     "freeze": "a peer's process stands still for a while",
@@ -40,6 +42,8 @@ KINDS = {
     "decimate": "all peers but two are killed and restart with their disks",
 }
 SWARM_WIDE = ("cut", "door", "decimate")  # their number does not depend on that of the peers
+FOR_GOOD = ("gone", "leave")
+EXCUSED = (*FOR_GOOD, "wipe", "hang", "corrupt", "twofaced", "cheat")  # the victim need not count
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +104,7 @@ def draw_faults(
     """
     faults = []
     for kind, (number, shortest, longest) in means.items():
-        scale = 1.0 if kind in SWARM_WIDE else peers / 10
+        scale = 1.0 if kind in SWARM_WIDE else max(peers, MIN_RUNNING + 1) / 10
         mean = number * scale * rounds / 10
         for _ in range(int(mean) + (rng.random() < mean % 1)):
             at, seconds = rng.uniform(0.0, FAULT_SHARE * duration), rng.uniform(shortest, longest)
@@ -127,14 +131,17 @@ class FaultInjector:
 
     Attributes:
         num_open: faults that have not ended, including those that have not begun.
+        skipped: faults that were not injected, because too few peers would have been left.
     """
 
     def __init__(self, run: Run, faults: Iterable[Fault]) -> None:
         self._run = run
         self._network = run.network
         self.num_open = 0
+        self.skipped: list[Fault] = []
         self._peer_faults = {
             "crash": self._crash,
+            "stop": self._stop,
             "wipe": self._wipe,
             "gone": self._kill,
             "freeze": self._freeze,
@@ -165,10 +172,15 @@ class FaultInjector:
             self._swarm_faults[fault.kind](fault)
             return
         present = [process for process in self._network.running() if not process.has_left]
-        if len(present) > MIN_RUNNING:
+        terms = self._network.genesis.terms.rounds
+        spared = MIN_RUNNING if terms.client_num > MIN_RUNNING else 1
+        if len(present) > max(spared, terms.min_members if fault.kind in FOR_GOOD else 0):
             victim = present[int(fault.who * len(present))]
+            if fault.kind in EXCUSED:
+                self._run.checker.excuse(victim)
             self._peer_faults[fault.kind](victim, fault.seconds)
         else:
+            self.skipped.append(fault)
             self._end()
 
     def _end(self, seconds: float = 0.0, action: Callable[[], object] = lambda: None) -> None:
@@ -192,6 +204,11 @@ class FaultInjector:
     def _crash(self, victim: SimulatedProcess, seconds: float) -> None:
         self._network.kill(victim.name)
         self._end(seconds, lambda: self._restart(victim.name, has_disk=True))
+
+    def _stop(self, victim: SimulatedProcess, seconds: float) -> None:
+        victim.membership.farewell = Farewell.STOPPED
+        victim.leave()
+        self._end(LEAVE_SECONDS + seconds, lambda: self._restart(victim.name, has_disk=True))
 
     def _wipe(self, victim: SimulatedProcess, seconds: float) -> None:
         self._network.kill(victim.name)
@@ -256,6 +273,8 @@ class FaultInjector:
 
     def _decimate(self, fault: Fault) -> None:
         present = [process.name for process in self._network.running() if not process.has_left]
+        if not present[2:]:
+            self.skipped.append(fault)
         for victim in present[2:]:
             self._network.kill(victim)
 

@@ -296,8 +296,10 @@ class FaultyNetwork(SimulatedNetwork):
 
     def kill(self, peer: PeerId) -> None:
         """Kill a peer's process. Its neighbours notice it as soon as they can be reached."""
-        self.process(peer).killed = True
-        self.checker.killed(self.process(peer))
+        process = self.process(peer)
+        process.disk.absences = process.machine.state.pace.absences.save(process.now)
+        process.killed = True
+        self.checker.killed(process)
         for other in list(self.connected.get(peer, {})):
             stream = self._streams[other, peer]
             self._when_reachable(

@@ -5,14 +5,13 @@ The module ``invariants`` says what must hold.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.pace import stuck_after
 from p2pfl_torrent.core.exchange.round_clock import EXTENSION_SHARE
+from p2pfl_torrent.core.exchange.waiting import stuck_after
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.round_merger import MergedRound
@@ -22,8 +21,9 @@ from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet
 from p2pfl_torrent.simulation.arithmetic import Arithmetic, WrongValues
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariants import Invariants, InvariantViolation
+from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.waiting_invariants import WaitingInvariants
 
 TOLERANCE = 0.5  # seconds by which a peer may pass a deadline, since timers are not exact
 
@@ -35,10 +35,12 @@ class InvariantChecker:
         open_faults: faults that have begun and not ended.
     """
 
-    def __init__(self, network: FaultyNetwork, *, is_ample: bool) -> None:
+    def __init__(
+        self, network: FaultyNetwork, *, is_ample: bool, patience: tuple[float, float]
+    ) -> None:
         self.open_faults = 0
         self._network = network
-        self._invariants = Invariants(network, is_ample=is_ample)
+        self._invariants = WaitingInvariants(network, is_ample=is_ample, patience=patience)
         self._window_ends: dict[PeerId, float] = {}  # latest end of each peer's exchange window
         self._extension = self._invariants.terms.exchange_timeout * EXTENSION_SHARE
         self._handlers: dict[type[Any], Callable[[SimulatedProcess, Any], None]] = {
@@ -56,11 +58,16 @@ class InvariantChecker:
         """A fault has begun or ended: the current rounds may end without all updates."""
         rounds = (process.round for process in self._network.running())
         self._invariants.disturbed_rounds.update(rounds)
-        self._invariants.calm_since = math.inf if self.open_faults else self._network.now
+        self._invariants.record_fault(is_calm=not self.open_faults)
+
+    def excuse(self, process: SimulatedProcess) -> None:
+        """A fault has hit a peer for which no round has to wait."""
+        self._invariants.excused.add(process.name)
 
     def killed(self, process: SimulatedProcess) -> None:
         """A process was killed."""
         self._invariants.killed_at[process.name] = self._network.now
+        self._invariants.spoilt_rounds.add(process.disk.dealt_round)
         self._invariants.exchange_limits.pop(process.name, None)
 
     def started(self, process: SimulatedProcess, *, has_disk: bool) -> None:
@@ -88,6 +95,9 @@ class InvariantChecker:
         self._window_ends[process.name] = opens + self._invariants.terms.exchange_timeout
         if not self._is_calm():
             self._invariants.disturbed_rounds.add(round)
+        everybody = list(map(self._network.process, self._network.nodes))
+        if self._invariants.calm_since < 0 and all(p.round or p is process for p in everybody):
+            self._invariants.founders.update(self._network.nodes)
 
     def update_published(self, process: SimulatedProcess, manifest: Manifest) -> None:
         """A peer is about to publish its update of a round."""
@@ -234,6 +244,7 @@ class InvariantChecker:
             self._invariants.disturbed_rounds.add(close.round)
         self._invariants.waits_for_nobody_dead(process, close)
         self._invariants.counts_who_works(process, close)
+        self._invariants.counts_who_returns(process, close)
         self._invariants.ends_complete(process, close)
 
     # --- the state of the swarm --------------------------------------------------------------

@@ -6,15 +6,12 @@ is also in ``tests/README.md``.
 
 from __future__ import annotations
 
-import math
-
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.round_clock import quorum
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Have
@@ -24,7 +21,6 @@ from p2pfl_torrent.simulation.layered_arithmetic import arithmetic_for
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 DETECTION_SECONDS = 20.0  # within which all members that can must know that one has died
-RETURN_SECONDS = 60.0  # after a fault, within which all must wait for a member again
 MAX_QUEUED = 64  # waiting requests of one fetcher
 MAX_ROUNDS = 6  # whose updates a machine may know: the current round, the next, and four old ones
 
@@ -42,11 +38,6 @@ class Invariants:
     Attributes:
         exchange_limits: for each peer in an exchange, when that must be over by the peer's clock.
         published: round -> peers that have published their update, and when.
-        calm_since: when the last fault has ended; infinite during one.
-        worked_until: until when any peer trains or downloads, or a fault lasts.
-        hang_limits: for each peer whose program hangs, how long the others may wait for it.
-        drawn: round -> the members that have drawn themselves, and so train in it.
-        collected_at: round -> when the last update was published that its first result contains.
         killed_at: peers that are dead, and since when.
         merged_models: what was merged -> the peer that merged it first, and its model's hash.
         models: round -> hashes of the models that peers ended it with.
@@ -67,10 +58,6 @@ class Invariants:
         self.has_liars = False
         self.exchange_limits: dict[PeerId, float] = {}
         self.published: dict[int, dict[PeerId, float]] = {}
-        self.calm_since, self.worked_until = -math.inf, 0.0
-        self.hang_limits: dict[PeerId, float] = {}
-        self.drawn: dict[int, set[PeerId]] = {}
-        self.collected_at: dict[int, float] = {}
         self.killed_at: dict[PeerId, float] = {}
         self.merged_models: dict[object, tuple[PeerId, bytes]] = {}
         self.models: dict[int, set[bytes]] = {}
@@ -149,15 +136,6 @@ class Invariants:
         if limit is not None and process.now > limit:
             raise self._violation(process, "a peer waits past its deadline and the extension")
 
-    def waits_only_for_work(self, process: SimulatedProcess) -> None:
-        """Without a deadline, no peer waits longer than the time-outs while nobody works."""
-        if self.terms.has_deadline or process.machine.state.phase != "exchanging":
-            return
-        allowed = self.terms.train_timeout + 2 * self.terms.exchange_timeout
-        allowed += max(self.hang_limits.values(), default=0.0)
-        if self.network.now > max(self.worked_until, self.calm_since) + allowed:
-            raise self._violation(process, "a peer waits although nobody works")
-
     def opens_by_quorum(self, process: SimulatedProcess, event: DeadlineSet) -> None:
         """No exchange window opens early before a quorum of the members has published."""
         if event.why != "quorum":
@@ -198,31 +176,6 @@ class Invariants:
         for peer in close.missing:
             if self.killed_at.get(peer, since) < since:
                 raise self._violation(process, f"a peer waited for {peer}, which is dead")
-
-    def counts_who_works(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
-        """Without a deadline, every member that works counts, unless it came back too late."""
-        route, published = process.machine.route, self.published.get(close.round, {})
-        counted = {each.manifest.owner for each in close.contributions if each.status == "complete"}
-        last = max((published[peer] for peer in counted & published.keys()), default=0.0)
-        since = min(last, self.collected_at.setdefault(close.round, last)) - RETURN_SECONDS
-        if self.terms.has_deadline or self.calm_since > since:
-            return
-        members = process.machine.state.training(route.group.keys())
-        if self.terms.sample:  # a runner-up does not work, even if this peer has drawn it
-            members &= self.drawn.get(close.round, set())
-        for peer in members - counted:
-            other = self.network.process(peer)
-            has_returned = other.joined_at > RETURN_SECONDS or other.first_round != 1
-            is_excused = has_returned and not 0 < other.first_round < close.round
-            # A peer that has skipped this round must have announced that.
-            has_skipped = any(missed < close.round < other.round for missed in other.missed[-1:])
-            is_excused |= has_skipped and process.machine.live[peer] > close.round
-            is_needed = not isinstance(route, EverybodyRoute) or (
-                route.waits_for(peer, close.round)
-                and route.chunks_to_fetch(peer, close.round).count
-            )
-            if is_needed and not is_excused and other.hangs_until < since:
-                raise self._violation(process, f"{peer} has worked, and has not counted")
 
     def keeps_who_works(self, process: SimulatedProcess) -> None:
         """No peer takes its program for stuck unless that hangs."""

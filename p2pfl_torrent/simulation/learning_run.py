@@ -177,8 +177,8 @@ class LearningRun:
 
     def _announce_roster(self) -> None:
         live = {member.peer: member.joined_round for member in self.roster}
-        dead = (peer for peer in self.learners if peer not in live and not self._is_stuck(peer))
-        event = ev.RosterUpdated(live, frozenset(dead))
+        dead = frozenset(p for p in self.learners if p not in live and not self._is_stuck(p))
+        event = ev.RosterUpdated(live, dead, away=dead)
         for peer, node in self.world.nodes.items():
             if not node.killed:
                 self.world.feed(peer, event)

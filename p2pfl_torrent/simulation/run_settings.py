@@ -26,6 +26,7 @@ from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS, MIN_SUM_MEMBERS
 
+_MEDIAN_PEERS = 3  # real peers refuse a median of fewer
 _NOISE = {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
 _REDUCE = {"federate.mode": "reduce"}
 _SHARES = [  # codecs that read this key work with few other settings, and would seldom be drawn
@@ -105,6 +106,8 @@ def draw_settings(seed: int, peers: int) -> Settings:
         settings = dict(route)
         for choices in _CHOICES:
             settings.update(rng.choice(choices))
+        if peers < _MEDIAN_PEERS and settings["federate.aggregator"] == "fedmedian":
+            continue
         try:
             configure(settings)
         except ConfigError:

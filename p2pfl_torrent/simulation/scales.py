@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from p2pfl_torrent.core.exchange.pace import MIN_SILENCE
+from p2pfl_torrent.core.exchange.waiting import MIN_SILENCE
 from p2pfl_torrent.simulation.scenarios import Range, Scenario
 
 MAX_SPREAD = 50.0  # between the trainings of the fastest peer and the slowest

@@ -24,7 +24,8 @@ class Scenario:
         delay: of each peer's link in one direction, in seconds.
         training: seconds of training in a round.
         window: seconds for an exchange, counted from when half of the peers have trained. With
-            None, no time-out is set, and the seed narrows ``training`` and ``rate`` to one scale.
+            None, no time-out is set.
+        draws_scale: whether the seed narrows ``training`` and ``rate`` to one scale.
         spread: how many times faster than ``training`` the fastest peer trains.
         round_seconds: typical duration of a round; faults are spread over all rounds.
         topologies: overlays, of which the seed selects one.
@@ -38,6 +39,7 @@ class Scenario:
     delay: Range = (0.001, 0.05)
     training: Range = (2.0, 5.0)
     window: float | None = 20.0
+    draws_scale: bool = False
     spread: float = 1.0
     round_seconds: float = 6.0
     aggregator: str = "fedavg"
@@ -117,6 +119,16 @@ SCENARIOS: dict[str, Scenario] = {
         rate=(10.0, 1e7),
         training=(0.1, 43_200),
         window=None,
+        draws_scale=True,
+    ),
+    "absence": Scenario(
+        "unequal peers train for minutes, and are stopped, killed, frozen or cut off meanwhile",
+        faults=dict.fromkeys(("crash", "stop", "outage", "freeze"), (6, 1, 200)),
+        training=(140, 150),
+        window=None,
+        spread=1.9,
+        round_seconds=200,
+        leaves=True,
     ),
     "deadline": Scenario(
         "some peers train for longer than the time-out, and hand in their weights later",

@@ -28,6 +28,7 @@ class Summary:
         events: number of events in all runs.
         seconds: duration of the simulation in real time.
         trace_hash: of the traces of all runs; the same cases have the same hash on any machine.
+        faults, skipped: the number of faults, and of those that were not injected.
     """
 
     seeds: int
@@ -35,6 +36,8 @@ class Summary:
     events: int
     seconds: float
     trace_hash: str
+    faults: int = 0
+    skipped: int = 0
 
 
 def run(case: Case) -> Result:
@@ -54,16 +57,18 @@ def run_seeds(cases: Iterable[Case], jobs: int, on_failure: Callable[[Result], o
         on_failure: called for each run that broke an invariant, in the order of the cases.
     """
     started, events, failed, seeds = time.perf_counter(), 0, [], 0
-    traces = hashlib.sha256()
+    traces, faults, skipped = hashlib.sha256(), 0, 0
     for result in _results(list(cases), jobs):
         seeds += 1
         events += result.events
+        faults += len(result.case.all_faults())
+        skipped += len(result.skipped)
         traces.update(bytes.fromhex(result.trace_hash))
         if result.violation:
             failed.append(result.case.seed)
             on_failure(result)
     seconds = time.perf_counter() - started
-    return Summary(seeds, tuple(failed), events, seconds, traces.hexdigest())
+    return Summary(seeds, tuple(failed), events, seconds, traces.hexdigest(), faults, skipped)
 
 
 def _results(cases: list[Case], jobs: int) -> Iterable[Result]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from p2pfl_torrent.core.exchange.absences import SavedAbsences
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.entries import SignedEntry
@@ -47,6 +48,7 @@ class SimulatedDisk:
         dealt_round: the last round for which secrets of secure sums were drawn.
         sums: what it keeps of its sums of values.
         record: the signed entries of the run.
+        absences: as they were when its last process ended.
     """
 
     finished: dict[int, tuple[str, bytes]] = field(default_factory=dict)
@@ -56,6 +58,7 @@ class SimulatedDisk:
     dealt_round: int = 0
     sums: StoredSums = field(default_factory=StoredSums)
     record: list[SignedEntry] = field(default_factory=list)
+    absences: SavedAbsences | None = None
 
     def recent_members(self) -> list[int]:
         """Return the number of live members in each of the last rounds averaged here."""

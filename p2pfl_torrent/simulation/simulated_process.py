@@ -218,7 +218,9 @@ class SimulatedProcess(SimulatedNode):
         self.members = {member.peer: member for member in self.membership.roster()}
         self.most_members = max(self.most_members, len(self.members))
         live = {peer: member.joined_round for peer, member in self.members.items()}
-        self.network.feed(self.name, ev.RosterUpdated(live, self.membership.dead()))
+        machine = self.membership
+        roster = ev.RosterUpdated(live, machine.dead(), machine.left(), away=machine.away())
+        self.network.feed(self.name, roster)
         if not self._is_redraw_planned:
             self._is_redraw_planned = True
             wait = max(0.0, self._drawn_at + REDRAW_INTERVAL - self.network.now)

@@ -10,10 +10,16 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.open_keys import AUTO
+from p2pfl_torrent.config.open_keys import AUTO, patience_of
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.exchange.exchange_events import UplinkMeasured
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.exchange.waiting import (
+    LONG_ROUND,
+    MAX_PATIENT_MEMBERS,
+    MIN_SILENCE,
+    TRAININGS,
+)
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -52,6 +58,7 @@ MAX_DURATION = 15.0  # times the usual duration of a run; one that takes longer 
 SETTLING_SECONDS = 300.0  # after the last round, within which all rosters must be right
 SPARE_RATE = 12.0  # times what a peer receives, since it also sends chunks to several neighbours
 PROBE_ERROR = 0.5, 2.0  # factors by which a measured uplink is wrong
+MIN_WINDOW = 20.0  # seconds of a deadline, in a scenario that has none of its own
 CHECK_INTERVAL = 1.0  # seconds between two checks whether a run is over
 
 
@@ -70,6 +77,9 @@ class Case:
         changes: further settings.
         makes_sums: whether the programs call ``sum``. With drawn settings, the seed may choose so.
         compression: as ``chunk.compression``; None for the codec that the mode has by default.
+        deadline: whether rounds have one; None for the scenario's own choice.
+        absence_timeout: as ``federate.absence_timeout``; None to leave it unset.
+        chunks: their number in the model, up to ``CHUNKS``.
     """
 
     scenario: str
@@ -84,6 +94,9 @@ class Case:
     changes: Settings = field(default_factory=dict, hash=False)
     makes_sums: bool = False
     compression: str | None = None
+    deadline: bool | None = None
+    absence_timeout: float | None = None
+    chunks: int = CHUNKS
 
     def __post_init__(self) -> None:
         has_options = self.mode != DEFAULT_MODE or self.secure_sums or self.group_size
@@ -100,7 +113,12 @@ class Case:
     def conditions(self) -> Scenario:
         """Return the scenario, at the scale that the seed draws if it has no fixed one."""
         scenario = SCENARIOS[self.scenario]
-        return draw_scale(scenario, self.seed) if scenario.window is None else scenario
+        if scenario.draws_scale:
+            scenario = draw_scale(scenario, self.seed)
+        if self.deadline is None:
+            return scenario
+        window = scenario.window or MIN_WINDOW + 2 * scenario.round_seconds
+        return replace(scenario, window=window if self.deadline else None)
 
     def settings(self) -> Settings:
         """Return the settings that the options or the seed have chosen."""
@@ -136,6 +154,8 @@ class Case:
         if scenario.window is not None:
             usual["federate.train_timeout"] = 4 * scenario.training[1]
             usual["bittorrent.timeout"] = scenario.window
+        if self.absence_timeout is not None:
+            usual["federate.absence_timeout"] = self.absence_timeout
         settings = self.settings()
         if settings.get("federate.secure_sums"):
             usual["security.allow"] = list(map(_peer_name, range(self.peers)))
@@ -173,12 +193,14 @@ class Result:
         violation: which invariant was broken, at which peer and when; empty if none was.
         events: number of events that the peers' machines have handled.
         trace_hash: of all these events and their times.
+        skipped: the faults that were not injected, because too few peers would have been left.
     """
 
     case: Case
     violation: str
     events: int
     trace_hash: str
+    skipped: tuple[Fault, ...] = ()
 
 
 class SimulatedRun:
@@ -195,13 +217,14 @@ class SimulatedRun:
         self._scenario = case.conditions()
         self._rng = random.Random(f"{case.scenario} {case.seed}")
         self._config = config = case.config()
-        spec = make_aggregator(config.federate.aggregator).update_spec(MODEL)
+        model = ModelSpec(MODEL.tensors[: case.chunks])
+        spec = make_aggregator(config.federate.aggregator).update_spec(model)
         cut = cut_model(spec, num_chunks=len(spec.tensors), block_size=BLOCK_SIZE)
-        is_even = config.plan_layout(MODEL).is_even
+        is_even = config.plan_layout(model).is_even
         self._layout = layout = config.with_stages(replace(cut, is_even=is_even))
-        self._start = _noise(0, MODEL)
-        start_hash = model_hash(MODEL, self._start).hex()
-        genesis = Genesis(config.terms(MODEL, layout), "run", "bootstrap", start_hash)
+        self._start = _noise(0, model)
+        start_hash = model_hash(model, self._start).hex()
+        genesis = Genesis(config.terms(model, layout), "run", "bootstrap", start_hash)
         self.links = SharedLinks({})
         self.sums: dict[PeerId, SimulatedSums] = {}
         draws_sums = case.draws_settings and random.Random(f"sums {case.seed}").random() < 0.5
@@ -213,7 +236,7 @@ class SimulatedRun:
         self.network = FaultyNetwork(
             gossip_faults=self._scenario.gossip,
             make_process=self._make_process,
-            may_rest=self._scenario.window is None,
+            may_rest=self._scenario.window is None or bool(case.deadline),
             genesis=genesis,
             layout=layout,
             links=self.links,
@@ -226,7 +249,9 @@ class SimulatedRun:
         for _ in range(case.peers):
             peer = self.add_peer()
             self.network.at(self._rng.random(), lambda peer=peer: self.start(peer))  # type: ignore[misc]
-        self.checker = InvariantChecker(self.network, is_ample=self._is_ample())
+        self.checker = InvariantChecker(
+            self.network, is_ample=self._is_ample(), patience=self._patience()
+        )
         self.network.checker = self.checker
         self._injector = FaultInjector(self, case.all_faults())
 
@@ -265,6 +290,7 @@ class SimulatedRun:
             leaves=self._scenario.leaves,
             sums=None if sums is None else sums.rounds,
             study=self.study,
+            patience=patience_of(self._config),
         ).run()
 
     def _speed(self, number: int) -> float:
@@ -295,6 +321,16 @@ class SimulatedRun:
             ),
         )
 
+    def _patience(self) -> tuple[float, float]:
+        """Return the least and the most seconds for which rounds must wait for a lost member."""
+        scenario, away = self._scenario, patience_of(self._config).away
+        most = max(MIN_SILENCE, TRAININGS * scenario.round_seconds)
+        if away is not None:
+            return away, max(away, most)
+        # The slowest peer may be lost before it has shown that rounds are long.
+        is_long = scenario.training[0] / scenario.spread > LONG_ROUND + 10
+        return MIN_SILENCE if is_long and self.case.peers <= MAX_PATIENT_MEMBERS else 0.0, most
+
     def _has_late_peers(self) -> bool:
         return self._scenario.window is not None and self._scenario.spread > 1
 
@@ -320,7 +356,8 @@ class SimulatedRun:
             frame = traceback.extract_tb(error.__traceback__)[-1]
             where = f"{Path(frame.filename).name}:{frame.lineno}, {self.network.now:.3f} s"
             violation = f"a machine failed: {type(error).__name__}: {error} ({where})"
-        return Result(self.case, violation, self.network.fed, self.network.trace_hash())
+        skipped = tuple(self._injector.skipped)
+        return Result(self.case, violation, self.network.fed, self.network.trace_hash(), skipped)
 
     def _run(self) -> None:
         self._run_rounds()
@@ -348,7 +385,7 @@ class SimulatedRun:
         usual = JOIN_TIMEOUT + self.case.rounds * scenario.round_seconds
         faults_end = max((fault.at + fault.seconds for fault in self.case.all_faults()), default=0)
         if scenario.window is None:  # a fault may cost the default time-outs
-            timeout = network.genesis.terms.rounds.train_timeout
+            timeout = network.genesis.terms.rounds.train_timeout + self._patience()[1]
             faults_end += sum(timeout + fault.seconds for fault in self.case.all_faults())
         until = MAX_DURATION * usual + max(faults_end, network.now)
         while not self._is_over():

@@ -13,9 +13,9 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.pace import transfer_seconds
 from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Claim, Derivation
-from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, Patience
+from p2pfl_torrent.core.exchange.waiting import Patience, transfer_seconds
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.membership.membership_machine import Membership
@@ -58,6 +58,7 @@ class TrainingPeer(ABC):
         start: Arrays,
         rng: Random,
         sums: SecureRounds | None = None,
+        patience: Patience = PATIENCE,
     ) -> None:
         self.node = node
         self.disk = node.disk
@@ -71,7 +72,7 @@ class TrainingPeer(ABC):
             node.machine,
             membership,
             network.genesis,
-            PATIENCE,
+            patience,
             is_networked=True,
             recent_members=self.disk.recent_members,
             sums=sums,

@@ -16,6 +16,7 @@ import numpy as np
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS, Claim
+from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -73,6 +74,7 @@ class VirtualPeer(TrainingPeer):
         leaves: bool,
         sums: SecureRounds | None,
         study: Study,
+        patience: Patience,
     ) -> None:
         self._process = process
         self._checker = checker
@@ -81,7 +83,9 @@ class VirtualPeer(TrainingPeer):
         self._training_seconds = training_seconds
         self._leaves = leaves
         self._called_at = 0.0  # when the program last called ``exchange``
-        super().__init__(process, network, process.membership, start, process.rng, sums)
+        super().__init__(process, network, process.membership, start, process.rng, sums, patience)
+        if self.disk.absences is not None and not self.life.round_terms.has_deadline:
+            self.life.pace.absences.restore(self.disk.absences, self.now())
         self._study = SimulatedStudy(study, process, network, self._rounds.context)
 
     def _make_rounds(self, context: Context) -> RoundRunner:

@@ -73,6 +73,7 @@ def delete_swarm(state_dir: Path) -> None:
         "sums/*",
         "record.log",
         "members.json",
+        "absences.json",
         "model.json",
         "genesis.json",
     )

@@ -94,7 +94,7 @@ def test_waiting_for_slow_trainers_is_not_shown_as_a_download():
     shown_on(stream := Terminal()).show_status(
         exchanging(100, progress=(), waiting_for=(IDS[1],)), 1.0
     )
-    assert screen(stream) == ["round 2: waits up to 42 s for 1 member to finish training"]
+    assert screen(stream) == ["round 2: waits up to 42 s for the update of ..BBBBBB"]
 
 
 def test_a_file_gets_few_plain_lines():

@@ -14,6 +14,7 @@ from typing import Any
 from unittest.mock import patch
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange import waiting
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.inbox import Inbox
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
@@ -168,9 +169,11 @@ BUGS = (
     Bug("waiting: a run begins without waiting for members", "partition", 0,
         (Lifecycle, "gatherer"),
         lambda right: lambda self, seconds: Gatherer(
-            self.runtime, self.membership, self.round_terms, needed=1, seconds=seconds)),
+            self.runtime, self.membership, self.pace, needed=1, seconds=seconds)),
     Bug("waiting: a peer that is alone does not wait for others", "farewell", 34,
         (Lifecycle, "_needs_members"), lambda right: property(lambda self: False)),
+    Bug("waiting: a round goes on without a member that is away", "absence", 1,
+        (waiting, "_for_absent"), lambda right: lambda facts, goal: ()),
     Bug("closing: a second update is signed after a restart", "farewell", 1,
         (Lifecycle, "_earlier_update"), lambda right: lambda self: None),
     Bug("catching up: updates in the fetched weights are merged again", "churn", 0,

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl_torrent.core.exchange import pace, round_clock
+from p2pfl_torrent.core.exchange import round_clock, waiting
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
@@ -155,12 +155,12 @@ def test_a_long_validation_with_signs_of_work_is_no_hang():
 
 @pytest.mark.parametrize("is_honest", [True, False])
 def test_endless_work_is_believed_for_a_day_once(is_honest, monkeypatch):
-    run = swarm([5, 5, 1.1 * pace.MAX_WAIT], REDUCE)
+    run = swarm([5, 5, 1.1 * waiting.MAX_WAIT], REDUCE)
     if not is_honest:
         monkeypatch.setattr(run.world.nodes["2"].life.activity, "_check_if_stuck", lambda now: None)
     run.run()
     first, *later = durations(run)
-    assert abs(first - pace.MAX_WAIT) < 11 * MINUTE
+    assert abs(first - waiting.MAX_WAIT) < 11 * MINUTE
     assert max(later) < (10 if is_honest else 11 * MINUTE)
 
 
@@ -244,7 +244,7 @@ def test_an_update_counts_although_its_owner_already_sits_out_the_next_round():
 
 @pytest.mark.parametrize("seed", [200072, 200286], ids=["missed the draw", "skips a round"])
 def test_a_site_that_returns_from_an_outage_causes_no_time_out(seed):
-    run = SimulatedRun(Case("pace", 4, 3, seed, draws_settings=True))
+    run = SimulatedRun(Case("pace", 4, 3, seed, draws_settings=True, absence_timeout=0))
     assert run.run().violation == ""
     latest = {200072: 930.0, 200286: 5535.0}[seed]  # ten seconds after that site has trained
     assert all(each.closed_at.get(2, 0.0) < latest for each in run.network.nodes.values())

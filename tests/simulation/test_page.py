@@ -6,6 +6,7 @@ import inspect
 from pathlib import Path
 
 from p2pfl_torrent.simulation.invariants import Invariants
+from p2pfl_torrent.simulation.waiting_invariants import WaitingInvariants
 from tests.simulation.planted import BUGS
 
 PAGE = Path(__file__).parents[1] / "README.md"
@@ -14,8 +15,8 @@ PAGE = Path(__file__).parents[1] / "README.md"
 def test_the_page_lists_all_invariants_in_order() -> None:
     invariants = [
         f"- {inspect.getdoc(method)}"
-        for name, method in vars(Invariants).items()
-        if inspect.isfunction(method) and not name.startswith("_")
+        for name, method in (vars(Invariants) | vars(WaitingInvariants)).items()
+        if inspect.isfunction(method) and not name.startswith(("_", "record_"))
     ]
     section = PAGE.read_text().partition("## What the simulation checks\n")[2].partition("\n#")[0]
     listed = [line for line in section.splitlines() if line.startswith("- ")]

@@ -15,6 +15,7 @@ from rich.console import Console
 
 from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcess, ChildProcesses
+from p2pfl_torrent.cli.ended_copies import EndedCopies
 from p2pfl_torrent.cli.program_copy import ProgramError
 from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
 from p2pfl_torrent.config import OVERRIDES_VARIABLE
@@ -108,10 +109,15 @@ def _show_progress(
         ProgramError: a copy ended without having joined, so the others would wait for it.
     """
     follower = RunFollower(directory, read_run(directory), display)
+    ended = EndedCopies({label: directory / label / STATE for label in copies})
     while True:
         # Read exit codes before the logs, so that the last lines of an ended peer are not missed.
         codes = {label: copy.exit_code() for label, copy in copies.items()}
-        follower.poll()
+        for label, event in follower.poll():
+            ended.handle_event(label, event)
+        gone = {display.swarm.peers[label].peer: label for label in codes if codes[label] == 0}
+        if notice := ended.go_on_without(gone):
+            display.keep_line(notice)
         for label, code in codes.items():
             if code not in (None, 0):
                 display.show_failure(label, copies[label].failure_reason())

@@ -8,7 +8,7 @@ from argparse import Namespace
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
 from p2pfl_torrent.simulation.fault_injector import parse_fault
 from p2pfl_torrent.simulation.seed_runner import run_seeds, smallest
-from p2pfl_torrent.simulation.simulated_run import DEFAULT_MODE, Case, Result
+from p2pfl_torrent.simulation.simulated_run import CHUNKS, DEFAULT_MODE, Case, Result
 from p2pfl_torrent.system.processes import usable_cores
 
 DEFAULT_SEEDS = 10
@@ -27,9 +27,14 @@ def run(arguments: Namespace) -> int:
     seeds = arguments.seeds or (DEFAULT_SEEDS if arguments.seed is None else 1)
     sizes = arguments.scenario, arguments.peers, arguments.rounds
     options = arguments.mode, arguments.secure_sums, arguments.group_size, arguments.draw_settings
+    further = {
+        "compression": arguments.compression,
+        "deadline": None if arguments.deadline is None else arguments.deadline == "yes",
+        "absence_timeout": arguments.absence_timeout,
+        "chunks": arguments.chunks,
+    }
     cases = [
-        Case(*sizes, seed, faults, *options, compression=arguments.compression)
-        for seed in range(first, first + seeds)
+        Case(*sizes, seed, faults, *options, **further) for seed in range(first, first + seeds)
     ]
     output, failed_cases = progress_stream(arguments.json), []
 
@@ -47,6 +52,9 @@ def run(arguments: Namespace) -> int:
         print(f"smallest run of seed {case.seed} that fails: {repeat_command(found)}", file=output)
         for fault in found.all_faults():
             print(f"  {fault.describe()}", file=output, flush=True)
+    if summary.skipped:
+        share = f"{summary.skipped} of {summary.faults} faults"
+        print(f"{share} were not injected: too few peers would have been left", file=output)
     verdict = f"{_seeds(len(failed_cases))} failed" if failed_cases else "all passed"
     print(
         f"{_seeds(summary.seeds)} of {arguments.scenario}: {verdict}; {summary.events} events in "
@@ -71,6 +79,12 @@ def repeat_command(case: Case) -> str:
         words += ["--compression", case.compression]
     if case.group_size:
         words += ["--group-size", str(case.group_size)]
+    if case.deadline is not None:
+        words += ["--deadline", "yes" if case.deadline else "no"]
+    if case.absence_timeout is not None:
+        words += ["--absence-timeout", f"{case.absence_timeout:g}"]
+    if case.chunks != CHUNKS:
+        words += ["--chunks", str(case.chunks)]
     if case.secure_sums:
         words.append("--secure-sums")
     if case.draws_settings:

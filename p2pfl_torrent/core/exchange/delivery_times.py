@@ -8,7 +8,7 @@ from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import SpreadSeconds
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.exchange.pace import planning_seconds
+from p2pfl_torrent.core.exchange.waiting import planning_seconds
 from p2pfl_torrent.core.model.depths import USUAL_DEPTH
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate

@@ -122,12 +122,14 @@ class RosterUpdated(msgspec.Struct, frozen=True):
         dead: members that were declared dead.
         left: members that have left.
         revoked: members whose access was revoked. They are among the dead, too.
+        away: peers that are not live but may be again, even if they have left.
     """
 
     live: Mapping[PeerId, int]
     dead: frozenset[PeerId]
     left: frozenset[PeerId] = frozenset()
     revoked: frozenset[PeerId] = frozenset()
+    away: frozenset[PeerId] = frozenset()
 
 
 class RoundOpened(msgspec.Struct, frozen=True):

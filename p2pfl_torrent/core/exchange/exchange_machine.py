@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import random
 from collections.abc import Mapping
+from functools import partial
 from types import MappingProxyType
 
 from msgspec.structs import replace
@@ -152,7 +153,8 @@ class ExchangeMachine:
             event = replace(event, live=state.draw.awaited_from(event.live))
         state.live, state.dead = MappingProxyType(dict(event.live)), event.dead
         state.members.update(event.live)
-        state.pace.set_members(state.live, event.dead - event.revoked, now)
+        drawn = None if state.draw is None else state.draw.drawn
+        state.pace.set_members(self._roster, state.live, drawn, now)
         effects = self.route.members_changed(event)
         state.may_close, state.settling_since = True, now
         return effects + self.inbox.retry_parked(now)
@@ -181,7 +183,7 @@ class ExchangeMachine:
         state.round, self._was_left_behind = event.round, False
         state.phase, state.opened_at, self._leaves_out_late = "training", now, False
         state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
-        state.pace.begin_round(state.round, now)
+        state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
         self.registry.add_contained(dict.fromkeys(event.contained, state.round - 1))
@@ -193,7 +195,8 @@ class ExchangeMachine:
             effects.extend(self.downloader.remove_update(update))
             self.registry.remove(update)
             state.restored_blocks.pop(update, None)
-        state.draw = draw_members(state.terms, state.round, state.joined)
+        members = {*state.joined, *state.pace.expected_back}
+        state.draw = draw_members(state.terms, state.round, members)
         if state.draw is not None:
             effects.extend(self._members_now(self._roster, now))
         effects.extend(self.route.round_opened(event, last_round, now))
@@ -332,10 +335,23 @@ class ExchangeMachine:
         state, pace = self.state, self.state.pace
         if state.clock is None or state.phase in ("missed", "closed"):
             return []
-        pace.advance(now, has_published=state.phase != "training")
+        pace.advance(
+            now, partial(self._has_delivered, now), has_published=state.phase != "training"
+        )
         members = state.training(self.route.group.keys())
-        change = state.clock.advance(members, now, pace.holds(now), pace.early)
+        change = state.clock.advance(members, now, pace.reasons, pace.early)
         return [] if change is None else [self._report_deadline(change, now)]
+
+    def _has_delivered(self, now: float, member: PeerId) -> bool:
+        """Whether the round needs nothing more of a member that is away, or is over elsewhere."""
+        state, route = self.state, self.route
+        if route.has_common_model and state.pace.absences.follow_later_round(now):
+            return True
+        # A minority may be cut off itself, with updates that the others still need.
+        is_majority = (
+            len(state.live) > len(state.pace.expected_back) and not state.has_too_few_members
+        )
+        return self.inbox.is_left_behind() or (is_majority and route.has_delivered(member))
 
     def _predicted_miss(self, now: float) -> float:
         """Share of the missing bytes that will not arrive by the deadline."""
@@ -395,7 +411,7 @@ class ExchangeMachine:
         if clock is None or state.phase != "exchanging":
             return []
         if not clock.is_over(now):
-            if state.pace.awaits_lost_members(now):
+            if state.pace.awaits_absent:
                 return []
             if not (state.may_close or state.has_settled(now)):
                 return []
@@ -410,7 +426,8 @@ class ExchangeMachine:
         return self._close_round(decision)
 
     def _report_deadline(self, change: DeadlineChange, now: float) -> ev.ReportEvent:
-        return ev.ReportEvent(DeadlineSet(self.state.round, change.deadline - now, change.why))
+        seconds, is_set = change.deadline - now, self.round_terms.has_deadline
+        return ev.ReportEvent(DeadlineSet(self.state.round, seconds, change.why, is_set))
 
     def _close_round(self, closed_by: str) -> list[ExchangeEffect]:
         state = self.state

@@ -334,6 +334,11 @@ class Inbox:
             return round < state.round
         return state.phase in ("missed", "closed") or state.clock.is_over(now)
 
+    def record_claim(self, member: PeerId, round: int) -> None:
+        """Record the round that a member claims to be in, with or without an update."""
+        self._latest_rounds.record(member, round)
+        self.state.may_close = True
+
     def is_left_behind(self) -> bool:
         """Whether a quorum of the others is more than one round ahead.
 

@@ -2,7 +2,7 @@
 
 The peers' clocks need not be synchronised. A peer sets the deadline when it has received the
 manifests of a quorum of the live members, or when its own training deadline passes. So no single
-peer can start the countdown by publishing early. ``pace`` says when the clock stands still.
+peer can start the countdown by publishing early. ``waiting`` says when the clock stands still.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 from collections.abc import Collection, Set
 from dataclasses import dataclass
 
-from p2pfl_torrent.core.exchange.pace import Hold, planning_seconds, stops_clock
+from p2pfl_torrent.core.exchange.waiting import Reason, planning_seconds, stops_clock
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.peers import PeerId
 
@@ -110,13 +110,13 @@ class RoundClock:
         self,
         live: Set[PeerId],
         now: float,
-        holds: Collection[Hold] = (),
+        reasons: Collection[Reason] = (),
         early: Set[PeerId] = frozenset(),
     ) -> DeadlineChange | None:
         """Set the deadline if it is time, or stop the clock. Returns a new deadline, or None.
 
         Args:
-            holds, early: as in ``Pace``.
+            reasons, early: as in ``Pace``.
         """
         before, why = self.changes, "resumed"
         if self.opened_at == math.inf:
@@ -125,7 +125,7 @@ class RoundClock:
                 why = "quorum" if has_quorum else "train_timeout"
                 self.opened_at, self._window = now, (now, self._terms.exchange_timeout)
                 self.changes += 1
-        is_held = stops_clock(self._terms, holds, has_quorum=self.opened_at < math.inf)
+        is_held = stops_clock(self._terms, reasons, has_quorum=self.opened_at < math.inf)
         self._set_paused(is_held and not self.is_over(now), now)
         if self.changes == before:
             return None

@@ -239,6 +239,11 @@ class Route(ABC):
         """Return the receipt of this peer's update. ``close`` is None if it missed the end."""
         return Receipt(set(range(self.exchange.num_chunks)))  # a late chunk counts in a later round
 
+    def has_delivered(self, member: PeerId) -> bool:
+        """Whether the round's result no longer depends on a member."""
+        known = self.registry.find(member, self.exchange.round)
+        return known is not None and known.is_complete
+
     def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
         """Whether the round's result has nothing of any other member."""
         return all(each.manifest.owner == self.local for each in contributions)

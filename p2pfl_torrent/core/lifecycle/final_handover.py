@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED
+from p2pfl_torrent.core.exchange.waiting import Goal, Reason
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
 from p2pfl_torrent.core.membership.statements import result_entry
@@ -63,7 +64,8 @@ class FinalHandover:
             await self._update_final_hashes(others)
             if self._has_progressed(others):
                 progress_at, pause = self._runtime.now(), FIRST_PAUSE
-            elif self._life.pace.delays_leaving(self._runtime.now()):
+            reasons = {w.reason for w in self._life.pace.waits(Goal.LEAVE, self._runtime.now())}
+            if Reason.TRAINING in reasons:
                 progress_at = self._runtime.now()
             idle = self._runtime.now() - progress_at
             # Do not wait until `linger` is over for members that are still downloading: the others
@@ -71,6 +73,10 @@ class FinalHandover:
             is_early = is_restart and self._lacks_members()
             if idle >= linger / 2 or (all(peer in self._final for peer in others) and not is_early):
                 taken = await self._adopt_majority(is_restart=is_restart) or taken
+            # A member that is away may have counted in the last round, and lack only its result.
+            is_early |= (
+                Reason.AWAY in reasons and not is_restart and self._life.round > self._life.total
+            )
             if idle >= linger or (self._is_done(others, is_restart=is_restart) and not is_early):
                 self._warn_of_other_models(is_restart=is_restart)
                 return taken

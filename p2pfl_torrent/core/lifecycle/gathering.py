@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.state_votes import (
     ASK_PATIENCE,
     MAX_ASKED,
@@ -32,6 +33,7 @@ RECENT_ROUNDS = 3  # finished rounds that show how many members a run had before
 MISSED_THE_END = (
     "If the others have finished the run, start one of them again: it provides the final model."
 )
+GO_ON = "To go on without them, create a file named go-on in each site's state directory."
 
 
 class Step(Enum):
@@ -148,15 +150,16 @@ class Gatherer:
         self,
         runtime: Runtime,
         membership: Membership,
-        round_terms: RoundTerms,
+        pace: Pace,
         *,
         needed: int,
         seconds: float,
     ) -> None:
         self._runtime = runtime
         self._membership = membership
-        self._terms = round_terms
-        self.needed = needed
+        self._pace = pace
+        self._terms = pace.facts.terms
+        self._needed = needed
         self._seconds = seconds
         self.until = runtime.now() + seconds
         self.furthest = 0
@@ -166,6 +169,16 @@ class Gatherer:
         self._none_has_begun = False  # whether all that were last asked are in no round
         self._sent = runtime.bytes_sent(), -math.inf  # and when that number last grew
         self._reported = (0, -math.inf)  # number of members in the last report, and its time
+
+    @property
+    def needed(self) -> int:
+        """The number of members to wait for, without those that have had their patience."""
+        facts = self._pace.facts
+        gone = self._pace.absences.given_up(self._runtime.now()) - self._membership.joining()
+        if not gone:
+            return self._needed
+        expected = {facts.local, *facts.live, *facts.away} - gone
+        return min(self._needed, max(self._terms.min_members, len(expected)))
 
     def here(self, own_round: int) -> Gathering:
         """The peers that are online. ``own_round`` is ``Gathering.own``."""
@@ -251,6 +264,12 @@ class Gatherer:
         self._reported = members, now
         is_stuck = gathering.is_restart and previous == members < self.needed
         advice = MISSED_THE_END if is_stuck else ""
+        away = self._pace.facts.away - self._membership.joining()
+        if away and members >= self._terms.min_members and not self._terms.has_deadline:
+            advice = f"{advice} {GO_ON}" if is_stuck else ""
+            if (patience := self._pace.facts.patience.away) is not None:
+                since = max(self._pace.facts.absences[member].since for member in away)
+                seconds_left = min(seconds_left, max(0.0, since + patience - now))
         self._runtime.emit(WaitingForMembers(members, self.needed, round(seconds_left, 1), advice))
 
 

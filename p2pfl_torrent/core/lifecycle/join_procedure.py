@@ -5,9 +5,11 @@ from __future__ import annotations
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
+from p2pfl_torrent.core.exchange.waiting import patience_seconds
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
+from p2pfl_torrent.core.membership.activity import Stance
 
 
 class JoinProcedure:
@@ -46,12 +48,15 @@ class JoinProcedure:
         if not life.is_networked:
             return await self._begin_alone()
         if self._own is not None and self._own.round > life.total:
-            return self._resume(self._own)
+            return self._resume(self._own, life.total if self._owes_last_update() else 0)
         gatherer = life.gatherer(life.round_terms.join_timeout)
         while (step := await self._next_step(gatherer)) is Step.WAIT:
             await self._use_waiting_time(gatherer)
         if step is Step.GIVE_UP:
             raise self._damage or JoinError(self._too_few(gatherer))
+        if self._own is not None and self._keeps_position(gatherer.furthest):
+            before = life.membership.joined_before or self._own.round
+            return self._resume(self._own, min(before, gatherer.furthest, self._own.round))
         if step is Step.TAKE_OVER:
             return await self._take_over(gatherer.furthest, is_expected=gatherer.is_restart)
         assert self._own is not None  # only a peer with weights resumes
@@ -107,8 +112,8 @@ class JoinProcedure:
         assert own is not None  # without a network, the user provides the weights
         self._resume(own)
 
-    def _resume(self, own: OwnState) -> None:
-        self._runtime.set_ready(own.round)
+    def _resume(self, own: OwnState, joined_round: int = 0) -> None:
+        self._runtime.set_ready(joined_round or own.round)
         self._life.begin(own.round, own.base_hash, caught_up=own.is_taken)
 
     def _announce_catching_up(self, gathering: Gathering) -> None:
@@ -159,9 +164,41 @@ class JoinProcedure:
         current = taken.round + taken.behind
         # With sampling, the others run ahead until a round draws this peer, and then wait for it.
         is_awaited = (is_expected or self._was_ready) and self._life.round_terms.sample
-        if not is_awaited and (not is_expected or current > furthest):
+        if self._is_awaited_back(current):
+            self._runtime.set_ready(current)
+        elif not is_awaited and (not is_expected or current > furthest):
             self._life.join_after(current)
         await self._life.take_over(taken)
+
+    def _keeps_position(self, furthest: int) -> bool:
+        """Whether this peer resumes its round as if it had never been away.
+
+        The others may still need its update of the round before. Where each peer has a model of its
+        own, some of them may also be a round ahead.
+        """
+        lead = 0 if self._life.machine.route.has_common_model else 1
+        return 0 < furthest <= self._own_round + lead and self._is_awaited_back(self._own_round)
+
+    def _owes_last_update(self) -> bool:
+        """Whether this peer has finished the run before the others could download its update."""
+        life = self._life
+        return not life.machine.route.has_committees and any(
+            each.stance_on(life.machine.local) is Stance.AWAITED
+            for each in life.pace.facts.activities.values()
+            if each.has_published and each.round == life.total
+        )
+
+    def _is_awaited_back(self, round: int) -> bool:
+        """Whether this peer has restarted, and the others keep their round open for it."""
+        life, pace = self._life, self._life.pace
+        if life.round_terms.has_deadline or round > life.total:
+            return False
+        stances = {each.stance_on(life.machine.local) for each in pace.facts.activities.values()}
+        if stances - {None}:
+            return Stance.AWAITED in stances
+        # The others may not have announced that yet. In round 1, nobody knows how long rounds are.
+        is_patient = round == 1 or patience_seconds(pace.facts) > 0
+        return is_patient and (pace.absences.is_restored or life.membership.joined_before > 0)
 
     def _too_few(self, gatherer: Gatherer) -> str:
         """The message of the JoinError when too few members came in time."""

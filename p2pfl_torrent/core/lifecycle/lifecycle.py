@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
@@ -19,11 +19,13 @@ from p2pfl_torrent.core.exchange.state_votes import (
     quorum_round,
     rank_states,
 )
+from p2pfl_torrent.core.exchange.waiting import ABSENT, Goal, Patience, alone_seconds
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
 from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
+from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
@@ -35,23 +37,6 @@ MAX_PAUSE = 5.0  # seconds; the pause doubles, because each attempt opens stream
 QUICK_DOWNLOAD = 1.0  # seconds; after a longer one, the others may be in a later round
 CATCH_UP_PATIENCE = 2.0  # seconds for their answers then; a silent member must not widen the gap
 KEPT_DERIVATIONS = 4  # members that ask for one may be some rounds behind
-
-
-@dataclass(frozen=True, slots=True)
-class Patience:
-    """How long this peer waits for others, in seconds; each peer chooses for itself.
-
-    Attributes:
-        edges: for the connections to its neighbours, before the first round.
-        members: for members to return, if too few are left in the middle of a run.
-        linger: after the last round, while no other member comes closer to the final model.
-        is_members_written: whether the user has set ``members``; see ``Pace.alone_seconds``.
-    """
-
-    edges: float
-    members: float
-    linger: float
-    is_members_written: bool = False
 
 
 class Lifecycle:
@@ -95,10 +80,12 @@ class Lifecycle:
         self.total = machine.round_terms.total
         self.sums = sums
         self.is_networked = is_networked
-        self.activity = OwnActivity(runtime, machine, membership)
+        self.wait_reports = WaitReports(runtime, machine.state, membership)
+        self.activity = OwnActivity(runtime, machine, membership, self.wait_reports)
         self.pace = machine.state.pace
-        self.pace.wait_timeout = patience.members
-        self.pace.is_wait_written = patience.is_members_written
+        self.pace.facts.patience = patience
+        if sums is not None and not self.round_terms.has_deadline:
+            sums.wait_for_absent = self._wait_for_absent
         self.round = 0
         self.base_hash = bytes.fromhex(genesis.initial_hash)
         self.is_waiting = False
@@ -238,9 +225,7 @@ class Lifecycle:
         recent = self._recent_members()
         self.most_members = max([self.most_members, *recent])
         needed = members_needed(self.round_terms, recent)
-        return Gatherer(
-            self.runtime, self.membership, self.round_terms, needed=needed, seconds=seconds
-        )
+        return Gatherer(self.runtime, self.membership, self.pace, needed=needed, seconds=seconds)
 
     async def prepare_exchange(self, *, has_data: bool) -> None:
         """If too few members are left, wait for others before this peer publishes its update.
@@ -262,7 +247,8 @@ class Lifecycle:
         if not self._needs_members:
             return
         now = self.runtime.now
-        until = now() + self.pace.alone_seconds(self.activity.training_seconds)
+        until = now() + alone_seconds(self.pace.facts, self.activity.training_seconds)
+        until = max(until, self._absent_until())
         while True:
             self._advance(PhaseEvent.WAIT_BEGINS)
             try:
@@ -270,21 +256,40 @@ class Lifecycle:
             finally:
                 self._advance(PhaseEvent.WAIT_ENDS)
             await self._wait_for_partners(has_data=has_data)
-            if self.can_exchange or not self.pace.awaits_lost_members(now()):
+            if self.can_exchange or self._absent_until() <= now():
                 return
             if self.sums is not None:  # the wait for partners may have taken hours
-                until = max(until, self.pace.lost_until)
+                until = max(until, self._absent_until())
             if now() + PAUSE >= until:
                 return
             await self.runtime.sleep(PAUSE)
 
     async def _wait_for_partners(self, *, has_data: bool) -> None:
         """With secure sums, wait until all awaited members have trained."""
-        if self.sums is None or not has_data or not self.needs_update:
-            return
-        runtime, pace, began_at = self.runtime, self.pace, self.runtime.now()
-        while pace.delays_dealing(now := runtime.now()):
-            await runtime.sleep(min(MAX_PAUSE, (1 + now - began_at) / 50))
+        if self.sums is not None and has_data and self.needs_update:
+            await self._wait_while(lambda: bool(self.pace.waits(Goal.DEAL, self.runtime.now())))
+
+    async def _wait_for_absent(self) -> bool:
+        """Wait while the round waits for a member that is away; return whether it has had to."""
+        round = self.round
+
+        def is_awaited() -> bool:
+            return self.round == round and self._absent_until() > self.runtime.now()
+
+        has_to_wait = is_awaited()
+        with self.activity.waiting():
+            await self._wait_while(is_awaited)
+        return has_to_wait
+
+    def _absent_until(self) -> float:
+        """Return until when the round waits for members that are away."""
+        waits = self.pace.waits(Goal.CLOSE, self.runtime.now())
+        return max((wait.until for wait in waits if wait.reason in ABSENT), default=-math.inf)
+
+    async def _wait_while(self, condition: Callable[[], bool]) -> None:
+        runtime, began_at = self.runtime, self.runtime.now()
+        while condition():
+            await runtime.sleep(min(MAX_PAUSE, (1 + runtime.now() - began_at) / 50))
 
     async def _wait_for_members(self, seconds: float) -> None:
         """Wait for members to return, as all peers do when a stopped run is started again.

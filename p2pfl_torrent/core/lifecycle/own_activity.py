@@ -1,6 +1,6 @@
 """Follows what this peer's program does, and announces it in long rounds.
 
-``exchange.pace`` says why, and has the limits.
+``exchange.waiting`` says why, and has the limits.
 """
 
 from __future__ import annotations
@@ -11,17 +11,29 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
-from p2pfl_torrent.core.exchange import pace
+from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.exchange.waiting import (
+    LONG_ROUND,
+    MAX_BLOCK_SECONDS,
+    MAX_WAIT,
+    RECENT_TRAININGS,
+    TRAININGS,
+    Goal,
+    Reason,
+    patience_seconds,
+    stuck_after,
+)
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
-from p2pfl_torrent.core.membership.activity import Activity, Task
+from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
+from p2pfl_torrent.core.membership.activity import Activity, Stance, Task
+from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION
 from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import WaitingForWork, WarningIssued
+from p2pfl_torrent.core.user_events import WarningIssued
 
 INTERVAL = 5.0  # seconds between two looks at the program
-NOTICE_SECONDS = pace.LONG_ROUND + 4 * INTERVAL  # until a wait is announced, and acted on here
-STUCK = "stuck"  # the topic of the warning
+NOTICE_SECONDS = LONG_ROUND + 4 * INTERVAL  # until a wait is announced, and acted on here
+STUCK, FAILING = "stuck", "failing"  # the topics of the warnings
 
 
 class WorkSensor(Protocol):
@@ -40,13 +52,22 @@ class OwnActivity:
     """This peer's ``Activity``. Call ``run`` when the peer has joined.
 
     Attributes:
+        has_temporary_key: whether this peer would return from a restart as a newcomer.
         sensor: is asked only when the program has been silent for long.
         is_early: as in ``Activity``.
         training_seconds: that the program has spent outside the library before its last exchange.
         was_regular: whether that training had a usual length, and this peer was a member all along.
     """
 
-    def __init__(self, runtime: Runtime, machine: ExchangeMachine, membership: Membership) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        machine: ExchangeMachine,
+        membership: Membership,
+        reports: WaitReports,
+    ) -> None:
+        self.has_temporary_key = False
+        self._reports = reports
         self.sensor: WorkSensor | None = None
         self.is_early = False
         self.training_seconds, self.was_regular = 0.0, True
@@ -60,18 +81,17 @@ class OwnActivity:
         self._is_prompt = machine.layout.is_masked and not self._terms.has_countdown
         collecting = (machine.state.terms.collect_share or 1.0) * self._terms.exchange_timeout
         is_written = self._terms.is_written("exchange_timeout")
-        self._long_after = pace.LONG_ROUND if is_written else min(pace.LONG_ROUND, collecting / 6)
+        self._long_after = LONG_ROUND if is_written else min(LONG_ROUND, collecting / 6)
         self._task = Task.TRAINING
         self._has_ended = False
         self._waits = 0  # with overlap, an exchange also waits while the program trains
         self._announced: Activity | None = None
-        self._recent: deque[float] = deque(maxlen=pace.RECENT_TRAININGS)
+        self._recent: deque[float] = deque(maxlen=RECENT_TRAININGS)
         self._spent = 0.0  # outside the library, since the last exchange
         self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
         self._stuck_at = -math.inf
         self._fetching_since = math.inf
         self._long_round = -math.inf  # the last one
-        self._reported: tuple[int, frozenset[PeerId]] = 0, frozenset()
 
     @property
     def usual_seconds(self) -> float:
@@ -116,7 +136,7 @@ class OwnActivity:
         """Record that the program is in a call of ``exchange``."""
         with self.call(Task.COMPUTING):
             seconds = self.training_seconds = max(self._spent, 1e-3)
-            is_usual = not self._recent or seconds <= pace.TRAININGS * self.usual_seconds
+            is_usual = not self._recent or seconds <= TRAININGS * self.usual_seconds
             was_away = self.was_away_since(self._exchanged_at)
             self.was_regular = is_usual and not was_away
             if was_away and not is_usual:  # a hang or a sleep must not become the usual training
@@ -140,16 +160,24 @@ class OwnActivity:
         """Announce each change of the activity, until this peer leaves."""
         runtime = self._runtime
         now = self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
+        new_until = now + LONG_ROUND / 2
         try:
             while not self._has_ended:
                 before, now = now, runtime.now()
-                if now - before > pace.LONG_ROUND:  # the whole process was suspended
+                if now - before > LONG_ROUND:  # the whole process was suspended
                     self.note_work()
+                if now < new_until:
+                    self._take_vacant_place(now)
+                    self._check_if_failing(now)
                 if self._task is Task.TRAINING:
                     self._excuse_if_too_late(now)
                     self._check_if_stuck(now)
                 self.announce()
-                self._report_wait(now)
+                self._reports.report(
+                    self._goal, is_long_round=self._long_round == self._state.round
+                )
+                self._membership.keeps_position = patience_seconds(self._pace.facts) > 0
+                await self._check_if_left_behind()
                 await runtime.sleep(INTERVAL)
         finally:
             if self.sensor is not None:
@@ -171,7 +199,8 @@ class OwnActivity:
         if now >= state.opened_at + self._long_after:
             self._long_round = state.round
         is_long = self._long_round >= state.round - 1 or usual >= self._terms.exchange_timeout
-        if not (is_long or self._is_prompt or self.is_early):
+        absences, is_stuck = self._pace.absences, self._task is Task.STUCK
+        if not (is_long or self._is_prompt or self.is_early or is_stuck or absences.are_open(now)):
             return None
         return Activity(
             state.round,
@@ -180,6 +209,7 @@ class OwnActivity:
             has_published=state.phase != "training",
             is_transferring=self._is_transferring(now),
             is_early=self.is_early,
+            stances=absences.stances(now),
         )
 
     def _is_transferring(self, now: float) -> bool:
@@ -191,7 +221,7 @@ class OwnActivity:
         else:
             self._fetching_since = min(self._fetching_since, now)
             silence = now - max(self._fetching_since, state.piece_arrived_at)
-            is_busy = silence < pace.MAX_BLOCK_SECONDS or self._machine.route.is_averaging
+            is_busy = silence < MAX_BLOCK_SECONDS or self._machine.route.is_averaging
         if not is_busy or state.clock is None or state.phase in ("closed", "missed"):
             return False
         return now >= state.clock.after(state.opened_at, 2 * self._long_after)
@@ -206,17 +236,28 @@ class OwnActivity:
             if is_awaited and self._machine.route.has_collected(now):
                 self._runtime.set_ready(state.round + 1)
 
+    async def _check_if_left_behind(self) -> None:
+        """After an outage, ask for the others' round: they may not publish for long, or ever."""
+        state, runtime = self._state, self._runtime
+        is_idle = state.phase == "exchanging" and Reason.TRAINING not in self._pace.reasons
+        if is_idle and self.was_away_since(state.opened_at) and not self._terms.has_deadline:
+            for member, (round, _) in (
+                await runtime.ask_claims(runtime.others(), INTERVAL)
+            ).items():
+                self._machine.inbox.record_claim(member, round)
+            runtime.feed(Tick())
+
     def _check_if_stuck(self, now: float) -> None:
         """Leave the roster if others wait, and the program gives no sign of work."""
-        waited = now - max(self._pace.waited_since, self._returned_at) + NOTICE_SECONDS
-        allowed = pace.stuck_after(self._terms, self.usual_seconds)
+        waited = now - max(self._pace.facts.waited_since, self._returned_at) + NOTICE_SECONDS
+        allowed = stuck_after(self._terms, self.usual_seconds)
         is_suspicious = min(waited, now - self._worked_at) >= allowed / 4
         if is_suspicious and self.sensor is not None and self.sensor.has_noticed_work():
             self.note_work()
         if min(waited, now - self._worked_at + INTERVAL) >= allowed:
             cause = f"has given no sign of work for {allowed / 60:.0f} minutes"
             advice = "If it does work, call peer.progress now and then, or set"
-        elif allowed < math.inf and waited >= pace.MAX_WAIT:
+        elif allowed < math.inf and waited >= MAX_WAIT:
             cause, advice = "has kept them waiting for a day", "To wait longer, set"
         else:
             return
@@ -228,27 +269,33 @@ class OwnActivity:
         )
         self._runtime.emit(WarningIssued(STUCK, message))
 
-    # --- what the user sees ------------------------------------------------------------------
-
-    def _report_wait(self, now: float) -> None:
-        """Report for whose training the program waits, whenever these members change."""
-        own, state, activities = self._announced, self._state, self._pace.activities
-        if own is None or own.task not in (Task.WAITING, Task.LEAVING):
-            self._reported = 0, frozenset()
+    def _check_if_failing(self, now: float) -> None:
+        """Leave the roster for the first training, if earlier attempts used up the patience."""
+        state, is_first = self._state, self._task is Task.TRAINING and self._stuck_at == -math.inf
+        if not is_first or self._recent or len(state.live) <= self._terms.min_members:
             return
-        if own.task is Task.LEAVING:
-            awaited = {member for member, each in activities.items() if each.round < own.round}
-        else:  # a sum waits for all members
-            awaited = set(activities if self._task is Task.WAITING else self._pace.owing)
-        members = frozenset(
-            member
-            for member in awaited & state.live.keys()
-            if activities[member].task is Task.TRAINING
-        )
-        if members and (own.round, members) != self._reported and self._long_round == own.round:
-            self._reported = own.round, members
-            usual = {member: activities[member].usual_seconds for member in sorted(members)}
-            has_quorum = state.clock is not None and state.clock.opened_at < math.inf
-            key = "bittorrent.timeout" if has_quorum else "federate.train_timeout"
-            key = "bittorrent.linger" if own.task is Task.LEAVING else key
-            self._runtime.emit(WaitingForWork(min(own.round, self._terms.total), usual, key))
+        if self._pace.absences.most_announce(state.local, Stance.FAILING):
+            self._task, self._stuck_at = Task.STUCK, now
+            message = (
+                f"In round {state.round}, the others go on without this site, because it has "
+                "failed repeatedly for longer than federate.absence_timeout. It takes part again "
+                "at its next exchange."
+            )
+            self._runtime.emit(WarningIssued(FAILING, message))
+
+    def _take_vacant_place(self, now: float) -> None:
+        """As a newcomer, stand in for a member that is away: it may have been this site."""
+        state, absences = self._state, self._pace.absences
+        if self.has_temporary_key and not self._recent and state.terms.admission == OPEN_ADMISSION:
+            is_awaited, is_founder = absences.awaited(now), state.joined.get(state.local) == 1
+            is_chosen = absences.choose_predecessor(now, is_founder=is_founder)
+            has_update = state.phase == "training" or state.registry.find(state.local, state.round)
+            if is_chosen and is_awaited and has_update:
+                self._runtime.set_ready(state.round)
+
+    @property
+    def _goal(self) -> Goal | None:
+        """What the program waits for; None if it does not wait."""
+        if self._task is Task.COMPUTING:
+            return Goal.CLOSE if self._waits else None
+        return {Task.WAITING: Goal.SUM, Task.LEAVING: Goal.LEAVE}.get(self._task)

@@ -8,8 +8,12 @@ from dataclasses import dataclass
 from enum import Enum
 
 from p2pfl_torrent.core.membership.statements import RESULT
+from p2pfl_torrent.core.peers import PeerId
 
 ACTIVITY = f"{RESULT}activity/"  # begins an entry among a record's addresses that is none
+STANCES = f"{RESULT}absent/"  # begins the next entry, if the member has any
+MAX_STANCES = 24  # which fit into one entry
+SHORT_ID = 8  # characters
 
 
 class Task(Enum):
@@ -22,6 +26,21 @@ class Task(Enum):
     STUCK = "stuck"  # it has given no sign of work for too long
 
 
+class Stance(Enum):
+    """What a member does about another that is absent."""
+
+    AWAITED = "w"  # it waits for that member
+    GIVEN_UP = "g"  # it has stopped waiting
+    FAILING = "f"  # it has stopped waiting, and has lost that member more than once
+    REPLACED = "r"  # it has a new key, and takes that member's place
+
+
+def short_id(member: PeerId) -> str:
+    """Return the end of a PeerId, by which a stance names a member."""
+    return member[-SHORT_ID:]
+
+
+_STANCE = re.compile(rf"([wgfr])(\w{{1,{SHORT_ID}}})")
 _TASKS = "|".join(task.value for task in Task)
 _ENTRY = re.compile(rf"{ACTIVITY}([0-9]{{1,10}})/({_TASKS})/([0-9]{{1,10}})/([a-z]*)")
 
@@ -36,6 +55,7 @@ class Activity:
         has_published: whether it has published its update of that round, or has none.
         is_transferring: whether it is downloading or averaging chunks, and makes progress.
         is_early: whether it hands in weights that it has trained before this round began.
+        stances: on absent members, each with its ``short_id``.
     """
 
     round: int
@@ -44,6 +64,7 @@ class Activity:
     has_published: bool = False
     is_transferring: bool = False
     is_early: bool = False
+    stances: tuple[tuple[str, Stance], ...] = ()
 
     @property
     def is_working(self) -> bool:
@@ -55,9 +76,25 @@ class Activity:
         is_active = self.task not in (Task.LEAVING, Task.STUCK)
         return is_active and self.round + self.has_published <= round
 
+    def waits_for(self, round: int) -> bool:
+        """Whether the member waits until others have finished a round."""
+        if self.task is Task.LEAVING:
+            return self.round > round
+        return self.task is Task.WAITING and self.round >= round
+
+    def stance_on(self, member: PeerId) -> Stance | None:
+        """Return the stance on another member; None if that member is not listed."""
+        return dict(self.stances).get(short_id(member))
+
+    @property
+    def entries(self) -> tuple[str, ...]:
+        """The entries that precede the addresses in the member's record."""
+        listed = "/".join(stance.value + name for name, stance in self.stances)
+        return (self.entry, STANCES + listed) if listed else (self.entry,)
+
     @property
     def entry(self) -> str:
-        """The entry that precedes the addresses in the member's record."""
+        """The first of the ``entries``."""
         flags = "p" * self.has_published + "t" * self.is_transferring + "e" * self.is_early
         return f"{ACTIVITY}{self.round}/{self.task.value}/{self.usual_seconds}/{flags}"
 
@@ -67,4 +104,9 @@ def read_activity(addrs: Sequence[str]) -> Activity | None:
     if not addrs or (found := _ENTRY.fullmatch(addrs[0])) is None:
         return None
     round, task, seconds, flags = found.groups()
-    return Activity(int(round), Task(task), int(seconds), *(flag in flags for flag in "pte"))
+    listed = [part for addr in addrs[1:2] if addr.startswith(STANCES) for part in addr.split("/")]
+    parts = filter(None, map(_STANCE.fullmatch, listed[STANCES.count("/") :][:MAX_STANCES]))
+    stances = tuple((part[2], Stance(part[1])) for part in parts)
+    return Activity(
+        int(round), Task(task), int(seconds), "p" in flags, "t" in flags, "e" in flags, stances
+    )

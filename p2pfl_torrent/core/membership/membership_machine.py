@@ -61,6 +61,7 @@ from p2pfl_torrent.core.membership.statements import (
     Suspicion,
     duplicate_entry,
     encode_batch,
+    read_farewell,
     result_entry,
     sign_record,
     sign_statement,
@@ -87,6 +88,10 @@ class Membership:
         left_at_start: members that began a round and left, while this peer was ready and about to
             begin; each with that round.
         away_at: when the others last took this peer for dead, as far as it can tell.
+        joined_before: the ``joined_round`` that the others knew of this peer before its restart; 0
+            if they did not know it.
+        keeps_position: whether its ``joined_round`` stays after an outage, because the others
+            keep their round open for it. That may be the round before its own.
     """
 
     def __init__(
@@ -117,6 +122,7 @@ class Membership:
         self.result: tuple[int, bytes] | None = None
         self.farewell: Farewell | None = None
         self.away_at = float("-inf")
+        self.joined_before, self.keeps_position = 0, False
         self.left_at_start: dict[PeerId, int] = {}
         self._activity: Activity | None = None
         self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
@@ -125,9 +131,7 @@ class Membership:
             swarm, verify, admission.verify_member if admission else None
         )
         self._failure_detector = FailureDetector(self.policy)
-        self._votes = FailureVotes(
-            local, self.member_table, admission.is_allowed if admission else lambda peer: True
-        )
+        self._votes = FailureVotes(local, self.member_table, self._is_allowed)
         others = [at for at in entry_points if at[0] != local]
         former = [at for at in former_members if at[0] != local]
         self._sync_scheduler = SyncScheduler(self.policy, others, rng, now, former)
@@ -168,9 +172,18 @@ class Membership:
 
     def revoked(self) -> frozenset[PeerId]:
         """Members whose access was revoked or has ended. They are among the dead, too."""
-        if self._admission is None:
-            return frozenset()
-        return frozenset(peer for peer in self.dead() if not self._admission.is_allowed(peer))
+        return frozenset(peer for peer in self.dead() if not self._is_allowed(peer))
+
+    def away(self) -> frozenset[PeerId]:
+        """Other peers that are not live, but may be again: they are dead, stopped or joining."""
+        records = filter(None, map(self.member_table.get, self.left()))
+        farewells = {PeerId(record.peer): read_farewell(record.addrs) for record in records}
+        stopped = {peer for peer, each in farewells.items() if each and not each.is_final}
+        found = (stopped | self.dead() | self.joining()) - {self.local}
+        return frozenset(filter(self._is_allowed, found))
+
+    def _is_allowed(self, peer: PeerId) -> bool:
+        return self._admission is None or self._admission.is_allowed(peer)
 
     @property
     def health_multiplier(self) -> float:
@@ -287,6 +300,7 @@ class Membership:
             self._publish_record()
         elif peer in self.member_table:
             self._update_status(peer)
+            self._roster.is_changed |= not self._is_allowed(peer)  # it may have been away
         return self._take_effects()
 
     def edge_lost(self, peer: PeerId) -> list[MembershipEffect]:
@@ -366,7 +380,7 @@ class Membership:
             incarnation,
             own.status if status is None else status,
             own.joined_round if joined_round is None else joined_round,
-            self._addrs if self._activity is None else (self._activity.entry, *self._addrs),
+            self._addrs if self._activity is None else (*self._activity.entries, *self._addrs),
             self._sign,
             None if self._admission is None else self._admission.credential(self.local),
         )
@@ -392,6 +406,7 @@ class Membership:
         is_named = any(duplicate_entry(own) in foreign.addrs for own in self._recent_records)
         self._publish_record()
         self._foreign_records += 1
+        self.joined_before = foreign.joined_round
         if self._duplicate_record is not None:
             return
         if is_named or self._foreign_records >= MAX_FOREIGN_RECORDS:
@@ -419,7 +434,8 @@ class Membership:
         )
         joined_round = self._own_record.joined_round
         if moves_to_end:
-            joined_round, self.away_at = max(joined_round, self._round), now
+            self.away_at = now
+            joined_round = joined_round if self.keeps_position else max(joined_round, self._round)
         self._publish_record(joined_round=joined_round)
         self._refuted_at = now
         self._send_to_random(self.record())

@@ -19,9 +19,14 @@ _SORT_KEY = itemgetter(0)
 
 
 class Roster:
-    """Keeps the members sorted, and finds the changes to report to the user."""
+    """Keeps the members sorted, and finds the changes to report to the user.
+
+    Attributes:
+        is_changed: whether ``take_change`` has a change to report that ``members`` may not show.
+    """
 
     def __init__(self, member_table: MemberTable, votes: FailureVotes, seed: int) -> None:
+        self.is_changed = False
         self._table = member_table
         self._votes = votes
         self._seed = seed
@@ -44,7 +49,8 @@ class Roster:
     def take_change(self) -> bool:
         """Whether the members have changed since the last call."""
         before, self._last_roster = self._last_roster, self.members()
-        return before is not self._last_roster and before != self._last_roster
+        is_changed, self.is_changed = self.is_changed, False
+        return is_changed or (before is not self._last_roster and before != self._last_roster)
 
     def with_status(self, status: str) -> frozenset[PeerId]:
         return frozenset(peer for peer, current in self._status.items() if current == status)
@@ -57,6 +63,7 @@ class Roster:
         self._status[peer] = new
         if old == new:
             return []
+        self.is_changed |= new == "left"  # it may have been away, and awaited
         changes = []
         if new in {"live", "suspected"} and peer not in self._reported:
             self._reported.add(peer)

@@ -147,6 +147,11 @@ class Farewell(Enum):
     ENDED = "ended"  # its program left the loop
 
     @property
+    def is_final(self) -> bool:
+        """Whether the member has left on purpose, so that nobody waits for its return."""
+        return self in (Farewell.BUDGET, Farewell.ENDED)
+
+    @property
     def entry(self) -> str:
         """What stands before the addresses, in place of a ``result_entry``."""
         return f"{RESULT}none/{self.value}"

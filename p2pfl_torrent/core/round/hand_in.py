@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 
-from p2pfl_torrent.core.exchange.pace import TRAININGS
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, quorum_round
+from p2pfl_torrent.core.exchange.waiting import TRAININGS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 
 MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung

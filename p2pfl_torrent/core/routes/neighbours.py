@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
@@ -75,7 +75,10 @@ class PartialRoute(EverybodyRoute):
         exchange = self.exchange
         if exchange.phase != "training" or exchange.round > exchange.round_terms.total:
             return []
-        self.set_members(exchange.live)
+        # A member that is expected back keeps its neighbours, and returns to its old position.
+        members = (*exchange.live, *exchange.pace.expected_back)
+        if len(members) == len(exchange.live) or set(members) != set(self._roster):
+            self.set_members(members)
         exchange.announcer.reannounce_all()  # others may want other chunks now
         effects: list[TransferEffect] = []
         for known in self.registry:
@@ -151,6 +154,15 @@ class FragmentRoute(PartialRoute):
                 del self._fragments[next(iter(self._fragments))]
             self._fragments[key] = self._draw(peer, owner, round)
         return self._fragments[key]
+
+    def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
+        """With few chunks, a round may draw none of any neighbour."""
+        round = self.exchange.round
+        others = self._neighbours_of(self.local, round) & self.exchange.live.keys()
+        is_none_drawn = bool(others) and not any(
+            self.chunks_to_fetch(p, round).count for p in others
+        )
+        return super().was_cut_off(contributions) and not is_none_drawn
 
     def _draw(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         chunks, terms = self.exchange.num_chunks, self.exchange.terms

@@ -5,7 +5,7 @@ Real and simulated peers run this code. They differ in their ``SumRuntime``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol, TypeVar
@@ -62,6 +62,8 @@ class SecureRounds:
 
     Attributes:
         rounding: by round, what encoding has done to this peer's update. The reader removes it.
+        wait_for_absent: waits while the round waits for a member that is away, and returns whether
+            it has had to.
     """
 
     def __init__(self, runtime: SumRuntime, fixed_point: FixedPoint, timeout: float) -> None:
@@ -69,6 +71,7 @@ class SecureRounds:
         self.machine = runtime.machine
         self.rounding: dict[int, Rounding] = {}
         self.fixed_point = fixed_point
+        self.wait_for_absent: Callable[[], Awaitable[bool]] | None = None
         self._timeout = timeout
 
     async def mask(self, arrays: Arrays, start: Arrays | None, weight: int) -> MaskedFiles | None:
@@ -89,11 +92,17 @@ class SecureRounds:
     async def _find_partners(self) -> RoundSums | None:
         machine = self.machine
         machine.finish_training()
-        await self.runtime.wait_until(machine.is_paired, DEAL_SHARE * self._timeout)
+        await self._wait_until(machine.is_paired, DEAL_SHARE)
         if machine.current is not None:
             machine.current.pairing.stop_waiting()
-            await self.runtime.wait_until(machine.is_paired, READY_SHARE * self._timeout)
+            await self._wait_until(machine.is_paired, READY_SHARE)
         return machine.current
+
+    async def _wait_until(self, condition: Callable[[], bool], share: float) -> None:
+        """Wait for a condition on the live members, and again after an absent one has returned."""
+        await self.runtime.wait_until(condition, share * self._timeout)
+        while self.wait_for_absent is not None and await self.wait_for_absent():
+            await self.runtime.wait_until(condition, share * self._timeout)
 
     def _mask(
         self, masker: Masker, arrays: Arrays, start: Arrays | None, weight: int
@@ -123,9 +132,8 @@ class SecureRounds:
         }
         for chunk, found in by_number.items():
             self._propose(sums, chunk, found)
-        await self.runtime.wait_until(
-            lambda: self.machine.current is not sums or sums.is_opened(files),
-            OPEN_SHARE * self._timeout,
+        await self._wait_until(
+            lambda: self.machine.current is not sums or sums.is_opened(files), OPEN_SHARE
         )
         averages = {}
         for chunk, found in by_number.items():

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Set
 
-from p2pfl_torrent.core.exchange.pace import Hold, Pace, stops_clock
+from p2pfl_torrent.core.exchange.pace import Pace
+from p2pfl_torrent.core.exchange.waiting import ABSENT, stops_clock
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.value_sums.messages import Offer
 
@@ -37,7 +38,7 @@ class SumAttendance:
         now: float,
         drawn: Set[PeerId] = frozenset(),
     ) -> None:
-        terms = pace.terms
+        terms = pace.facts.terms
         self.offers = {local: own}
         self.passed: set[PeerId] = set()
         self.live = live
@@ -55,9 +56,11 @@ class SumAttendance:
         if self._is_held:
             self._deadline += now - self._advanced_at
             self._leads_itself_at += now - self._advanced_at
-        holds = self._pace.sum_holds({*self.offers, *self.passed}, self._began_at, now)
-        self._is_held = stops_clock(self._terms, holds, has_quorum=self._has_quorum)
-        self._lacks_members, self._advanced_at = Hold.MEMBERS in holds, now
+        present = (self.offers.keys() & self.live().keys()) | self.passed
+        waits = self._pace.sum_waits(present, self._began_at, now)
+        reasons = {wait.reason for wait in waits}
+        self._is_held = stops_clock(self._terms, reasons, has_quorum=self._has_quorum)
+        self._lacks_members, self._advanced_at = bool(reasons & ABSENT), now
         if self._terms.is_written("train_timeout"):
             self._deadline = min(self._deadline, self._began_at + self._terms.train_timeout)
 
@@ -121,7 +124,8 @@ class SumAttendance:
             self._deadline = min(self._deadline, now + self._terms.exchange_timeout)
         if self._place.is_in_loop:  # one that joins in this round may skip the place
             unknown = [m for m in unknown if live[m] <= self._place.round or m not in self._pauses]
-        is_lacking = unknown or len(live) < self._expected or self._lacks_members
+        given_up = sum(self._pace.facts.absences[m].is_given_up for m in self._pace.facts.away)
+        is_lacking = unknown or len(live) + given_up < self._expected or self._lacks_members
         return now >= self._deadline or not is_lacking
 
     def is_hopeless(self, now: float) -> bool:

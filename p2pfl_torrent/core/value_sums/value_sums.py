@@ -11,7 +11,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError, SumError
-from p2pfl_torrent.core.exchange.pace import transfer_seconds
+from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.peers import PeerId
@@ -114,8 +114,9 @@ class ValueSums:
         call = OwnCall(self._local, self._secret, origin, arrays, labels, shown)
         stage = self._stage or self._begin_stage()
         found = stage.find(call, self.places.next)
-        with self._life.activity.call(Task.WAITING):
-            result = (found and self._stored(found)) or await self._next_result(call, stage)
+        if not found or (result := self._stored(found)) is None:
+            with self._life.activity.call(Task.WAITING):
+                result = await self._next_result(call, stage)
         place = result.place
         stage.claim(call, result)
         self.places.count_sum(place)

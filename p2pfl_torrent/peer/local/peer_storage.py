@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.pace import transfer_seconds
+from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
 from p2pfl_torrent.core.peers import PeerId

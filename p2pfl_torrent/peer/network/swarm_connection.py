@@ -170,7 +170,9 @@ class SwarmConnection:
         machine = self.membership.machine
         live = {member.peer: member.joined_round for member in roster}
         self.exchange.feed(
-            ev.RosterUpdated(live, machine.dead(), machine.left(), machine.revoked())
+            ev.RosterUpdated(
+                live, machine.dead(), machine.left(), machine.revoked(), machine.away()
+            )
         )
 
     def admission_changed(self, peer: PeerId, refusal: str | None) -> None:

@@ -30,8 +30,8 @@ def round_warnings(
     """
     for member in sorted(stuck):
         message = (
-            f"In round {report.round}, the swarm goes on without {member}, whose program is stuck. "
-            "That site's output has the details."
+            f"In round {report.round}, the swarm goes on without {member}, whose program is stuck "
+            "or keeps failing. That site's output has the details."
         )
         yield WarningIssued(f"{member} is stuck", message)
     report = replace(report, owners=tuple(o for o in report.owners if o.owner not in stuck))

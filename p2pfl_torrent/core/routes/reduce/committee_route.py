@@ -185,7 +185,7 @@ class CommitteeRoute(Route):
             self._review_all()
         if exchange.phase == "training" and exchange.has_too_few_members:
             return []  # this peer will wait for the others, and must not sign what they lack
-        if exchange.pace.awaits_lost_members(now) and now < self.state.collect_end:
+        if exchange.pace.awaits_absent and now < self.state.collect_end:
             return []
         if self._are_committees_stale:
             self._are_committees_stale = False
@@ -490,6 +490,12 @@ class CommitteeRoute(Route):
         chunks = range(self.exchange.num_chunks)
         has_averages = any(state.tally.averages(k) for state in self.levels for k in chunks)
         return has_averages or now >= self.state.collect_end
+
+    def has_delivered(self, member: PeerId) -> bool:
+        """Only averages show that, since nobody has the chunks that the member leads itself."""
+        state, known = self.levels[-1], self.registry.find(member, self.exchange.round)
+        update = None if known is None else known.manifest.update
+        return all(state.is_settled(k, update) for k in range(self.exchange.num_chunks))
 
     def begin_exchange(self, now: float) -> bool:
         self._planner.published_at = now

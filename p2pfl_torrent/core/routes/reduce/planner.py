@@ -9,8 +9,8 @@ from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import Burst
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.exchange.pace import planning_seconds
 from p2pfl_torrent.core.exchange.route import OfferedFiles
+from p2pfl_torrent.core.exchange.waiting import planning_seconds
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Committees, choose_committees

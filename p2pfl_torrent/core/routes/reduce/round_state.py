@@ -165,6 +165,14 @@ class RoundState:
             if any(self.can_get(update, chunk) for update in average.signatures.values())
         ]
 
+    def is_settled(self, chunk: int, update: UpdateId | None) -> bool:
+        """Whether a chunk has a confirmed average, or a live member's that contains an update."""
+        return any(
+            average.is_confirmed
+            or (update in average.sources and not self.live.keys().isdisjoint(average.signatures))
+            for average in self.averages(chunk)
+        )
+
     def is_premature(self, average: Average, chunk: int, lacking: Set[object]) -> bool:
         """Whether an average lacks contributors for which its lead should still have waited.
 

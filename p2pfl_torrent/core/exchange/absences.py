@@ -1,0 +1,231 @@
+"""Keeps ``Facts.absences`` up to date, and alike at all members.
+
+An absence begins when a member is lost, and ends when that member has counted in a round. So
+neither its own crashes nor the restarts of others renew the patience. Members announce a ``Stance``
+on each absence. A peer that has missed a loss learns of it that way, and follows when most of the
+others have stopped waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Set
+from typing import NamedTuple
+
+from p2pfl_torrent.core.exchange.exchange_events import RosterUpdated
+from p2pfl_torrent.core.exchange.waiting import LONG_ROUND, Absence, Facts, patience_seconds
+from p2pfl_torrent.core.membership.activity import MAX_STANCES, Activity, Stance, Task, short_id
+from p2pfl_torrent.core.peers import PeerId
+
+NOTICE_SECONDS = 30.0  # within which all members notice a loss, and announce their stances
+SAVED_STEP = 10  # seconds; what is saved changes no more often
+
+
+class SavedAbsences(NamedTuple):
+    """What a peer keeps across a restart. The patience does not run while the peer is down.
+
+    Attributes:
+        members: for each other member, the seconds since its first loss, the number of its losses,
+            and whether it is given up.
+    """
+
+    work_seconds: int
+    members: dict[PeerId, tuple[int, int, bool]]
+
+
+class Absences:
+    """Changes the absences among a peer's facts.
+
+    Attributes:
+        predecessor: the member whose place this peer has taken, if any.
+        is_restored: whether this peer has been in a round before a restart.
+    """
+
+    def __init__(self, facts: Facts) -> None:
+        self.predecessor: PeerId | None = None
+        self.is_restored = False
+        self._facts = facts
+        self._changed_at = 0.0  # when a member was last lost or found
+        self._absences = facts.absences
+        self._joined: Mapping[PeerId, int] = {}
+        self._by_short_id: dict[str, PeerId] = {}  # the peers that are not live, and may return
+        self._replaced: set[PeerId] = set()
+
+    # --- what happens ------------------------------------------------------------------------
+
+    def set_members(
+        self, roster: RosterUpdated, activities: Mapping[PeerId, Activity], now: float
+    ) -> None:
+        """Record the members that were lost, and forget those that will not return."""
+        facts, before, self._joined = self._facts, self._joined, roster.live
+        if before.keys() != roster.live.keys():
+            self._changed_at = now
+        for member in sorted(before.keys() - roster.live.keys() - {facts.local}):
+            if facts.round and not _is_stuck(activities.get(member)):
+                absence = self._absences.setdefault(member, Absence(now, now))
+                absence.lost_at, absence.first_round = now, before[member]
+                absence.losses += 1
+        self._forget(roster.revoked | (roster.left - roster.away))
+        self._by_short_id = {short_id(member): member for member in sorted(roster.away)}
+        self._replaced -= roster.live.keys()
+
+    def end_round(self, *, is_caught_up: bool) -> None:
+        """End the absences that the round which is over has settled.
+
+        Args:
+            is_caught_up: whether the next round begins with the weights of other members.
+        """
+        facts, is_patient = self._facts, patience_seconds(self._facts) > 0
+
+        def has_ended(member: PeerId, absence: Absence) -> bool:
+            if member in facts.live:
+                has_counted = facts.live[member] <= facts.round
+                return (
+                    has_counted
+                    or not absence.losses
+                    or (facts.round > 0 and not absence.is_given_up)
+                )
+            if is_caught_up and not absence.losses:
+                return True  # it may have gone long ago; otherwise the others announce it
+            return not (is_patient or absence.is_given_up or facts.has_too_few)
+
+        if facts.live.get(facts.local, 0) <= facts.round:
+            self.predecessor = None
+        self._forget([member for member, each in self._absences.items() if has_ended(member, each)])
+
+    def review(self, activities: Mapping[PeerId, Activity], now: float) -> None:
+        """Follow the stances of the others, and end the patience where it is over."""
+        facts = self._facts
+        for other, activity in facts.activities.items():
+            for name, stance in activity.stances:
+                member = self._by_short_id.get(name)
+                if member is not None and member not in self._replaced:
+                    self._learn(member, stance, other, now)
+        facts.away = {
+            member
+            for member in self._absences
+            if member not in facts.live and not _is_stuck(activities.get(member))
+        }
+        if facts.round and not facts.has_too_few and (seconds := patience_seconds(facts)):
+            for member, absence in self._absences.items():
+                is_over = now >= absence.since + seconds
+                if is_over or self.most_announce(member, Stance.GIVEN_UP, Stance.FAILING):
+                    absence.is_given_up = True
+
+    def _learn(self, member: PeerId, stance: Stance, other: PeerId, now: float) -> None:
+        facts = self._facts
+        if stance is Stance.REPLACED:
+            self._replaced.add(member)
+            absence = self._absences.pop(member, None)
+            if absence is not None and other != facts.local:
+                self._absences.setdefault(other, absence)
+        elif other != facts.local:
+            is_awaited = stance is Stance.AWAITED
+            self._absences.setdefault(member, Absence(now, now, 1, is_given_up=not is_awaited))
+            if is_awaited:  # the other member has seen that rounds are long
+                facts.work_seconds = max(facts.work_seconds, LONG_ROUND)
+
+    def follow_later_round(self, now: float) -> bool:
+        """Return whether most others are in a later round, and give up whom they do not await.
+
+        Members of earlier versions go on without announcing a stance.
+        """
+        facts = self._facts
+        ahead = [each for each in facts.activities.values() if each.round > facts.round]
+        if 2 * len(ahead) <= len(facts.live.keys() - {facts.local}):
+            return False
+        if now < self._changed_at + NOTICE_SECONDS:
+            return False  # after an outage, this peer meets the others one by one
+        self.give_up(m for m in facts.away if not any(each.stance_on(m) for each in ahead))
+        return True
+
+    def choose_predecessor(self, now: float, *, is_founder: bool) -> bool:
+        """Take the place of the member that was lost last; return whether this call has done so.
+
+        Args:
+            is_founder: whether this peer has begun the run. It is then none of those that it met.
+        """
+        absences = self._absences
+        vacant = self.awaited(now) or [m for m in self._facts.away if absences[m].is_given_up]
+        vacant = [m for m in vacant if not (is_founder and absences[m].first_round)]
+        if self.predecessor is not None or not vacant:
+            return False
+        self.predecessor = max(vacant, key=lambda member: (absences[member].lost_at, member))
+        return True
+
+    def give_up(self, members: Iterable[PeerId]) -> None:
+        """End the patience with members that are away."""
+        for member in members:
+            self._absences[member].is_given_up = True
+
+    def _forget(self, members: Collection[PeerId]) -> None:
+        for member in members:
+            self._absences.pop(member, None)
+        self._facts.away = self._facts.away - set(members)
+
+    # --- queries -----------------------------------------------------------------------------
+
+    def awaited(self, now: float) -> list[PeerId]:
+        """Return the members that are away, and whose patience still runs."""
+        if not self._facts.away:
+            return []
+        seconds = patience_seconds(self._facts)
+        found = ((member, self._absences[member]) for member in sorted(self._facts.away))
+        return [m for m, each in found if not each.is_given_up and now < each.since + seconds]
+
+    def given_up(self, now: float) -> Set[PeerId]:
+        """Return the members that are away, and have had their patience."""
+        facts = self._facts
+        if facts.patience.away is not None and not facts.terms.has_deadline:
+            return facts.away - set(self.awaited(now))
+        return {member for member in facts.away if self._absences[member].is_given_up}
+
+    def most_announce(self, member: PeerId, *stances: Stance) -> bool:
+        """Whether most of the other live members announce one of these stances on a member."""
+        facts = self._facts
+        others = facts.live.keys() - {facts.local, member}
+        found = (facts.activities[other] for other in others & facts.activities.keys())
+        return 2 * sum(each.stance_on(member) in stances for each in found) > len(others)
+
+    def are_open(self, now: float) -> bool:
+        """Whether other members need this peer's stances, even in a short round."""
+        facts = self._facts
+        others = (each for member, each in facts.activities.items() if member != facts.local)
+        if any(stance is Stance.AWAITED for each in others for _, stance in each.stances):
+            return True
+        return any(stance is not Stance.GIVEN_UP for _, stance in self.stances(now))
+
+    def stances(self, now: float) -> tuple[tuple[str, Stance], ...]:
+        """Return what this peer announces; the most important stances, if there are many."""
+        found = {} if self.predecessor is None else {self.predecessor: Stance.REPLACED}
+        for member in self.awaited(now):
+            found.setdefault(member, Stance.AWAITED)
+        given_up = self.given_up(now)
+        for member, absence in reversed(self._absences.items()):
+            if absence.is_given_up and absence.losses > 1:
+                found.setdefault(member, Stance.FAILING)
+            elif member in given_up:
+                found.setdefault(member, Stance.GIVEN_UP)
+        return tuple((short_id(member), each) for member, each in found.items())[:MAX_STANCES]
+
+    # --- restarts ----------------------------------------------------------------------------
+
+    def save(self, now: float) -> SavedAbsences:
+        """Return what to keep across a restart."""
+        facts = self._facts
+        live = facts.live.keys() - {facts.local} if facts.round else ()
+        members = dict.fromkeys(sorted(live), (0, 0, False))
+        for member, each in self._absences.items():
+            steps = 0 if each.is_given_up else int((now - each.since) / SAVED_STEP)
+            members[member] = steps * SAVED_STEP, each.losses, each.is_given_up
+        return SavedAbsences(int(facts.work_seconds // LONG_ROUND * LONG_ROUND), members)
+
+    def restore(self, saved: SavedAbsences, now: float) -> None:
+        """Go on from what was saved. Every member is away until this peer meets it again."""
+        self._facts.work_seconds, self.is_restored = saved.work_seconds, bool(saved.members)
+        for member, (seconds, losses, is_given_up) in saved.members.items():
+            self._absences[member] = Absence(now - seconds, now, losses, is_given_up=is_given_up)
+        self.review({}, now)
+
+
+def _is_stuck(activity: Activity | None) -> bool:
+    return activity is not None and activity.task is Task.STUCK

@@ -1,0 +1,297 @@
+"""Decides for whom a peer waits, until when, and why. ``Pace`` collects the facts.
+
+A time-out that the user has set is a deadline. Any other time-out counts only the time in which
+``decide`` returns nothing. So a round takes as long as its work does, and a member that is merely
+silent costs no more in a round of hours than in one of seconds.
+
+    reason    the member                                  is awaited until
+    --------  ------------------------------------------  ---------------------------------------
+    TRAINING  announces that it works on its update       a day after anybody began to wait
+    TRANSFER  announces that its transfers make progress  a day after the last training
+    AWAY      is lost, stopped or starting again          the patience is over
+    TOO_FEW   is away, and too few remain without it      three trainings, or ``wait_timeout``
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Mapping, Set
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import NamedTuple
+
+from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.membership.activity import Activity, Task
+from p2pfl_torrent.core.peers import PeerId
+
+LONG_ROUND = 60.0  # seconds, a tenth of the default time-out; shorter rounds need no announcements
+MAX_WAIT = 86_400.0  # seconds for which announced work is trusted
+TRAININGS = 3  # how many usual trainings a silent program, or a lost member, is given
+MIN_SILENCE = 600.0  # seconds; enough to save or to plot, and to restart a machine
+MAX_PATIENT_MEMBERS = 20  # in a larger swarm some member is always away, and each matters less
+RECENT_TRAININGS = 10  # the longest of these is usual, since every tenth round may validate
+MAX_BLOCK_SECONDS = 120.0  # a transfer keeps its pace if a block arrives at least this often
+LEAST_RATE = 125_000  # bytes per second (1 Mbit/s), for transfers whose progress is not watched
+REUNION_SECONDS = 10.0  # in an outage, members are lost and found again one after the other
+
+
+class Goal(Enum):
+    """What a peer does when its wait is over."""
+
+    CLOSE = auto()  # it closes the round
+    DEAL = auto()  # it draws secrets; a member that restarts after that must sit the round out
+    SUM = auto()  # it adds up the values of ``peer.sum``
+    LEAVE = auto()  # it leaves after its last round
+
+
+class Reason(Enum):
+    """Why a peer waits for a member."""
+
+    TRAINING = auto()
+    TRANSFER = auto()
+    AWAY = auto()
+    TOO_FEW = auto()
+
+
+ABSENT = frozenset({Reason.AWAY, Reason.TOO_FEW})
+
+
+class Wait(NamedTuple):
+    """A peer waits for a member, at most until a time."""
+
+    member: PeerId
+    reason: Reason
+    until: float
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """How long this peer waits for others, in seconds; each peer chooses for itself.
+
+    Attributes:
+        edges: for the connections to its neighbours, before the first round.
+        members: for members to return, if too few are left in the middle of a run.
+        linger: after the last round, while no other member comes closer to the final model.
+        is_members_written: whether the user has set ``members``.
+        away: for a member that is away; None if the user has not set that.
+    """
+
+    edges: float
+    members: float
+    linger: float
+    is_members_written: bool = False
+    away: float | None = None
+
+
+@dataclass(slots=True)
+class Absence:
+    """A member was lost, and has not counted in a round since. It may be back.
+
+    Attributes:
+        since, lost_at: the times of its first loss and of its last.
+        losses: their number; 0 if this peer has not seen the member since its own restart.
+        first_round: the first round that awaits the member; 0 if this peer has not met it.
+        is_given_up: whether the patience with it has ended.
+    """
+
+    since: float
+    lost_at: float
+    losses: int = 0
+    first_round: int = 0
+    is_given_up: bool = False
+
+
+@dataclass(slots=True)
+class Facts:
+    """All that ``decide`` depends on. Times are those of this peer's clock.
+
+    Attributes:
+        began_at: when the round began, or for ``Goal.SUM`` the call.
+        live: the live members, each with the first round that awaits it.
+        dead, left: the members that were declared dead, and those that have left.
+        activities: of the live members, except those that have claimed to work for too long.
+        away: the members with an absence that are neither back nor stuck.
+        drawn: the members that train in this round; None if all do.
+        delivered: the members whose part has arrived.
+        work_seconds: the longest recent training of a member, or the work of a recent round.
+        waited_since: since when any member announces that it waits in this round or a later one.
+        owed_at: when a member last owed its update.
+        away_at: when the patience with a member that was away last ran.
+        too_few_since: when too few members were left in this round.
+        unsettled_at: when an outage of this peer itself may last have begun or ended.
+    """
+
+    local: PeerId
+    terms: RoundTerms
+    patience: Patience
+    round: int = 0
+    began_at: float = 0.0
+    live: Mapping[PeerId, int] = field(default_factory=dict)
+    dead: Set[PeerId] = frozenset()
+    left: Set[PeerId] = frozenset()
+    activities: Mapping[PeerId, Activity] = field(default_factory=dict)
+    absences: dict[PeerId, Absence] = field(default_factory=dict)
+    away: Set[PeerId] = frozenset()
+    drawn: Set[PeerId] | None = None
+    delivered: Set[PeerId] = frozenset()
+    work_seconds: float = 0.0
+    waited_since: float = math.inf
+    owed_at: float = 0.0
+    away_at: float = -math.inf
+    too_few_since: float = -math.inf
+    unsettled_at: float = -math.inf
+
+    @property
+    def has_too_few(self) -> bool:
+        """Whether there are too few live members for an exchange."""
+        return len(self.live) < self.terms.min_members
+
+    def owing(self) -> set[PeerId]:
+        """Return the awaited members that announce that their update is yet to come."""
+        return {
+            member
+            for member, activity in self.activities.items()
+            if self.live[member] <= self.round and activity.owes_update(self.round)
+        }
+
+
+def decide(facts: Facts, goal: Goal, now: float) -> list[Wait]:
+    """Return the members for which a peer waits now, each with the reason and the limit."""
+    if goal is Goal.DEAL:
+        is_late = facts.terms.has_countdown or now >= training_ends_at(facts)
+        if is_late or facts.has_too_few:  # with too few, the peer gathers members instead
+            return []
+    waits = *_for_work(facts, goal), *_for_absent(facts, goal), *_for_enough(facts, goal)
+    return [wait for wait in waits if now < wait.until]
+
+
+def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
+    terms, owing, until = facts.terms, facts.owing(), training_ends_at(facts)
+    trained_at = until if owing else min(until, max(facts.owed_at, facts.away_at))
+    if goal is Goal.SUM and not terms.is_written("train_timeout"):
+        until = max(facts.began_at, facts.away_at) + MAX_WAIT
+    elif goal is Goal.LEAVE:
+        until = min(until, facts.began_at + MAX_WAIT)
+    for member, activity in facts.activities.items():
+        is_training, is_behind = activity.task is Task.TRAINING, activity.round < facts.round
+        match goal:
+            case Goal.CLOSE:
+                is_awaited = member in owing
+                if activity.is_transferring and activity.round <= facts.round:
+                    yield Wait(member, Reason.TRANSFER, trained_at + MAX_WAIT)
+            case Goal.DEAL:
+                is_awaited = (
+                    member in owing and member != facts.local and (is_training or is_behind)
+                )
+            case Goal.SUM:
+                is_awaited = activity.is_working and member not in facts.delivered
+            case Goal.LEAVE:  # nobody could distinguish a first training from a hang
+                is_first_training = is_training and not activity.usual_seconds
+                is_awaited = is_behind and activity.is_working and not is_first_training
+        if is_awaited:
+            yield Wait(member, Reason.TRAINING, until)
+
+
+def _for_absent(facts: Facts, goal: Goal) -> Iterator[Wait]:
+    patience, seconds = facts.patience, patience_seconds(facts)
+    for member, absence in facts.absences.items():
+        is_drawn = facts.drawn is None or member in facts.drawn
+        trains = is_drawn and facts.live.get(member, absence.first_round) <= facts.round
+        is_needed = trains or goal in (Goal.SUM, Goal.LEAVE)
+        if absence.is_given_up or member in facts.delivered or not is_needed:
+            continue
+        until = absence.since + seconds
+        if facts.has_too_few and patience.is_members_written:
+            until = min(until, absence.lost_at + patience.members)
+        if member in facts.away:
+            yield Wait(member, Reason.AWAY, until)
+        elif member in facts.live and member not in facts.activities and goal is not Goal.LEAVE:
+            yield Wait(member, Reason.TRAINING, until)  # it is back, and has yet to announce that
+
+
+def _for_enough(facts: Facts, goal: Goal) -> Iterator[Wait]:
+    returning = _may_return(facts)
+    if goal is Goal.LEAVE or len(facts.live) + len(returning) < facts.terms.min_members:
+        return
+    until = facts.unsettled_at + REUNION_SECONDS
+    if facts.has_too_few:
+        until = facts.too_few_since + alone_seconds(facts)
+    longest = max(MAX_WAIT, facts.patience.members)  # for a member that comes and goes
+    for member in sorted(returning - facts.delivered):
+        yield Wait(member, Reason.TOO_FEW, min(until, facts.absences[member].since + longest))
+
+
+def _may_return(facts: Facts) -> Set[PeerId]:
+    """Return the members for which a round stays open if too few are left."""
+    if facts.terms.has_deadline:
+        return facts.away & facts.dead
+    is_patient = facts.patience.is_members_written or patience_seconds(facts)
+    return facts.away if is_patient else facts.away - facts.left
+
+
+# --- limits ------------------------------------------------------------------------------------
+
+
+def patience_seconds(facts: Facts) -> float:
+    """Return how long rounds wait for a member, from its first loss on."""
+    if facts.terms.has_deadline:
+        return 0.0
+    if facts.patience.away is not None:
+        return facts.patience.away
+    members = len(facts.live) + sum(not facts.absences[each].is_given_up for each in facts.away)
+    is_crowd = max(members, facts.terms.client_num) > MAX_PATIENT_MEMBERS
+    return 0.0 if is_crowd or facts.work_seconds < LONG_ROUND else _trainings(facts.work_seconds)
+
+
+def alone_seconds(facts: Facts, training_seconds: float = 0.0) -> float:
+    """Return how long to wait if too few members are left, given this peer's last training."""
+    if facts.patience.is_members_written or not _may_return(facts):
+        return facts.patience.members
+    longest = max(training_seconds, facts.work_seconds)
+    return max(facts.patience.members, min(MAX_WAIT, TRAININGS * longest))
+
+
+def training_ends_at(facts: Facts) -> float:
+    """Return when a peer stops waiting for members that announce that they work."""
+    if facts.terms.is_written("train_timeout"):
+        return facts.began_at + facts.terms.train_timeout
+    return max(facts.waited_since, facts.away_at) + MAX_WAIT
+
+
+def stuck_after(terms: RoundTerms, usual_seconds: float) -> float:
+    """Return for how long a program may give no sign of work while other members wait for it.
+
+    Args:
+        usual_seconds: the longest of its recent trainings; 0 if it has not finished any.
+    """
+    if terms.is_written("train_timeout"):
+        return math.inf
+    return _trainings(usual_seconds) if usual_seconds else MAX_WAIT
+
+
+def _trainings(usual_seconds: float) -> float:
+    return min(MAX_WAIT, max(MIN_SILENCE, TRAININGS * usual_seconds))
+
+
+def stops_clock(terms: RoundTerms, reasons: Collection[Reason], *, has_quorum: bool) -> bool:
+    """Whether a clock stands still for these reasons. That of a written time-out never does.
+
+    Args:
+        has_quorum: whether the clock counts ``exchange_timeout``, and not ``train_timeout``.
+    """
+    if not reasons or terms.is_written("exchange_timeout" if has_quorum else "train_timeout"):
+        return False
+    return not (has_quorum and terms.has_countdown) or set(reasons) != {Reason.TRAINING}
+
+
+def transfer_seconds(terms: RoundTerms, nbytes: int, share: float = 1.0) -> float:
+    """Return the time for a single transfer that gets a share of the exchange's time-out."""
+    needed = 0.0 if terms.is_written("exchange_timeout") else min(MAX_WAIT, nbytes / LEAST_RATE)
+    return max(share * terms.exchange_timeout, needed)
+
+
+def planning_seconds(terms: RoundTerms, training_seconds: float) -> float:
+    """Return the length of an exchange to plan for, when choosing how many bytes to send."""
+    if terms.is_written("exchange_timeout"):
+        return terms.exchange_timeout
+    return max(terms.exchange_timeout, training_seconds)

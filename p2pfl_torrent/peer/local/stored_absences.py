@@ -1,0 +1,41 @@
+"""Connects a peer's ``Absences`` with its state directory."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import trio
+
+from p2pfl_torrent.core.exchange.exchange_events import Tick
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.store import StoreError
+from p2pfl_torrent.store.absence_files import GO_ON, load_absences, save_absences, take_go_on
+
+INTERVAL = 2.0  # seconds between two looks at the absences and the directory
+
+
+def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: trio.Nursery) -> None:
+    """Restore the absences, save their changes, and let the user end a wait."""
+    if not life.is_networked or life.round_terms.has_deadline:
+        return
+    life.wait_reports.go_on_file = str(local.state_dir.absolute() / GO_ON)
+    life.activity.has_temporary_key = not local.config.storage.state_dir
+    if (saved := load_absences(local.state_dir, swarm)) is not None:
+        life.pace.absences.restore(saved, trio.current_time())
+    nursery.start_soon(_keep, local, swarm, life)
+
+
+async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
+    absences = life.pace.absences
+    saved = absences.save(trio.current_time())
+    while True:
+        await trio.sleep(INTERVAL)
+        if members := take_go_on(local.state_dir, life.pace.facts.away):
+            absences.give_up(members)
+            life.runtime.feed(Tick())
+        current = absences.save(trio.current_time())
+        if current != saved and local.config.storage.state_dir:
+            with suppress(StoreError):  # such as a full disk; the other members know them too
+                await trio.to_thread.run_sync(save_absences, local.state_dir, swarm, current)
+                saved = current

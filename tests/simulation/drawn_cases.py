@@ -1,0 +1,59 @@
+"""Cases of which the seed draws everything: scenario, size, deadline, patience and settings.
+
+``python -m tests.simulation.drawn_cases FIRST COUNT`` runs them, and prints those that fail.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import sys
+
+from p2pfl_torrent.cli.commands.simulate_command import repeat_command
+from p2pfl_torrent.simulation.scenarios import SCENARIOS
+from p2pfl_torrent.simulation.seed_runner import run_seeds
+from p2pfl_torrent.simulation.simulated_run import Case
+
+LONG = ("hour", "pace")  # their seeds cost ten times as much
+WEIGHTS = {name: 1 if name in ("calm", *LONG) else 4 for name in SCENARIOS} | {"absence": 12}
+
+
+def draw_case(seed):
+    """Most are small, as consortia are, and have no deadline, as users have none."""
+    rng = random.Random(f"case {seed}")
+    (scenario,) = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))
+    (peers,) = rng.choices([2, 3, 4, 5, 8], [25, 45, 20, 9, 1])
+    (chunks,) = rng.choices([2, 3, 8], [80, 17, 3])
+    has_deadline = rng.random() < 0.25
+    return Case(
+        scenario,
+        peers,
+        rounds=3,
+        seed=seed,
+        chunks=chunks,
+        deadline=has_deadline,
+        absence_timeout=None if has_deadline else rng.choice([None, 900, 900]),
+        **rng.choice([{"mode": "auto"}, {"draws_settings": True}]),
+    )
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("first", type=int)
+    parser.add_argument("count", type=int)
+    parser.add_argument("--jobs", type=int, default=1)
+    args = parser.parse_args()
+    summary = run_seeds(
+        map(draw_case, range(args.first, args.first + args.count)),
+        args.jobs,
+        lambda result: print(f"{result.violation}\n  {repeat_command(result.case)}", flush=True),
+    )
+    print(
+        f"{len(summary.failed)} of {summary.seeds} seeds failed in {summary.seconds:.0f} s; "
+        f"{summary.skipped} of {summary.faults} faults were not injected"
+    )
+    return bool(summary.failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
