@@ -130,6 +130,15 @@ SCENARIOS: dict[str, Scenario] = {
         round_seconds=200,
         leaves=True,
     ),
+    "midway": Scenario(
+        "as absence, but rounds consist of slow transfers, which the faults interrupt",
+        faults=dict.fromkeys(("crash", "stop", "outage", "freeze"), (6, 1, 30)),
+        rate=(3e3, 3e4),
+        delay=(0.05, 0.3),
+        training=(0.5, 1.0),
+        window=None,
+        round_seconds=12,
+    ),
     "deadline": Scenario(
         "some peers train for longer than the time-out, and hand in their weights later",
         faults={"crash": (1, 0.5, 20)},

@@ -15,7 +15,10 @@ from p2pfl_torrent.simulation.seed_runner import run_seeds
 from p2pfl_torrent.simulation.simulated_run import Case
 
 LONG = ("hour", "pace")  # their seeds cost ten times as much
-WEIGHTS = {name: 1 if name in ("calm", *LONG) else 4 for name in SCENARIOS} | {"absence": 12}
+WEIGHTS = {name: 1 if name in ("calm", *LONG) else 4 for name in SCENARIOS} | {
+    "absence": 8,
+    "midway": 12,
+}
 
 
 def draw_case(seed):

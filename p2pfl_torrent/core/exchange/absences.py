@@ -35,12 +35,16 @@ class SavedAbsences(NamedTuple):
 class Absences:
     """Changes the absences among a peer's facts.
 
+    Args:
+        is_open: whether the swarm admits any key, so that a site can return with a new one.
+
     Attributes:
         predecessor: the member whose place this peer has taken, if any.
         is_restored: whether this peer has been in a round before a restart.
     """
 
-    def __init__(self, facts: Facts) -> None:
+    def __init__(self, facts: Facts, *, is_open: bool) -> None:
+        self._is_open = is_open
         self.predecessor: PeerId | None = None
         self.is_restored = False
         self._facts = facts
@@ -114,6 +118,8 @@ class Absences:
     def _learn(self, member: PeerId, stance: Stance, other: PeerId, now: float) -> None:
         facts = self._facts
         if stance is Stance.REPLACED:
+            if not self._is_open:
+                return
             self._replaced.add(member)
             absence = self._absences.pop(member, None)
             if absence is not None and other != facts.local:
@@ -147,7 +153,7 @@ class Absences:
         absences = self._absences
         vacant = self.awaited(now) or [m for m in self._facts.away if absences[m].is_given_up]
         vacant = [m for m in vacant if not (is_founder and absences[m].first_round)]
-        if self.predecessor is not None or not vacant:
+        if self.predecessor is not None or not vacant or not self._is_open:
             return False
         self.predecessor = max(vacant, key=lambda member: (absences[member].lost_at, member))
         return True

@@ -16,6 +16,7 @@ from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
 from p2pfl_torrent.core.exchange.sampling import Draw
 from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.announcer import Announcer
@@ -106,7 +107,7 @@ class ExchangeState:
         self.clock: RoundClock | None = None
         self.live: Mapping[PeerId, int] = MappingProxyType({local: 1})
         self.joined = self.live
-        self.pace = Pace(local, terms.rounds)
+        self.pace = Pace(local, terms.rounds, is_open=terms.admission == OPEN_ADMISSION)
         self.seen = Observations()
         self.choices = ChoiceLog()
         self.draw: Draw | None = None

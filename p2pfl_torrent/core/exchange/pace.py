@@ -29,6 +29,9 @@ NO_PATIENCE = Patience(0.0, 0.0, 0.0, is_members_written=True, away=0.0)
 class Pace:
     """What one peer knows of the members' work and absences.
 
+    Args:
+        is_open: as for ``Absences``.
+
     Attributes:
         activities: the latest that each member has announced, this peer included.
         last_activities: the same, also of members that have withdrawn theirs since.
@@ -36,9 +39,9 @@ class Pace:
         reasons: for which the round stays open, as of the last event.
     """
 
-    def __init__(self, local: PeerId, terms: RoundTerms) -> None:
+    def __init__(self, local: PeerId, terms: RoundTerms, *, is_open: bool = True) -> None:
         self.facts = Facts(local, terms, NO_PATIENCE)
-        self.absences = Absences(self.facts)
+        self.absences = Absences(self.facts, is_open=is_open)
         self.activities: dict[PeerId, Activity] = {}
         self.last_activities: dict[PeerId, Activity] = {}
         self.early: Set[PeerId] = frozenset()

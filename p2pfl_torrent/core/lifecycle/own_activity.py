@@ -27,7 +27,6 @@ from p2pfl_torrent.core.exchange.waiting import (
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
 from p2pfl_torrent.core.membership.activity import Activity, Stance, Task
-from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.user_events import WarningIssued
 
@@ -286,7 +285,7 @@ class OwnActivity:
     def _take_vacant_place(self, now: float) -> None:
         """As a newcomer, stand in for a member that is away: it may have been this site."""
         state, absences = self._state, self._pace.absences
-        if self.has_temporary_key and not self._recent and state.terms.admission == OPEN_ADMISSION:
+        if self.has_temporary_key and not self._recent:
             is_awaited, is_founder = absences.awaited(now), state.joined.get(state.local) == 1
             is_chosen = absences.choose_predecessor(now, is_founder=is_founder)
             has_update = state.phase == "training" or state.registry.find(state.local, state.round)

@@ -19,7 +19,8 @@ from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliases
 
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
-REVISION = 4  # sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport, 4 Received
+# Sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport, 4 Received, 5 stances.
+REVISION = 5
 PACE_REVISION = 3  # the first whose members announce their activity
 
 FRAME_HEADER = struct.Struct("!IB")  # length of the body, type of the frame
