@@ -48,7 +48,7 @@ def take_go_on(state_dir: Path, away: Set[PeerId]) -> Set[PeerId]:
     These are the members that are away or, if the file has PeerIds, those among them.
     """
     with suppress(OSError):
-        text = read_file(state_dir / GO_ON).decode(errors="replace")
+        text = read_file(state_dir / GO_ON).replace(b"\0", b"").decode(errors="ignore")  # or UTF-16
         remove(state_dir / GO_ON)
         return {member for member in away if member in text or _ID_PREFIX not in text}
     return frozenset()

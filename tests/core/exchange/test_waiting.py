@@ -1,0 +1,110 @@
+"""For whom a peer waits, given what it knows of the members."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from p2pfl_torrent.core.exchange.exchange_events import RosterUpdated
+from p2pfl_torrent.core.exchange.pace import Pace
+from p2pfl_torrent.core.exchange.waiting import Goal, Patience, Reason
+from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.membership.activity import (
+    MAX_STANCES,
+    STANCES,
+    Activity,
+    Stance,
+    Task,
+    read_activity,
+)
+from p2pfl_torrent.core.membership.statements import MAX_ADDR
+
+DAY = 86_400
+TERMS = RoundTerms(10, 3, 2, 120.0, 3600.0, 600.0, 0.5, 0.8, 1, 1, 1000)
+UNSET = Patience(edges=30, members=120, linger=10)
+LOST = frozenset("c")
+
+
+def set_roster(pace, live, now=0, **gone):
+    roster = RosterUpdated(dict.fromkeys(live, 1), **{"dead": frozenset(), **gone})
+    pace.set_members(roster, roster.live, None, now)
+
+
+def after_loss(usual=3600, patience=UNSET, is_open=True, **terms):
+    """Return the pace of "a", which has lost "c" at the time 0."""
+    pace = Pace("a", structs.replace(TERMS, **terms), is_open=is_open)
+    pace.facts.patience = patience
+    set_roster(pace, "abc")
+    pace.begin_round(2, 0, is_caught_up=False)
+    pace.set_activity("a", Activity(2, Task.WAITING, 1, has_published=True), 0)
+    pace.set_activity("c", Activity(2, Task.TRAINING, usual), 0)
+    set_roster(pace, "ab", dead=LOST, away=LOST)
+    return pace
+
+
+def limit(pace, now=0):
+    return max(
+        (wait.until for wait in pace.waits(Goal.CLOSE, now) if wait.member == "c"), default=0
+    )
+
+
+@pytest.mark.parametrize(("usual", "seconds"), [(59, 0), (60, 600), (3600, 10_800), (DAY, DAY)])
+def test_the_patience_follows_the_trainings(usual, seconds):
+    assert limit(after_loss(usual)) == seconds
+
+
+def test_a_crowd_waits_only_if_the_key_is_set():
+    assert limit(after_loss(client_num=21)) == 0
+    assert limit(after_loss(patience=replace(UNSET, away=50), client_num=21)) == 50
+
+
+@pytest.mark.parametrize("term", ["exchange_timeout", "train_timeout", "quorum"])
+def test_with_a_deadline_nobody_waits_for_a_lost_member(term):
+    assert limit(after_loss(patience=replace(UNSET, away=DAY), written=(term,))) == 0
+
+
+def test_a_wait_timeout_that_is_set_limits_the_wait_of_too_few():
+    patience = replace(UNSET, members=5, is_members_written=True, away=DAY)
+    assert limit(after_loss(patience=patience, min_members=3)) == 5
+    assert limit(after_loss(patience=patience)) == DAY
+
+
+def test_revoking_a_lost_member_ends_the_wait():
+    pace = after_loss()
+    set_roster(pace, "ab", dead=LOST, revoked=LOST)
+    assert not pace.reasons
+
+
+def test_a_training_that_begins_within_the_patience_gets_its_own_day():
+    pace = after_loss(patience=replace(UNSET, away=DAY))
+    set_roster(pace, "abc", DAY - 1)
+    assert pace.waits(Goal.CLOSE, DAY + 1) == [("c", Reason.TRAINING, 2 * DAY - 1)]
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_only_an_open_swarm_lets_a_member_take_the_place_of_another(is_open):
+    pace = after_loss(is_open=is_open)
+    pace.set_activity("b", Activity(2, Task.TRAINING, stances=(("c", Stance.REPLACED),)), 1)
+    assert list(pace.facts.absences) == ["b" if is_open else "c"]
+
+
+def test_a_peer_follows_an_earlier_version_that_has_gone_on():
+    pace = after_loss()
+    pace.set_activity("b", Activity(3, Task.TRAINING), 1)
+    assert not pace.absences.follow_later_round(29)
+    assert pace.absences.follow_later_round(30)
+    assert limit(pace, 30) == 0
+
+
+def test_stances_fit_into_a_record():
+    stances = tuple((f"{k:08}", list(Stance)[k % 4]) for k in range(MAX_STANCES))
+    activity = Activity(2, Task.WAITING, stances=stances)
+    assert max(map(len, activity.entries)) <= MAX_ADDR
+    assert read_activity([*activity.entries, "/ip4/127.0.0.1/tcp/1"]) == activity
+
+
+def test_unknown_stances_are_ignored():
+    entries = Activity(2, Task.WAITING).entry, f"{STANCES}xAB//w/w123456789/gCD"
+    assert read_activity(entries).stances == (("CD", Stance.GIVEN_UP),)

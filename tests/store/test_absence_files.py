@@ -1,0 +1,32 @@
+"""The stored absences, and the file by which the user ends a wait."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pfl_torrent.core.exchange.absences import SavedAbsences
+from p2pfl_torrent.store.absence_files import load_absences, save_absences, take_go_on
+
+A, B = "12D3KooWAAAA", "12D3KooWBBBB"
+SAVED = SavedAbsences(120, {A: (30, 1, False)})
+
+
+def test_absences_belong_to_one_swarm(tmp_path):
+    save_absences(tmp_path, b"1", SAVED)
+    assert load_absences(tmp_path, b"1") == SAVED
+    assert load_absences(tmp_path, b"2") is None
+
+
+def test_version_1_is_read_and_a_damaged_file_is_ignored(tmp_path):
+    text = '{"version":1,"swarm":"31","saved":[120,{"12D3KooWAAAA":[30,1,false]}]}'
+    for contents, loaded in (text, SAVED), (text[:-5], None):
+        (tmp_path / "absences.json").write_text(contents)
+        assert load_absences(tmp_path, b"1") == loaded
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(("text", "members"), [("", {A, B}), ("\r\n", {A, B}), (f"{B}\n", {B})])
+def test_go_on_applies_once(tmp_path, text, members, encoding):
+    (tmp_path / "go-on").write_text(text, encoding)
+    assert take_go_on(tmp_path, {A, B}) == members
+    assert not take_go_on(tmp_path, {A, B})
