@@ -1,4 +1,4 @@
-# `make demo` and `make test` are all that a fresh clone needs; both set up .venv first.
+# `make demo` and `make test` are all that a fresh clone needs; each installs what it needs into .venv.
 
 # The first supported Python. If there is none, check_machine.py says how to get one.
 SUITS := -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 14))'
@@ -7,6 +7,11 @@ PYTHON ?= $(shell for one in python3 python3.13 python3.12 python3.11 python3.10
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.setup-done
+DEMO_STAMP := $(VENV)/.demo-done
+INSTALL := $(BIN)/python scripts/install.py --quiet
+# Python compiles a module at its first import, which is far less work than compiling all that is
+# installed. Many container images forbid it to keep the result.
+unexport PYTHONDONTWRITEBYTECODE
 # More arguments for pip when it installs torch, for example another index with CPU-only builds.
 # Such an index is no mirror of PyPI, so the dependencies of torch are installed with the rest.
 TORCH_ARGS ?=
@@ -26,15 +31,25 @@ help:  ## this list
 
 setup: $(STAMP)  ## make .venv and install everything at the pinned versions
 
-$(STAMP): pyproject.toml constraints.txt scripts/check_machine.py
+$(DEMO_STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 	@$(PYTHON) scripts/check_machine.py
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt --no-deps $(TORCH_ARGS) torch
-	$(BIN)/python scripts/install.py -e '.[demo,dev,docker,plots,tensorboard]'
-	$(BIN)/python scripts/install_kernels.py
-	@touch $(STAMP)
+	@echo "Creating $(VENV)"
+	@$(PYTHON) -m venv $(VENV)
+	@echo "Installing torch; with CUDA, that is a download of several GB"
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile \
+		-c constraints.txt --no-deps $(TORCH_ARGS) torch
+	@echo "Installing p2pfl-torrent and its dependencies"
+	@$(INSTALL) -e '.[demo,docker,plots]'
+	@touch $@
 
-demo: setup  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)
+$(STAMP): $(DEMO_STAMP)
+	@echo "Installing the packages for tests and development"
+	@$(INSTALL) -e '.[demo,dev,docker,plots,tensorboard]'
+	@echo "Installing and compiling the kernels"
+	@$(BIN)/python scripts/install_kernels.py
+	@touch $@
+
+demo: $(DEMO_STAMP)  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)
 	$(BIN)/p2pfl-torrent demo --peers 6 --rounds 8 $(ARGS)
 
 test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)
@@ -71,7 +86,7 @@ docs: $(VENV)/.docs-done  ## build the documentation as a site: build/site/index
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --keep-going docs build/site
 
 $(VENV)/.docs-done: $(STAMP)
-	$(BIN)/python scripts/install.py --quiet -e '.[docs]'
+	$(INSTALL) -e '.[docs]'
 	@touch $@
 
 clean:  ## remove what was built and cached, .venv included

@@ -1,8 +1,8 @@
 """Installs packages into this Python's environment, at the versions in constraints.txt.
 
-Takes the arguments of ``pip install``. libp2p pins fastecdsa, which pip must build, and coincurve,
-which has no wheel for Python 3.14. Where pip would fail, uv installs the packages, since only uv
-can override these pins (overrides.txt).
+Takes the arguments of ``pip install``, but uses uv, which is several times faster. libp2p pins
+fastecdsa, which must be built, and coincurve, which has no wheel for Python 3.14. Where that would
+fail, uv overrides these pins (overrides.txt).
 """
 
 from __future__ import annotations
@@ -67,13 +67,21 @@ def uv_variables(settings: dict[str, str]) -> dict[str, str]:
 
 
 def install(arguments: list[str]) -> int:
-    """Install with pip if it can, and otherwise with uv. Returns the exit code."""
-    if sys.version_info < (3, 14) and can_build_fastecdsa():
-        return subprocess.run([*PIP, "install", *CONSTRAINTS, *arguments]).returncode
+    """Install with uv, or with pip if uv fails. Returns the exit code."""
+    if sys.version_info >= (3, 14) or not can_build_fastecdsa():
+        overrides = ["--override", str(ROOT / "scripts" / "overrides.txt")]
+        return install_with_uv([*overrides, "--only-binary=fastecdsa", *arguments])
+    if install_with_uv(arguments) == 0:
+        return 0
+    print("uv has failed. Trying pip, which takes some minutes.", flush=True)
+    return subprocess.run([*PIP, "install", *CONSTRAINTS, *arguments]).returncode
+
+
+def install_with_uv(arguments: list[str]) -> int:
+    """Install uv, and then the packages. Returns the exit code."""
     if code := subprocess.run([*PIP, "install", "--quiet", *CONSTRAINTS, "uv"]).returncode:
         return code
     command = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable]
-    command += ["--override", str(ROOT / "scripts" / "overrides.txt"), "--only-binary=fastecdsa"]
     settings = pip_settings()
     if settings.get("no-index", "").lower() in ("1", "true", "yes", "on"):
         command.append("--no-index")

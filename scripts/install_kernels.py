@@ -18,8 +18,8 @@ CONSTRAINTS = Path(__file__).resolve().parent.parent / "constraints.txt"
 
 def main() -> None:
     """Install and compile, or print why peers will use NumPy alone."""
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install"]
-    wheels = ["--only-binary=:all:", "-c", str(CONSTRAINTS), *EXTRAS["kernels"]]
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
+    wheels = ["--no-compile", "--only-binary=:all:", "-c", str(CONSTRAINTS), *EXTRAS["kernels"]]
     if subprocess.run([*pip, *wheels]).returncode:
         print("numba cannot be installed here. Peers work without it, but compute more slowly.")
         return
