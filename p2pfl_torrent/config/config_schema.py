@@ -475,7 +475,8 @@ class TopologySection:
     max_connection_attempts: int = local_key(
         5,
         "attempts to reach a peer in `network.bootstrap`",
-        "it may still be starting",
+        "it may still be starting; with the default, a site in `swarm.sites` tries for "
+        "`federate.join_timeout`",
         Bounds(1, 1000),
     )
 

@@ -68,11 +68,17 @@ RETRY_PAUSE = 0.5  # seconds before the second attempt; doubles each time
 LONGEST_PAUSE = 2.0  # seconds between two requests for the members of a swarm that has none yet
 MAX_MISSES = 4  # such requests in a row without that swarm in the answer, before a peer stops
 NOT_STARTED = "no peer has started"  # begins the refusals of peers and of bootstrap nodes
+# A refusal has only a text. These begin that of a peer whose swarm has another name.
+OTHER_SWARM = ("this peer is in the swarm ", "This peer is not in the swarm ", "It runs the swarm ")
 NEWER_VERSION = "its swarm needs a newer version of p2pfl-torrent: upgrade this site."
 
 
 class BootstrapUnreachableError(JoinError):
     """No bootstrap node answered."""
+
+
+class OtherRunError(JoinError):
+    """All nodes that answered have refused, and one of them is in a swarm with another name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,14 +286,17 @@ async def find_started_swarm(
     refusals: dict[str, str] = {}
     found = _swarms_in(answers, terms, refusals)
     if not found and refusals and not any(NOT_STARTED in each for each in refusals.values()):
-        raise JoinError(_refused_message(refusals))
+        raise _refused_error(refusals)
     return _lowest_ranked(found) if found else None
 
 
-def _refused_message(refusals: Mapping[str, str]) -> str:
+def _refused_error(refusals: Mapping[str, str]) -> JoinError:
     """Give each reason once, with the first node that has sent it."""
     first = {reason: address for address, reason in reversed(list(refusals.items()))}
-    return "; ".join(f"{address} refused: {reason}" for reason, address in reversed(first.items()))
+    text = "; ".join(f"{address} refused: {reason}" for reason, address in reversed(first.items()))
+    if any(reason.startswith(OTHER_SWARM) for reason in first):
+        return OtherRunError(text)
+    return JoinError(text)
 
 
 def _unreachable_message(failures: Mapping[str, str], attempts: int) -> str:
@@ -333,7 +342,7 @@ async def _propose(
         answers = await _ask_with_any_schedule(host, [node], request, refusals)
         found += _swarms_in(answers, terms, refusals)
     if nodes and not found:
-        raise JoinError(_refused_message(refusals))
+        raise _refused_error(refusals)
     return _lowest_ranked(found) if found else new_swarm(proposed)
 
 

@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
@@ -28,9 +27,10 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import frozen_bits
-from p2pfl_torrent.core.user_events import StorageChanged, WaitingForMembers, WarningIssued
+from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.peer.joining.early_start import NEWCOMER_WAITS, EarlyStart
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.start_weights import (
     link_previous_run,
@@ -39,9 +39,9 @@ from p2pfl_torrent.peer.joining.start_weights import (
 )
 from p2pfl_torrent.peer.joining.swarm_discovery import (
     JOIN_TIMEOUT,
-    LONGEST_PAUSE,
     NOT_STARTED,
     BootstrapUnreachableError,
+    OtherRunError,
     SwarmInfo,
     ask_peer,
     find_other_schedule,
@@ -73,7 +73,6 @@ OLD_RULES_WARNING = (
     "peer."
 )
 NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
-NEWCOMER_WAITS = "This site is new, so a site that has the previous run's model must start, too."
 
 
 class SwarmSearch:
@@ -119,11 +118,17 @@ class SwarmSearch:
         ]
         if (addresses or local.lan) and self._config.bittorrent.enable:
             attempts = self._config.topology.max_connection_attempts if addresses else 1
+            early = EarlyStart(self._config, self.setup.terms.rounds, local.id, local.feed.emit)
             find = partial(
-                find_swarm_and_respond, local.host, addresses, attempts=attempts, lan=local.lan
+                find_swarm_and_respond,
+                local.host,
+                addresses,
+                attempts=attempts,
+                lan=local.lan,
+                early=None if self._has_rounds else early,
             )
             if self._config.swarm.newcomer and previous is None:
-                find = partial(self._wait_for_swarm, local)
+                find = partial(self._wait_for_swarm, local.host, early)
             try:
                 found = await find(self.setup.terms, proposed, is_restart=previous is not None)
             except GenesisMismatchError as error:
@@ -151,25 +156,18 @@ class SwarmSearch:
         return found
 
     async def _wait_for_swarm(
-        self, local: LocalPeer, terms: Terms, proposed: Genesis, *, is_restart: bool
+        self, host: Host, early: EarlyStart, terms: Terms, proposed: Genesis, *, is_restart: bool
     ) -> SwarmInfo:
         """Wait until another peer has begun the swarm. The last two arguments are not used."""
-        patience, bootstrap = terms.rounds.join_timeout, self._config.network.bootstrap
-        until, is_reported = trio.current_time() + patience, False
-        while (found := await find_started_swarm(local.host, bootstrap, terms)) is None:
-            if trio.current_time() >= until:
-                raise JoinError(
-                    f"No site has begun the swarm within {patience:g} s (federate.join_timeout). "
-                    f"{NEWCOMER_WAITS}"
-                )
-            if not is_reported:
-                others = [PeerId(p) for p in self._config.swarm.sites.values() if p != local.id]
-                wanted, is_reported = terms.rounds.client_num, True
-                local.feed.emit(
-                    WaitingForMembers(1, wanted, patience, NEWCOMER_WAITS, tuple(others))
-                )
-            await trio.sleep(LONGEST_PAUSE)
-        return found
+        while True:
+            try:
+                found = await find_started_swarm(host, self._config.network.bootstrap, terms)
+            except OtherRunError as error:
+                await early.pause_after(error)
+                continue
+            if found is not None:
+                return found
+            await early.pause(NEWCOMER_WAITS)
 
     def _mismatch(self, theirs: Terms, address: str) -> GenesisMismatchError:
         """Return the error for other terms, with what ``auto`` would adopt left out."""
@@ -322,21 +320,28 @@ async def find_swarm_and_respond(
     attempts: int,
     is_restart: bool,
     lan: LanSearch | None = None,
+    early: EarlyStart | None = None,
 ) -> SwarmInfo:
     """Find the swarm through these addresses, and answer other peers that look for it meanwhile.
 
     Args and raises: as ``find_swarm``. The peers that ``lan`` finds are asked as well. If there are
-    no other addresses and none of them answers, this peer starts the swarm.
+    no other addresses and none of them answers, this peer starts the swarm. ``early`` decides
+    whether a failed search is repeated.
     """
     responder = JoinResponder(terms, proposed, is_restart=is_restart)
     host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
     asked = [*addresses, *(await lan.first_addresses() if lan else ())]
-    try:
-        found = await find_swarm(host, asked, terms, proposed, attempts, is_restart=is_restart)
-    except BootstrapUnreachableError as error:
-        if addresses and responder.announced is None:  # no other peer has reached this one, either
-            raise JoinError(str(error)) from None
-        return new_swarm(responder.announced or proposed)
+    found: SwarmInfo | None = None
+    while found is None:
+        try:
+            found = await find_swarm(host, asked, terms, proposed, attempts, is_restart=is_restart)
+        except (BootstrapUnreachableError, OtherRunError) as error:
+            was_reached = responder.announced is not None and not is_restart
+            if was_reached or (not addresses and isinstance(error, BootstrapUnreachableError)):
+                return new_swarm(responder.announced or proposed)
+            if early is None:
+                raise JoinError(str(error)) from None
+            await early.pause_after(error)
     if responder.announced is None or is_restart:
         return found
     if responder.announced.start_rank < found.genesis.start_rank:

@@ -1,0 +1,74 @@
+"""Named sites start in any order, also if they cannot be dialled, or begin the next run."""
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from p2pfl_torrent import JoinError, WaitingForMembers
+from p2pfl_torrent.cli import main
+from p2pfl_torrent.config import combine_sources
+from p2pfl_torrent.peer.joining import early_start, swarm_discovery
+from p2pfl_torrent.peer.peer_identity import identity_of
+from tests.peer.consortium import init, on_free_ports, running, site
+from tests.peer.swarms import Member, all_done, at_once, until
+
+
+@pytest.fixture(autouse=True)
+def folder_and_short_pauses(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(swarm_discovery, "RETRY_PAUSE", 0.01)
+    monkeypatch.setattr(early_start, "LONGEST_PAUSE", 0.1)
+
+
+def site_without_address(keys):
+    sites = [*on_free_ports("north"), f"south={identity_of(Path('state-south'))}"]
+    assert main(["init", *(f"--site={each}" for each in sites), "--rounds=1", "--yes"]) == 0
+    return Member(combine_sources("swarm.yaml", "site-south.yaml", keys), 1)
+
+
+def has_reported(member, text):
+    return any(text in event.advice for event in member.events_of(WaitingForMembers))
+
+
+async def test_a_site_that_cannot_be_dialled_waits_for_the_other():
+    south, north = site_without_address({}), site("north")
+    async with running(south):
+        await until(lambda: has_reported(south, "Connection refused"))
+        async with running(north):
+            await all_done([north, south])
+    assert len(south.reports[0].counted) == 2
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"federate.join_timeout": 1}, r"within 1 s \(federate.join_timeout\).*Connection refused"),
+        ({"topology.max_connection_attempts": 2}, "^No bootstrap peer .* after 2 attempts"),
+    ],
+    ids=["time", "attempts"],
+)
+async def test_it_stops_at_the_limit_that_is_set(keys, message):
+    with pytest.raises(JoinError, match=message):
+        await site_without_address(keys).take_part(at_once)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["new", "b"])
+async def test_a_site_waits_while_another_is_in_the_previous_run(name):
+    init("a", "b")
+    first = [site(each) for each in "ab"]
+    async with running(*first):
+        await all_done(first)
+    assert main(["next", "swarm.yaml", f"--add={on_free_ports('new')[0]}"]) == 0
+    behind = site("a", {"federate.total_round_num": 2})
+    second = {each: site(each, run="-2") for each in ("a", "b", "new")}
+    early = second.pop(name)
+    async with trio.open_nursery() as nursery:
+        async with running(behind):
+            await until(lambda: bool(behind.events_of(WaitingForMembers)))
+            nursery.start_soon(early.take_part, at_once)
+            await until(lambda: has_reported(early, "still be in the previous run"))
+        async with running(*second.values()):
+            await all_done([early, *second.values()])
+    assert len(early.reports[0].counted) == 3
