@@ -13,7 +13,6 @@ import trio
 from p2pfl_torrent.config import ConfigSource, SiteNames
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
@@ -25,6 +24,7 @@ from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscripti
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING, ProgressOutput
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
@@ -89,7 +89,7 @@ class AsyncPeer:
             gradients,
             self._model.architecture,
             feed,
-            ForwardSensor(),
+            ProgramSensor(),
         )
         self._stack = AsyncExitStack()
         self._token: trio.lowlevel.TrioToken | None = None

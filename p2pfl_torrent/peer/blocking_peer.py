@@ -17,7 +17,6 @@ from p2pfl_torrent.core.errors import PeerStoppedError as PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.messages import Result
-from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
@@ -28,6 +27,7 @@ from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscripti
 from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING, ProgressOutput
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
@@ -112,7 +112,7 @@ class Peer:
             gradients,
             self._model.architecture,
             feed,
-            ForwardSensor(),
+            ProgramSensor(),
         )
         self._thread = threading.Thread(target=self._run, name="p2pfl-torrent", daemon=True)
         self._ready = _Flag()

@@ -140,6 +140,21 @@ def resident_memory() -> int | None:
         return None
 
 
+def processor_seconds_elsewhere() -> float:
+    """Return the processor time of this process and its descendants, without the calling thread."""
+    import psutil
+
+    seconds = time.process_time() - time.thread_time()
+    own = os.times()
+    seconds += own.children_user + own.children_system  # of those that have ended
+    with suppress(psutil.Error, OSError):  # /proc is missing in some sandboxes
+        for child in psutil.Process().children(recursive=True):
+            with suppress(psutil.Error):  # it has just ended
+                used = child.cpu_times()
+                seconds += used.user + used.system + used.children_user + used.children_system
+    return seconds
+
+
 def allow_open_files(count: int = OPEN_FILES) -> int:
     """Raise the limit of open files to ``count`` if it is lower, as macOS's 256 is.
 

@@ -1,5 +1,6 @@
 """A forward pass of any module is a sign of work."""
 
+import pytest
 import torch
 
 from p2pfl_torrent.learning.forward_sensor import ForwardSensor
@@ -14,3 +15,21 @@ def test_it_notices_a_forward_pass_once_and_leaves_no_hook():
     assert not sensor.has_noticed_work()
     sensor.stop()
     assert not hooks
+
+
+@pytest.mark.slow  # imports torch's compiler
+@pytest.mark.skipif(torch.__version__ < "2.9", reason="only processor time shows such work there")
+@pytest.mark.parametrize("compiled", ["function", "module"])
+def test_it_notices_compiled_code_without_a_warning_or_another_compilation(compiled):
+    model, graphs, sensor = torch.nn.Linear(1, 1), [], ForwardSensor()
+    step = torch.compile(
+        model if compiled == "module" else lambda x: model(x).sum(),
+        backend=lambda graph, inputs: graphs.append(graph) or graph.forward,
+    )
+    step(torch.ones(1))
+    for _ in range(2):
+        assert not sensor.has_noticed_work()
+        assert not sensor.has_noticed_work()
+        step(torch.ones(1))
+        assert sensor.has_noticed_work()
+    assert len(graphs) == 1
