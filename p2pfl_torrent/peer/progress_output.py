@@ -16,6 +16,7 @@ from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.progress.peer_progress import PeerProgress
+from p2pfl_torrent.progress.round_lines import RoundLines
 from p2pfl_torrent.progress.status_line import open_status_line
 
 INTERVAL = 0.25  # seconds between two updates of the status
@@ -43,7 +44,8 @@ class ProgressOutput:
         self._inner, self._token = inner, token
         self._events = inner.feed.subscribe() if is_on else None
         self._names = SiteNames(inner.config).by_id
-        self._reported: set[str] = set()
+        self._reported: set[str] = set()  # advice
+        self._rounds = RoundLines(lambda: inner.member.life.total)
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
 
@@ -69,7 +71,7 @@ class ProgressOutput:
             self._handle_events(progress, time.monotonic() - began)
 
         with open_status_line() as line:
-            progress = PeerProgress(line, activity, self._reported, self._names)
+            progress = PeerProgress(line, activity, self._rounds, self._names)
             thread = threading.Thread(target=run, args=(progress,), name="progress", daemon=True)
             try:
                 with suppress(RuntimeError):  # early Python 3.12 starts no thread at exit
@@ -91,7 +93,7 @@ class ProgressOutput:
         """Print the line of a round now; its event may reach the feed only later."""
         if self._events is not None:
             with open_status_line() as line:
-                progress = PeerProgress(line, "", self._reported, self._names)
+                progress = PeerProgress(line, "", self._rounds, self._names)
                 self._handle_events(progress, 0.0)
                 progress.handle_event(RoundFinished(report), 0.0)
 

@@ -217,6 +217,17 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
     parts += describe_average(report.is_exact, report.depths)
     parts += describe_scores(report.scores("before"), report.scores("after"))
     parts += describe_shared(report.shared_metrics, report.best_round)
+    parts += describe_shortcomings(report, name_of)
+    if report.privacy is not None:
+        parts.append(f"epsilon {rounded_up(report.privacy.epsilon)} so far")
+    parts.append(f"{size(report.bytes_payload)} in {report.seconds:.1f} s")
+    parts.append(f"model {report.model_hash[:8]}")
+    return f"round {report.round} finished: {', '.join(parts)}"
+
+
+def describe_shortcomings(report: events.RoundReport, name_of: NameOf) -> list[str]:
+    """Return a phrase for each defect of a round's average."""
+    parts = []
     if report.completeness < 1 and not report.alone:
         viability = " and viable" if report.viable else " and not viable"
         parts.append(f"{report.completeness:.0%} complete{'' if report.late else viability}")
@@ -230,8 +241,4 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
         parts.append(f"{counted(report.values_cut, 'value')} cut to federate.secure_range")
     if report.rounded_to_zero:
         parts.append("most changes rounded to 0: lower federate.secure_range")
-    if report.privacy is not None:
-        parts.append(f"epsilon {rounded_up(report.privacy.epsilon)} so far")
-    parts.append(f"{size(report.bytes_payload)} in {report.seconds:.1f} s")
-    parts.append(f"model {report.model_hash[:8]}")
-    return f"round {report.round} finished: {', '.join(parts)}"
+    return parts

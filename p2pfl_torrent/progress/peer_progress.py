@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pfl_torrent import statistics as events
 from p2pfl_torrent.fleetlog.run_history import short_id
-from p2pfl_torrent.progress.event_text import describe_absence, describe_event, describe_round
+from p2pfl_torrent.progress.event_text import describe_absence, describe_event
+from p2pfl_torrent.progress.round_lines import WIDTH, RoundLines
 from p2pfl_torrent.progress.status_line import StatusLine
 from p2pfl_torrent.wording import counted, duration, rate, size, some_of
 
@@ -16,7 +18,7 @@ BAR_WIDTH = 16  # columns
 WINDOW = 10.0  # seconds of progress from which the remaining time is estimated
 
 PRINTED = (
-    events.Joined, events.ReachabilityChanged, events.StorageChanged, events.BlockRefused,
+    events.ReachabilityChanged, events.StorageChanged, events.BlockRefused,
     events.UpdateRefused, events.AverageRejected, events.PeerDropped, events.JoinRefused,
     events.WaitingForWork, events.WaitingForAbsent, events.Participation,
 )  # fmt: skip
@@ -28,7 +30,7 @@ class PeerProgress:
 
     Args:
         idle: the status while no event or snapshot gives a better one.
-        reported: the lines of the rounds that earlier calls have printed; this call adds its own.
+        rounds: shared by all calls.
         names: the sites' names by PeerId.
     """
 
@@ -36,11 +38,11 @@ class PeerProgress:
         self,
         line: StatusLine,
         idle: str,
-        reported: set[str],
+        rounds: RoundLines,
         names: Mapping[str, str] | None = None,
     ) -> None:
         self._names = names or {}
-        self._line, self._idle, self._reported = line, idle, reported
+        self._line, self._idle, self._rounds = line, idle, rounds
         self._wait: events.WaitingForMembers | events.StateProgress | None = None
         self._wait_began = 0.0
         self._absent: tuple[events.WaitingForAbsent, float] | None = None  # with its limit
@@ -62,10 +64,16 @@ class PeerProgress:
                 self._wait = event
             case events.RoundStarted():
                 self._wait, self._idle = None, ""  # the call is about to return
+                self._rounds.note_start()
             case events.RoundFinished() if not event.report.underway:
-                text = describe_round(event.report, self._name_of)
-                if text not in self._reported:
-                    self._reported.add(text)
+                for text in self._rounds.describe(event.report, self._name_of):
+                    self._line.print(text)
+            case events.TrainingProgress() if event.loss is not None:
+                self._rounds.note_loss(event.round, event.loss)
+            case events.Joined():
+                brief = replace(event, choice="", names={event.peer: self._name_of(event.peer)})
+                self._line.print(describe_event(brief, self._name_of) or "")
+                for text in textwrap.wrap(event.choice, WIDTH, subsequent_indent="  "):
                     self._line.print(text)
             case events.MemberChanged():
                 is_awaited = isinstance(self._wait, events.WaitingForMembers)

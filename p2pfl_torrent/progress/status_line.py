@@ -12,14 +12,15 @@ from p2pfl_torrent.progress.glyphs import ASCII, UNICODE
 from p2pfl_torrent.wording import printable
 
 DEFAULT_WIDTH = 120  # columns in a notebook, and in a terminal that has no size
-PLAIN_INTERVAL = 30.0  # seconds between two status lines in a file or pipe
+PLAIN_INTERVAL = 30.0  # seconds until the first status line in a file or pipe
+LONGEST_INTERVAL = 1800.0  # between two such lines
 
 
 class StatusLine:
     """Writes to a terminal, notebook, file or pipe. Ignores errors, so that training goes on.
 
     Attributes:
-        is_live: whether the status is redrawn; otherwise it is printed every ``PLAIN_INTERVAL``.
+        is_live: whether the status is redrawn; otherwise it is printed at growing intervals.
         glyphs: the characters that the stream can encode.
     """
 
@@ -41,7 +42,7 @@ class StatusLine:
         if self.is_live:
             self._draw(status[: self._width() - 1])  # a wrapped line could not be redrawn
         elif status and seconds >= self._next_plain:
-            self._next_plain = seconds + PLAIN_INTERVAL
+            self._next_plain = seconds + min(seconds, LONGEST_INTERVAL)
             self.print(status)
 
     def clear(self) -> None:

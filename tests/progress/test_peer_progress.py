@@ -12,6 +12,7 @@ from tqdm import tqdm
 
 from p2pfl_torrent import AsyncPeer, Peer, PeerConfig
 from p2pfl_torrent.progress.peer_progress import PeerProgress
+from p2pfl_torrent.progress.round_lines import RoundLines
 from p2pfl_torrent.progress.status_line import StatusLine, open_status_line
 from p2pfl_torrent.statistics import MemberChanged, RoundFinished, StateProgress, WaitingForMembers
 from tests.progress.swarms import IDS, report, snapshot
@@ -40,7 +41,7 @@ def screen(stream):
 
 
 def shown_on(stream):
-    return PeerProgress(StatusLine(stream), "idle", set())
+    return PeerProgress(StatusLine(stream), "idle", RoundLines(lambda: 5))
 
 
 def exchanging(done, **values):
@@ -62,7 +63,9 @@ def test_the_wait_for_members_counts_down_in_one_line(kind):
 
 
 def test_a_missing_site_is_named_while_others_still_download_the_model():
-    progress = PeerProgress(StatusLine(stream := Terminal()), "", set(), {"id-4": "south"})
+    progress = PeerProgress(
+        StatusLine(stream := Terminal()), "", RoundLines(lambda: 5), {"id-4": "south"}
+    )
     progress.handle_event(WaitingForMembers(1, 4, 60.0, missing=("id-4",)), 0.0)
     progress.show_status(None, 0.0)
     assert screen(stream) == [
@@ -87,7 +90,7 @@ def test_the_bar_of_an_exchange_gives_way_to_the_line_of_its_round(mode, what):
     assert screen(stream) == [f"round 2: {what} ━━━━━━━━╌╌╌╌╌╌╌╌ 50%, 3.8 MB/s, 5 s left"]
     for _ in range(2):
         progress.handle_event(RoundFinished(report(2)), 4.0)
-    assert [line[:16] for line in screen(stream)] == ["round 2 finished", ""]
+    assert [line[:9] for line in screen(stream)] == ["round 2/5", ""]
 
 
 def test_waiting_for_slow_trainers_is_not_shown_as_a_download():
@@ -104,6 +107,13 @@ def test_a_file_gets_few_plain_lines():
     assert stream.getvalue() == (
         "round 2: updates 30%, 3.8 MB/s, 70 s left\nround 2: updates 60%, 3.8 MB/s, 40 s left\n"
     )
+
+
+def test_a_long_wait_does_not_fill_a_file():
+    line = StatusLine(stream := io.StringIO())
+    for second in range(7200):
+        line.show(str(second // 60), second)
+    assert stream.getvalue().split() == "0 1 2 4 8 16 32 62 92".split()
 
 
 def test_a_closed_stream_does_not_stop_the_program():
@@ -156,6 +166,8 @@ def test_a_peer_prints_each_round_once_and_only_on_request(run, capsys):
     run(config, show_progress=True)
     out, err = capsys.readouterr()
     assert [line[:7] for line in err.splitlines()] == ["joined ", "round 1", "round 2"]
+    assert err.splitlines()[1].endswith(" left")
+    assert max(map(len, err.splitlines())) <= 80
     assert not out
 
 
