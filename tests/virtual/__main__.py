@@ -1,0 +1,46 @@
+"""Runs real peers on virtual time, with the settings and faults that each seed draws."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+
+from tests.virtual.cases import draw_case
+from tests.virtual.runner import open_runner
+
+
+def main() -> int:
+    """Run a range of seeds; return 1 if any has failed."""
+    parser = argparse.ArgumentParser(prog="python -m tests.virtual", description=__doc__)
+    parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
+    parser.add_argument("--seeds", type=int, default=1, help="how many to run (default: 1)")
+    parser.add_argument("--log", action="store_true", help="print each case and all its events")
+    options = parser.parse_args()
+    if options.seeds < 1:
+        parser.error("--seeds must be 1 or more")
+    failed, drawn, missed = [], 0, 0
+    with open_runner() as run:
+        for seed in range(options.seed, options.seed + options.seeds):
+            outcome = run(case := draw_case(seed))
+            if options.log:
+                print(case, *outcome.log, sep="\n")
+            print(
+                f"seed {seed}: {'FAILED' if outcome.problems else 'passed'}; "
+                f"{len(case.trainings)} sites, {outcome.seconds:.0f} s in "
+                f"{outcome.cpu_seconds:.1f} s, trace {outcome.trace}",
+                *outcome.problems,
+                *(f"not injected: {fault}" for fault in outcome.missed),
+                sep="\n  ",
+                flush=True,
+            )
+            drawn, missed = drawn + len(case.faults), missed + len(outcome.missed)
+            if outcome.problems:
+                failed.append(seed)
+    print(f"{drawn - missed} of {drawn} faults were injected. Failed seeds: {failed or 'none'}")
+    if failed and not options.log:
+        print(f"To see the events: {parser.prog} --seed {failed[0]} --log")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,157 @@
+"""Describes a run with its faults, and draws one from a seed."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+Kind = Literal["outage", "freeze", "kill", "power cut", "lost weights", "interrupt", "error"]
+Phase = Literal["training", "waiting", "transfer"]
+
+PAUSES = ("outage", "freeze")  # the process survives these
+PATIENCE = "federate.absence_timeout"
+LONG_ROUND = 60.0  # seconds; after a longer round, peers wait for each other with nothing set
+
+
+@dataclass(frozen=True)
+class Fault:
+    """Something that keeps a site away for a while. A program that has ended is started again.
+
+    Attributes:
+        kind: "lost weights" is a kill that also deletes the checkpoints.
+        phase: the fault begins ``delay`` seconds after the site has begun its "training" in
+            ``round``, is "waiting" in ``exchange``, or is there while nobody trains ("transfer").
+    """
+
+    kind: Kind
+    site: int
+    round: int
+    phase: Phase
+    delay: float
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Case:
+    """A run of several sites.
+
+    Attributes:
+        trainings: each site's seconds for a round.
+        uses_init: whether the sites use the files of ``init --site``. If not, they have the
+            defaults of ``join`` and different start weights, and most get a new port at each start.
+        settings: further keys for all sites.
+        hidden: the sites that nobody can dial. If there are any, a bootstrap node relays.
+        calls_sum: whether the program calls ``sum`` before each training.
+        values: in each of the model's tensors.
+        rate: the bytes per second of the slowest possible link.
+        longest_job: the most seconds that a call in a worker thread takes.
+    """
+
+    trainings: tuple[float, ...]
+    rounds: int = 2
+    faults: tuple[Fault, ...] = ()
+    uses_init: bool = True
+    settings: dict[str, Any] = field(default_factory=dict)
+    hidden: tuple[int, ...] = ()
+    calls_sum: bool = False
+    values: int = 512
+    rate: float = 1e6
+    longest_job: float = 0.003
+    seed: int = 0
+
+    @property
+    def is_secure(self) -> bool:
+        return bool(self.settings.get("federate.secure_sums"))
+
+    @property
+    def is_patient(self) -> bool:
+        """Whether the settings promise that rounds wait for a site that is away."""
+        if "bittorrent.timeout" in self.settings:
+            return False
+        if PATIENCE in self.settings:
+            return self.settings[PATIENCE] > 0
+        is_long = max(self.trainings) > LONG_ROUND and "federate.sample" not in self.settings
+        return self.uses_init or (is_long and all(fault.round > 1 for fault in self.faults))
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What a run has shown.
+
+    Attributes:
+        problems: the checks that have failed.
+        missed: the faults that were not injected, because their site had finished.
+        seconds: of virtual time.
+        trace: a hash of all traffic.
+    """
+
+    problems: list[str]
+    missed: list[Fault]
+    log: list[str]
+    seconds: float
+    cpu_seconds: float
+    trace: str
+
+
+def draw_case(seed: int) -> Case:
+    """Draw a case; most are small and have no deadline."""
+    rng = random.Random(seed)
+    count, rounds = rng.choice([2, 2, 2, 3, 3, 3, 3, 4]), rng.choice([2, 2, 3])
+    slowest = _spread(rng, 2, 15)
+    trainings = tuple(_spread(rng, slowest / 5, slowest) for _ in range(count))
+    settings = _draw_features(rng, count)
+    uses_init = rng.random() < 0.6 or "federate.secure_sums" in settings
+    if rng.random() < 0.15:
+        settings |= {"federate.train_timeout": 2 * slowest, "bittorrent.timeout": 30}
+    elif rng.random() < 0.1:
+        settings[PATIENCE] = 0
+    elif not uses_init and rng.random() < 0.6:
+        settings[PATIENCE] = 600
+    elif not uses_init and rng.random() < 0.5:
+        trainings = (*trainings[1:], LONG_ROUND + 15)
+    faults = [_draw_fault(rng, trainings, rounds) for _ in range(rng.choice([1, 1, 2, 3]))]
+    if sum(fault.kind == "lost weights" for fault in faults) > 1:  # somebody must keep them
+        faults = faults[:1]
+    hidden = rng.sample(range(count), rng.randint(1, count)) if rng.random() < 0.25 else []
+    return Case(
+        trainings,
+        rounds,
+        tuple(faults),
+        uses_init,
+        settings,
+        tuple(sorted(hidden)),
+        calls_sum=rng.random() < 0.2,
+        values=rng.choice([512, 512, 4096]),
+        longest_job=rng.choice([0.003, 0.2]),
+        seed=seed,
+    )
+
+
+def _draw_features(rng: random.Random, count: int) -> dict[str, Any]:
+    choices: list[dict[str, Any]] = [
+        {},
+        {},
+        {"federate.mode": "swarm"},
+        {"federate.mode": "reduce", "topology.type": "full"},
+        {"federate.overlap": True},
+    ]
+    if count >= 3:
+        choices += [{"federate.secure_sums": True}] * 2 + [{"federate.sample": count - 1}]
+    if count >= 4:
+        choices += [{"topology.group_size": 2}] * 3
+    return rng.choice(choices)
+
+
+def _draw_fault(rng: random.Random, trainings: tuple[float, ...], rounds: int) -> Fault:
+    kinds = ["outage", "kill"] * 3 + ["freeze", "power cut", "lost weights", "interrupt", "error"]
+    kind, site = rng.choice(kinds), rng.randrange(len(trainings))
+    phase = "training" if kind == "error" else rng.choice(["training", "waiting", "transfer"])
+    longest = {"training": trainings[site], "waiting": max(trainings) - trainings[site]}
+    delay = round(rng.uniform(0, longest.get(phase) or 0.3), 3)
+    return Fault(kind, site, rng.randint(1, rounds), phase, delay, _spread(rng, 2, 90))
+
+
+def _spread(rng: random.Random, low: float, high: float) -> float:
+    """Draw a number whose logarithm is uniform."""
+    return round(low * (high / low) ** rng.random(), 1)

@@ -1,0 +1,73 @@
+"""A model from which one can read how much each training has counted, without the library."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+import numpy as np
+
+TENSORS = ("a", "b")
+STEP = 0.01  # what a training adds to its values
+TOLERANCE = 0.002  # of a share; secure sums round
+LAYER_BIAS = 0.03  # of the mean share, beside its sampling error; the least share is 0.1
+
+Weights = Mapping[str, np.ndarray]
+
+
+def samples_of(site: int) -> int:
+    return 10 * (site + 1)
+
+
+class Ledger:
+    """Gives each site and round their own values, spread over the model, which only they change.
+
+    After FedAvg, these values have moved by ``STEP`` times the site's share of the samples.
+
+    Attributes:
+        trainers: the sites that have begun to train each round.
+        has_layers: whether `auto` has rounded values for a link that seemed slow.
+    """
+
+    def __init__(self, sites: int, rounds: int, values: int) -> None:
+        self.trainers: dict[int, set[int]] = {round: set() for round in range(1, rounds + 1)}
+        self.has_layers = False
+        self._sites, self._rounds, self._values = sites, rounds, values
+
+    def start_weights(self, site: int) -> dict[str, np.ndarray]:
+        rng = np.random.default_rng(site)
+        return {name: rng.random(self._values, np.float32) for name in TENSORS}
+
+    def train(self, weights: Weights, site: int, round: int) -> dict[str, np.ndarray]:
+        """Return a trained copy of the weights."""
+        self.trainers[round].add(site)
+        trained = {name: weights[name].copy() for name in TENSORS}
+        for values in trained.values():
+            values[self._places(site, round)] += STEP
+        return trained
+
+    def errors(self, final: Weights, round: int, excused: Collection[int] = ()) -> Iterator[str]:
+        """Describe where a model differs from FedAvg in the trainings of a round.
+
+        Args:
+            excused: sites that may be missing, which raises the shares of the others.
+        """
+        starts = map(self.start_weights, range(self._sites))
+        changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)
+        change = min(changes, key=lambda each: np.abs(each).sum())  # any site may be the founder
+        trainers = self.trainers[round]
+        for site in sorted(set(range(self._sites)) - set(excused)):
+            least = most = 0.0
+            if site in trainers:
+                least = samples_of(site) / sum(map(samples_of, trainers))
+                most = samples_of(site) / sum(map(samples_of, trainers - set(excused)))
+            shares, tolerance = change[:, self._places(site, round)] / STEP, TOLERANCE
+            if self.has_layers:
+                shares, tolerance = shares.mean(), LAYER_BIAS + 4 * shares.std() / shares.size**0.5
+            if not least - tolerance <= shares.min() <= shares.max() <= most + tolerance:
+                yield (
+                    f"s{site} has a share of {shares.min():.3f} to {shares.max():.3f} in round "
+                    f"{round}, and {least:.3f} with FedAvg"
+                )
+
+    def _places(self, site: int, round: int) -> slice:
+        return slice((round - 1) * self._sites + site, None, self._sites * self._rounds)

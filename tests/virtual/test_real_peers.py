@@ -1,0 +1,125 @@
+"""Real peers on virtual time survive faults; docs/contributing/testing.md describes the tool."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.virtual.cases import PATIENCE, Case, Fault, draw_case
+from tests.virtual.runner import open_runner
+
+pytestmark = pytest.mark.slow
+SECURE = {"federate.secure_sums": True}
+
+
+@pytest.fixture(scope="module")
+def run():
+    with open_runner() as run:
+        yield run
+
+
+@pytest.fixture
+def passes(run):
+    """Run a case, which must pass with all its faults."""
+
+    def passes(case):
+        outcome = run(case)
+        print(*outcome.log, sep="\n")
+        assert (outcome.problems, outcome.missed) == ([], [])
+        return outcome
+
+    return passes
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_seed_passes(seed, run):
+    assert not run(draw_case(seed)).problems, f"see python -m tests.virtual --seed {seed} --log"
+
+
+# --- the tool -----------------------------------------------------------------------------------
+
+
+def test_a_case_repeats_in_another_process(run):
+    faults = (Fault("kill", 0, 1, "transfer", 0.1, 3), Fault("outage", 2, 2, "training", 1, 9))
+    case = Case((1, 2, 3), faults=faults, hidden=(1, 2), uses_init=False)
+    with open_runner() as run_again:
+        other, second, first = run_again(replace(case, seed=1)), run_again(case), run(case)
+    assert first.trace == second.trace != other.trace
+
+
+def test_a_fault_that_was_not_injected_is_reported(run):
+    early, late = (Fault("kill", 1, 1, "training", delay, 2) for delay in (0.5, 1000))
+    assert run(Case((1, 1), rounds=1, faults=(early, late))).missed == [late]
+
+
+def test_a_model_that_is_not_fedavgs_is_reported(run):
+    outcome = run(Case((1, 1, 1), rounds=1, settings={"federate.aggregator": "fedmedian"}))
+    assert "s2 has a share of 0.000 to 0.000 in round 1, and 0.500 with FedAvg" in outcome.problems
+
+
+def test_a_round_that_does_not_wait_is_reported(run):
+    fault = Fault("kill", 2, 1, "training", 1, 15)
+    outcome = run(Case((1, 1, 2), rounds=1, faults=(fault,), settings={PATIENCE: 1}))
+    assert "s2 has a share of 0.000 to 0.000 in round 1, and 0.500 with FedAvg" in outcome.problems
+
+
+# --- a site that returns has cost only time -----------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["outage", "kill", "interrupt", "error"])
+@pytest.mark.parametrize("trainings", [(3, 1), (3, 1, 1)], ids=["two", "three"])
+def test_a_site_counts_in_the_first_and_the_last_round_that_it_left(kind, trainings, passes):
+    faults = tuple(Fault(kind, 0, round, "training", 1.5, 12) for round in (1, 2))
+    passes(Case(trainings, faults=faults))
+
+
+def test_long_rounds_wait_for_a_site_with_nothing_set(passes):
+    case = Case((10, 20, 75), faults=(Fault("kill", 2, 2, "training", 30, 45),), uses_init=False)
+    assert case.is_patient
+    passes(case)
+
+
+@pytest.mark.parametrize("kind", ["outage", "freeze"])
+def test_an_absence_just_before_masking_does_not_cost_the_round(kind, passes):
+    passes(Case((4, 4, 20), faults=(Fault(kind, 1, 2, "training", 17, 15),), settings=SECURE))
+
+
+@pytest.mark.parametrize("outages", [(4, 6), (6, 4)])
+def test_hidden_sites_meet_at_their_relay_soon_after_an_outage(outages, passes):
+    calm = Case((3, 4), hidden=(0, 1), uses_init=False)
+    faults = tuple(Fault("outage", n, 2, "transfer", 0.01, outages[n]) for n in (0, 1))
+    assert passes(replace(calm, faults=faults)).seconds < passes(calm).seconds + 20
+
+
+def test_a_site_without_weights_gets_them_from_the_only_other_site(passes):
+    outcome = passes(Case((2, 6), faults=(Fault("lost weights", 0, 2, "training", 1, 10),)))
+    assert outcome.seconds < 40
+
+
+@pytest.mark.parametrize("site", range(3))
+def test_a_drawn_site_does_not_end_the_run_alone_in_an_outage(site, passes):
+    fault = Fault("outage", site, 1, "training", 1, 15)
+    passes(Case((2, 2, 2), rounds=1, faults=(fault,), settings={"federate.sample": 2}))
+
+
+def test_a_lead_that_has_seen_a_member_fail_is_not_blamed(passes):
+    faults = (Fault("freeze", 2, 1, "training", 2, 31), Fault("outage", 0, 1, "waiting", 0.3, 38))
+    passes(
+        Case(
+            (2.2, 3, 2.4),
+            2,
+            faults,
+            uses_init=False,
+            hidden=(0, 1),
+            values=4096,
+            longest_job=0.2,
+            seed=78,
+        )
+    )
+
+
+def test_a_restart_is_not_taken_for_a_slow_link(passes):
+    fault = Fault("interrupt", 0, 1, "waiting", 0.011, 10)
+    outcome = passes(Case((3, 2, 4), faults=(fault,), values=4096))
+    assert not [line for line in outcome.log if "too slow even for all layers" in line]

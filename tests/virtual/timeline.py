@@ -1,0 +1,124 @@
+"""A virtual clock for trio, with a seeded order of tasks, and processes that can be frozen.
+
+trio has no public way to choose the next task, so this module, and no other, uses private names.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import random
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+import trio
+from trio._core import _run
+from trio.lowlevel import Abort, Task
+
+TICK = 1e-6  # seconds for each batch of tasks, so that a loop which polls the clock ends
+
+
+@dataclass(eq=False)
+class Process:
+    """Tasks that stop together. A killed process stays frozen, so none of its handlers runs.
+
+    Attributes:
+        ip: the address of its machine.
+        longest_job: the most seconds that a call in a worker thread takes.
+    """
+
+    ip: str
+    longest_job: float = 0.003
+    is_frozen: bool = False
+    held: list[Task] = field(default_factory=list)
+
+
+PROCESS: ContextVar[Process] = ContextVar("process")
+"""The process of the current task. Tasks inherit it from the task that starts them."""
+
+
+class Timeline(trio.abc.Clock):
+    """Jumps to the next timer or packet whenever no task can run. Use it for one ``trio.run``."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.rng = random.Random(0)
+        self._calls: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
+        self._numbers = itertools.count()
+
+    def call_at(self, when: float, function: Callable[..., object], *arguments: Any) -> None:
+        """Call a function at a time, outside any task."""
+        heapq.heappush(self._calls, (when, next(self._numbers), function, arguments))
+
+    def thaw(self, process: Process) -> None:
+        """Let the tasks of a frozen process run again."""
+        self._runner.runq.extend(process.held)
+        process.is_frozen, process.held = False, []
+
+    async def sleep(self, seconds: float) -> None:
+        """As ``trio.sleep``, but without its cancel scope, which is most of an idle peer's work."""
+        sleepers = [trio.lowlevel.current_task()]
+
+        def abort(raise_cancel: object) -> Abort:
+            sleepers.clear()
+            return Abort.SUCCEEDED
+
+        if not seconds >= 0:
+            raise ValueError(f"cannot sleep for {seconds} seconds")
+        self.call_at(self.now + seconds, self.wake, sleepers)
+        await trio.lowlevel.wait_task_rescheduled(abort)
+
+    def wake(self, tasks: list[Task]) -> None:
+        """Remove all waiting tasks from a list, and let them run."""
+        while tasks:
+            self._runner.reschedule(tasks.pop())
+
+    async def run_job(
+        self, function: Callable[..., Any], *arguments: Any, abandon_on_cancel: bool = False, **_
+    ) -> Any:
+        """As ``trio.to_thread.run_sync``. The job happens at one moment of a drawn duration."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        seconds = PROCESS.get().longest_job * self.rng.random() ** 4
+        before = seconds * self.rng.random()
+        with trio.CancelScope(shield=not abandon_on_cancel):
+            await self.sleep(before)
+            try:
+                return function(*arguments)
+            finally:
+                await self.sleep(seconds - before)
+
+    # --- called by trio ----------------------------------------------------------------------
+
+    def start_clock(self) -> None:
+        self._runner = _run.GLOBAL_RUN_CONTEXT.runner
+        _run._ALLOW_DETERMINISTIC_SCHEDULING, _run._r = True, self
+        poll, entries = _run.TheIOManager.get_events, self._runner.entry_queue
+        # The only real descriptor wakes trio for these entries, so other polls would waste time.
+        _run.TheIOManager.get_events = lambda io, timeout: poll(io, 0) if entries.size() else []
+
+    def current_time(self) -> float:
+        return self.now
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        if not self._runner.entry_queue.size():
+            self._advance(min(deadline, self._calls[0][0]))
+        return 0.0
+
+    def shuffle(self, batch: list[Task]) -> None:
+        """Order the tasks that run next, and hold back those of frozen processes."""
+        self._advance(self.now + TICK)
+        for task in batch.copy():
+            process = task.context.get(PROCESS)
+            if process is not None and process.is_frozen:
+                batch.remove(task)
+                process.held.append(task)
+        if len(batch) > 1:
+            self.rng.shuffle(batch)
+
+    def _advance(self, until: float) -> None:
+        self.now = max(self.now, until)
+        while self._calls and self._calls[0][0] <= self.now:
+            _, _, function, arguments = heapq.heappop(self._calls)
+            function(*arguments)
