@@ -236,8 +236,12 @@ class Lifecycle:
         """
         with self.activity.waiting():
             await self._wait_for_others(has_data=has_data)
+        had_enough = not self._needs_members
         if not self._has_begun and await self._has_missed_the_end():
             await self._take_final_model()
+        elif had_enough and self._needs_members:  # they were lost while this peer asked them
+            with self.activity.waiting():
+                await self._wait_for_others(has_data=has_data)
         if not has_data:
             self._announce_no_update()
 
@@ -301,9 +305,9 @@ class Lifecycle:
         try:
             gatherer = self.gatherer(seconds)
             step = await gatherer.wait(self.round)
-            await gatherer.until_ready(self.runtime.now() + self.patience.edges)
         finally:
-            self.is_waiting = False
+            self.is_waiting = False  # a member without weights needs this peer's to become ready
+        await gatherer.until_ready(self.runtime.now() + self.patience.edges)
         if step is not Step.TAKE_OVER:
             await self._wait_for_min_members(gatherer.until)
         elif self._is_alone and gatherer.furthest > self.total:  # the others have finished

@@ -13,6 +13,7 @@ from typing import Any
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals
+from p2pfl_torrent.core.exchange.waiting import patience_seconds
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, shallowest_depth
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
@@ -81,7 +82,8 @@ class LayerCollector(Collector):
         layers = {update: self._arrivals[update].last_layer for update in updates}
         if not has_all:
             return layers | self._exact_while_waiting(now), False
-        has_layers = state.poll_timer(rules.layers_end(observed), now)
+        is_interrupted = any(map(self._is_interrupted, observed.others))
+        has_layers = not is_interrupted and state.poll_timer(rules.layers_end(observed), now)
         if self._exact is None:
             seconds = state.clock.seconds_to_plan_for(now)
             self._exact = rules.choose_exact_files(observed, seen, seconds, has_layers=has_layers)
@@ -96,6 +98,12 @@ class LayerCollector(Collector):
             return layers, has_layers
         # The layers come first all the same: they count if the exact file is late.
         return layers | {u: EXACT for u in missing if self._arrivals[u].has_ended}, False
+
+    def _is_interrupted(self, arrival: Arrival) -> bool:
+        """Whether layers are late because of an absence that the round waits for."""
+        facts, owner = self._state.exchange.pace.facts, arrival.manifest.owner
+        was_away = owner in facts.absences or not self._state.downloader.has_holder(owner)
+        return was_away and not arrival.has_ended and patience_seconds(facts) > 0
 
     def _observe(self, updates: Collection[UpdateId], now: float) -> ChunkArrivals:
         """Note the time of the files that have arrived since the last call."""

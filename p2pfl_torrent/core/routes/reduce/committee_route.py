@@ -248,6 +248,8 @@ class CommitteeRoute(Route):
         if any(peer not in roster.live for peer in self._neighbours):
             self.exchange.announcer.reannounce_all()  # others may need what a dead member had
         self._are_committees_stale, self._revoked = True, roster.revoked
+        for state in self.levels:
+            state.note_losses(roster.live.keys())
         return super().members_changed(self._arrange_members(roster))
 
     def _arrange_members(self, roster: ev.RosterUpdated) -> ev.RosterUpdated:

@@ -81,6 +81,10 @@ class RoundState:
         self.tally.recount(committees, now)
         self._present.intersection_update(self.awaited_members())
 
+    def note_losses(self, live: Set[PeerId]) -> None:
+        """Record at once who is lost. A member may be back before the committees change."""
+        self._present.intersection_update(live)
+
     def watch_members(self, now: float) -> None:
         """Note from now on which members are present, to tell whom leads have to wait for."""
         self._watched_since, self._present = now, set(self.awaited_members())
