@@ -27,7 +27,7 @@ from testnet.backends import BOOTSTRAP, Backend, ProcessStatus, docker_labels
 from testnet.backends.factory import open_backend
 from testnet.faults import clocks, fault_checks, limited_disks
 from testnet.faults.fleet_faults import ALIVE, FaultApplier, read_records
-from testnet.faults.timeline import ActionScheduler, TimedAction
+from testnet.faults.timeline import HAND_RESTART, ActionScheduler, TimedAction
 from testnet.network.measure import (
     TOLERANCE,
     LinkMeasurement,
@@ -440,17 +440,28 @@ class FleetLauncher:
                 return
             if status is not None and not self.job.workload.is_built_in:
                 self._supervise(status, player, now)
-            gone = (name for name in self.outcome.exit_codes if not player.will_start(name))
-            if status is not None and (
-                notice := ended.go_on_without({self.state.peers[name].peer: name for name in gone})
-            ):
-                self._log("waiting", notice)
+            if status is not None:
+                self._end_waits(ended, player)
             if now > deadline:
                 raise LauncherError(
                     f"The fleet did not finish within {self.job.max_seconds:.0f} s, the sum of its "
                     f"own deadlines: see `python -m testnet logs {self.run.name}`."
                 )
             time.sleep(POLL)
+
+    def _end_waits(self, ended: EndedCopies, player: ActionScheduler) -> None:
+        """End the waits for peers that nobody will start again."""
+        kills = {name: f.fault for f in self.state.faults if f.what == "kill" for name in f.peers}
+        gone = {
+            self.state.peers[name].peer: name
+            for name in self.outcome.exit_codes
+            if not (player.will_start(name) or kills.get(name, "").endswith(HAND_RESTART))
+        }
+        if notice := ended.go_on_without(gone):
+            self._log("waiting", notice)
+        for name, reason in ended.take_stranded(gone).items():
+            self._display.show_failure(name, reason)
+            self.backend.stop([name], GRACE)
 
     def _supervise(
         self, status: Mapping[str, ProcessStatus], player: ActionScheduler, now: float

@@ -6,8 +6,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from p2pfl_torrent.statistics import PeerEvent, WaitingForAbsent
+from p2pfl_torrent.statistics import Left, MemberChanged, PeerEvent, RoundFinished, WaitingForAbsent
 from p2pfl_torrent.wording import duration, named
+
+LONG_WAIT = 300.0  # seconds; a rehearsal shows a shorter wait of too few copies as it is
 
 
 class EndedCopies:
@@ -24,8 +26,27 @@ class EndedCopies:
 
     def handle_event(self, name: str, event: PeerEvent) -> None:
         """Process a copy's event."""
-        if isinstance(event, WaitingForAbsent) and event.go_on_file:
+        if isinstance(event, WaitingForAbsent):
             self._waits[name] = event
+        elif isinstance(event, RoundFinished | Left):
+            self._waits.pop(name, None)
+        elif isinstance(event, MemberChanged) and name in self._waits:
+            if event.change in ("joined", "returned") and event.member in self._waits[name].causes:
+                del self._waits[name]  # the copy reports it again if it waits for others
+
+    def take_stranded(self, ended: Mapping[str, str]) -> dict[str, str]:
+        """Return the copies that cannot go on without the ended ones, each with the reason."""
+        found = {}
+        for name, wait in list(self._waits.items()):
+            is_needed = not wait.go_on_file and wait.in_seconds > LONG_WAIT
+            if is_needed and wait.causes.keys() <= ended.keys() and name not in ended.values():
+                del self._waits[name]
+                whom = named(sorted(ended[peer] for peer in wait.causes))
+                found[name] = (
+                    f"too few members were left. A real site would wait up to "
+                    f"{duration(wait.in_seconds)} for {whom}."
+                )
+        return found
 
     def go_on_without(self, ended: Mapping[str, str]) -> str:
         """End the waits for some copies, given their names by PeerId.
@@ -35,7 +56,7 @@ class EndedCopies:
         """
         names, seconds = set(), 0.0
         for name, wait in list(self._waits.items()):
-            if gone := [peer for peer in wait.causes if peer in ended]:
+            if wait.go_on_file and (gone := [peer for peer in wait.causes if peer in ended]):
                 with suppress(OSError):  # a fault may have filled the disk; the next call retries
                     file = self._state_dirs[name] / Path(wait.go_on_file).name
                     file.write_text("\n".join(gone), encoding="utf-8")

@@ -255,6 +255,8 @@ class InvariantChecker:
             return False
         members = [process for process in self._network.running() if process.is_training]
         names = {process.name for process in members}
+        if 1 < len(names) < self._network.genesis.terms.least_updates():
+            return False  # a robust rule cannot average so few
         return all(
             process.members.keys() == names
             and process.wanted_neighbours() <= self._network.connected.get(process.name, {}).keys()

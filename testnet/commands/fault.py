@@ -56,6 +56,8 @@ def _actions(arguments: Namespace, plan: Plan) -> Sequence[TimedAction]:
     except DescriptionError as error:
         raise DescriptionError(str(error).removeprefix("faults[1].")) from error
     name = f"hand {time.time():.3f}"
+    if arguments.action == "restart":
+        name += timeline.HAND_RESTART
     return [
         replace(each, action=replace(each.action, fault=_rename_fault(each.action.fault, name)))
         for each in timed

@@ -28,6 +28,7 @@ ActionKind = Literal[
 ]  # fmt: skip
 
 DRAIN_STEPS = 10  # in which a battery drains: smooth enough, and cheap for 100 peers
+HAND_RESTART = " restart"  # ends the name of a fault by hand that will start its peers again
 RESTART_AFTER = 5.0  # seconds until a killed peer starts again, by default
 ALL = "all"
 

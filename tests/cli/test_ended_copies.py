@@ -8,6 +8,9 @@ import sys
 
 import pytest
 
+from p2pfl_torrent import MemberChanged, WaitingForAbsent
+from p2pfl_torrent.cli.ended_copies import EndedCopies
+
 PROGRAM = """
 import sys, torch, p2pfl_torrent
 
@@ -18,6 +21,23 @@ with p2pfl_torrent.join(torch.nn.Linear(2, 1), rounds=3, config=config) as peer:
             sys.exit(0)
         print("counted", len(peer.exchange(num_samples=1).counted))
 """
+
+
+def test_a_copy_that_has_returned_and_finished_is_not_given_up(tmp_path):
+    copies = EndedCopies({"one": tmp_path})
+    copies.handle_event("one", WaitingForAbsent(1, {"B": "silent"}, 600, "state/go-on"))
+    copies.handle_event("one", MemberChanged("B", "returned"))
+    assert copies.go_on_without({"B": "two"}) == ""
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_copy_that_needs_an_ended_one_is_stranded(tmp_path):
+    copies = EndedCopies({"one": tmp_path})
+    copies.handle_event("one", WaitingForAbsent(1, {"B": "silent"}, 600))
+    assert copies.take_stranded({}) == {}
+    assert copies.take_stranded({"B": "two"}) == {
+        "one": "too few members were left. A real site would wait up to 10 min for two."
+    }
 
 
 @pytest.mark.slow

@@ -106,7 +106,7 @@ def _show_progress(
 
     Raises:
         ProcessFailedError: a copy or the bootstrap node failed.
-        ProgramError: a copy ended without having joined, so the others would wait for it.
+        ProgramError: a copy ended without having joined, or left too few others.
     """
     follower = RunFollower(directory, read_run(directory), display)
     ended = EndedCopies({label: directory / label / STATE for label in copies})
@@ -118,6 +118,9 @@ def _show_progress(
         gone = {display.swarm.peers[label].peer: label for label in codes if codes[label] == 0}
         if notice := ended.go_on_without(gone):
             display.keep_line(notice)
+        for label, reason in ended.take_stranded(gone).items():
+            display.show_failure(label, reason)
+            raise ProgramError(f"{label} cannot go on: {reason}")
         for label, code in codes.items():
             if code not in (None, 0):
                 display.show_failure(label, copies[label].failure_reason())
