@@ -60,6 +60,8 @@ class PeerProgress:
                 is_printed = bool(event.advice) or not self._line.is_live
             case events.WaitingForAbsent():
                 self._absent = event, seconds + event.in_seconds
+            case events.DeadlineSet() | events.RoundClosed():
+                self._absent = None
             case events.StateProgress():
                 self._wait = event
             case events.RoundStarted():
@@ -112,7 +114,7 @@ class PeerProgress:
             return ""
         event, until = self._absent
         causes = {peer: why for peer, why in event.causes.items() if peer not in snapshot.members}
-        if not causes or seconds >= until or snapshot.deadline_in is not None:
+        if not causes or seconds >= until:
             return ""
         now = replace(event, causes=causes, in_seconds=round(until - seconds))
         return describe_absence(now, self._name_of)

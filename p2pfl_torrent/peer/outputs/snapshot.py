@@ -52,6 +52,8 @@ def take_statistics(
     edges = [edge for _, edge in sorted(exchange.edges.items())]
     all_edges = [*edges, exchange.removed_edges]
     collected, lacking = _collected(machine) if machine.state.terms.mode == "reduce" else (0, 0)
+    if not machine.round_terms.has_deadline:
+        deadline = None  # the clock will stand still while anybody works
     return PeerStatistics(
         peer=machine.local,
         swarm=swarm_id.hex(),

@@ -68,7 +68,9 @@ class Forwarding:
         finished = {round: self._exchange.registry.publishers(round + 1) for round in rounds}
         for peers, manifest, files in planned:
             waiting = [peer for peer in peers if peer not in finished[manifest.round]]
-            self._exchange.announcer.add_chunks_for(waiting, manifest.update, *files)
+            known = self._exchange.registry.get(manifest.update)
+            held = (file for file in files if known and file in known.held)  # and not deleted since
+            self._exchange.announcer.add_chunks_for(waiting, manifest.update, *held)
 
     def announce_layers(self, state: RoundState, job: AverageChunks) -> list[TransferEffect]:
         """Let the checkers fetch the layers of a job, while this peer averages them as the lead."""
