@@ -1,7 +1,7 @@
 """Keeps the machine code, so that it is compiled once for each processor and version.
 
 The file is beside the package's bytecode or, if that is read-only, in the user's cache directory.
-It is never in a directory that other users or peers write to. It begins with a hash of the rest.
+It is ignored if more users can change it than this module. It begins with a hash of the rest.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from p2pfl_torrent.kernels.machine_code import processor
-from p2pfl_torrent.system.files import open_descriptor, read_file, try_lock
+from p2pfl_torrent.system.files import is_as_protected, open_descriptor, open_file, try_lock
 
 SOURCES = ("loops.py", "compiler.py", "machine_code.py")
 POLL_SECONDS = 0.5
@@ -51,6 +51,8 @@ def cached(paths: list[Path], make: Callable[[], bytes], patience: float) -> byt
         except OSError:
             continue
         with file:
+            if not is_as_protected(file.fileno(), __file__):
+                continue
             deadline = time.monotonic() + patience
             with suppress(OSError):  # the drive has no locks
                 while not (try_lock(file.fileno()) or _read(path)) and time.monotonic() < deadline:
@@ -66,7 +68,8 @@ def cached(paths: list[Path], make: Callable[[], bytes], patience: float) -> byt
 
 def _read(path: Path) -> bytes | None:
     try:
-        content = read_file(path)
+        with open_file(path) as file:
+            content = file.readall() if is_as_protected(file.fileno(), __file__) else b""
     except OSError:
         return None
     code = content[HASH_BYTES:]

@@ -89,15 +89,32 @@ def load() -> Replacements:
         with _state.in_llvm:
             from p2pfl_torrent.kernels import cache, replacements
 
+            _check_executable_memory()
             paths = cache.cache_paths()
         code = cache.cached(paths, _run_compiler, COMPILE_SECONDS)
         with _state.in_llvm:
             return replacements.checked_replacements(code)
+    except KernelError:
+        raise
     except Exception as error:  # a broken installation can raise anything
         raise KernelError(
             f"The compiled kernels cannot be used ({error}), so NumPy computes the same results "
             f"more slowly. Run {install_command('kernels')} --upgrade, or set "
             f"{SWITCH_VARIABLE}=off."
+        ) from error
+
+
+def _check_executable_memory() -> None:
+    """Raise KernelError where LLVM would load the code without complaint, and a call crash."""
+    import llvmlite.binding as llvm
+
+    try:
+        llvm.check_jit_execution()
+    except OSError as error:
+        raise KernelError(
+            "This process may not run the compiled kernels, as under systemd's "
+            "MemoryDenyWriteExecute or SELinux, so NumPy computes the same results more slowly. "
+            f"Allow executable memory, or set {SWITCH_VARIABLE}=off."
         ) from error
 
 

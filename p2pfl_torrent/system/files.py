@@ -275,6 +275,15 @@ def command_to_make_private(path: Path) -> str | None:
     return f"chmod 600 {shlex.quote(str(path))}"
 
 
+def is_as_protected(descriptor: int, reference: AnyPath) -> bool:
+    """Whether only this user, root and those who can change the reference can change a file."""
+    if sys.platform == "win32":  # where files inherit the rights of their directories
+        return True
+    file, other = os.fstat(descriptor), os.stat(reference)
+    writers = file.st_mode & ~other.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return file.st_uid in (0, os.geteuid(), other.st_uid) and not writers
+
+
 def _ignores_modes(directory: Path) -> bool:
     """Whether even a new private file looks public, as on exFAT and WSL's Windows drives."""
     with suppress(OSError), tempfile.NamedTemporaryFile(dir=directory) as probe:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -45,3 +47,17 @@ def test_machines_that_share_a_home_have_files_of_their_own(monkeypatch) -> None
     here = cache.cache_paths()
     monkeypatch.setattr(cache, "processor", lambda: ("system", "another processor", ""))
     assert set(here).isdisjoint(cache.cache_paths())
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="files have no modes")
+@pytest.mark.parametrize("is_foreign", [False, True], ids=["writable by all", "another user's"])
+def test_code_that_another_user_could_have_written_is_not_run(tmp_path, is_foreign) -> None:
+    paths = [tmp_path / "first", tmp_path / "second"]
+    cache.cached(paths, lambda: b"planted", 0)
+    if not is_foreign:
+        paths[0].chmod(0o666)
+    elif os.geteuid() == 0:
+        os.chown(paths[0], 54321, -1)
+    else:
+        pytest.skip("needs root")
+    assert cache.cached(paths, lambda: b"own", 0) == cache.cached(paths, pytest.fail, 0) == b"own"

@@ -103,3 +103,18 @@ def test_peers_with_and_without_kernels_confirm_the_same_averages() -> None:
     assert not any(has_numba)
     assert rounds[0] == rounds[1] == rounds[2]
     assert [each[1:] for each in rounds[0]] == [[False, 0], [True, 0]]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs prctl")
+def test_a_process_without_executable_memory_is_told_why_it_has_no_kernels() -> None:
+    program = """
+import ctypes, sys
+from p2pfl_torrent.kernels.loading import load
+if ctypes.CDLL(None).prctl(65, 1, 0, 0, 0):  # PR_SET_MDWE
+    sys.exit(77)
+load()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, cwd=ROOT)
+    if done.returncode == 77:
+        pytest.skip("needs Linux 6.3")
+    assert b"MemoryDenyWriteExecute" in done.stderr
