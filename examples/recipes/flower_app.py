@@ -7,9 +7,10 @@ python flower_app.py 2 ADDRESS     # in another terminal
 import sys
 
 import numpy as np
-from flower_site import run_client_app
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+
+from p2pfl_torrent.integrations.flower import run_client_app
 
 app = ClientApp()
 

@@ -8,6 +8,7 @@ sample_counts      finds out how many samples a data loader trains on
 forked_reports     brings a worker process's reports back to the program
 huggingface        a callback for transformers' Trainer
 lightning          a callback for Lightning's Trainer
+flower             runs a ClientApp of Flower
 
-Each callback needs its library, which is an optional dependency.
+The last three need their libraries, which are optional.
 """

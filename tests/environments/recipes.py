@@ -9,13 +9,14 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, MetricRecord
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
 from safetensors.numpy import load_file
 
+from p2pfl_torrent import P2PFLWarning, UpdateError
 from p2pfl_torrent.cli.command_line import main
-from tests.integrations.test_site import together
+from tests.integrations.test_site import ALONE, together
 from tests.stage import two_terminals
 
 RECIPES = Path(__file__).parents[2] / "examples" / "recipes"
@@ -124,3 +125,46 @@ def test_a_numpy_client_keeps_its_state_in_a_restart(tmp_path, monkeypatch):
     for arrays, evaluations in together(program, rounds=2):
         assert [array.tolist() for array in arrays.to_numpy_ndarrays()] == [[5, 5], 2]
         assert evaluations == {2: {"loss": 5, "fits": 2}}
+
+
+def test_evaluations_may_fail_and_have_lists_and_nan(monkeypatch):
+    monkeypatch.syspath_prepend(RECIPES)
+    run_client_app, ids = importlib.import_module("flower_site").run_client_app, set()
+
+    def program(number, _, options):
+        app = ClientApp()
+        metrics = {"num-examples": 1, "auc": [0.5, np.nan][number], "dice": [number * 1.0, np.inf]}
+
+        @app.train()
+        def train(message, context):
+            ids.add(context.node_id)
+            arrays = ArrayRecord([message.content["arrays"]["0"].numpy() + 0.25])
+            return Message(RecordDict({"a": arrays, "m": MetricRecord(metrics)}), reply_to=message)
+
+        @app.evaluate()
+        def evaluate(message, context):
+            if message.content["config"]["server-round"] <= 1 + number:
+                raise OSError("no test file")
+            return Message(RecordDict({"m": MetricRecord(metrics)}), reply_to=message)
+
+        return run_client_app(app, ArrayRecord([np.array([0, 0])]), **options)
+
+    with pytest.warns(P2PFLWarning, match="no test file"):
+        results = together(program, rounds=3)
+    means = {1: {}, 2: {"auc": 0.5, "dice": [0, np.inf]}, 3: {"auc": np.nan, "dice": [0.5, np.inf]}}
+    for arrays, evaluations in results:
+        assert arrays["0"].numpy().tolist() == [0.75, 0.75]
+        np.testing.assert_equal(evaluations, means)
+    assert len(ids) == 2
+
+
+def test_fractions_for_an_array_of_integers_are_refused(monkeypatch):
+    monkeypatch.syspath_prepend(RECIPES)
+
+    class Client(NumPyClient):
+        def fit(self, arrays, config):
+            return [array + 0.5 for array in arrays], 1, {}
+
+    app, start = ClientApp(lambda context: Client().to_client()), [np.zeros(2), np.array([0])]
+    with pytest.raises(UpdateError, match="'1' has integers"):
+        importlib.import_module("flower_site").run_client_app(app, ArrayRecord(start), **ALONE)

@@ -1,0 +1,148 @@
+"""Runs an unchanged ClientApp of Flower as a site, in place of a ServerApp with FedAvg."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
+from flwr.common import EvaluateIns, FitIns, ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.compat.common import recorddict_compat as compat
+from flwr.supercore.corestate.utils import context_from_bytes, context_to_bytes
+from flwr.supercore.task_identity import TaskIdentity
+
+from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.learning.tensor_module import Tensors, as_module
+from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.entry_point import join
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.system import files
+
+COUNT = "num-examples"
+
+Metrics = dict[str, Any]
+Reply = tuple[list[Any], int, Metrics]
+
+
+def run_client_app(
+    app: Any,
+    initial_arrays: Any,
+    *,
+    run_config: Mapping[str, Any] | None = None,
+    node_config: Mapping[str, Any] | None = None,
+    round_config: Callable[[int], Mapping[str, Any]] = lambda round: {},
+    **options: Any,
+) -> tuple[Any, dict[int, Metrics]]:
+    """Train and evaluate in each round, and return the final arrays and the evaluations by round.
+
+    Args:
+        app: a ClientApp with ``@app.train()``, or with a ``client_fn``.
+        initial_arrays: the ArrayRecord with which the ServerApp starts its strategy.
+        run_config, node_config: what the app finds in its context.
+        round_config: returns the config of a round's messages, such as ``{"lr": 0.1}``.
+        options: arguments of ``p2pfl_torrent.join``.
+    """
+    TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1  # Message reads these
+    call = _call_client_fn if app._call else _call_message_api
+    can_evaluate = app._call or "evaluate.default" in app._registered_funcs
+    tensors, evaluations = initial_arrays.to_torch_state_dict(), {}
+    if not any(tensor.is_floating_point() for tensor in tensors.values()):
+        tensors = {key: tensor.double() for key, tensor in tensors.items()}  # as FedAvg's result
+    with join(as_module(tensors), **options) as peer:
+        node_id = int.from_bytes(hashlib.sha256(peer.peer_id.encode()).digest()[:7], "big")
+        context = Context(1, node_id, dict(node_config or {}), RecordDict(), dict(run_config or {}))
+        state_dir = peer.config.storage.state_dir
+        saved = Path(state_dir, "flower-context") if state_dir else None
+        if saved and saved.exists():
+            context.state = context_from_bytes(saved.read_bytes()).state
+        for round in peer.rounds():
+            config, count = {**round_config(round), "server-round": round}, 0
+            metrics: Metrics = {}
+            if peer.is_drawn:
+                trained, count, metrics = call(app, context, "train", tensors, config)
+                _load(tensors, trained)
+            peer.exchange(count, _only(metrics, int, float))
+            if can_evaluate:
+                try:
+                    _, count, metrics = call(app, context, "evaluate", tensors, config)
+                except Exception as error:  # noqa: BLE001 - FedAvg, too, goes on without this client
+                    warn_user(
+                        f"Round {round} lacks this site's evaluation, which raised {error!r}."
+                    )
+                    count, metrics = 0, {}
+                evaluations[round] = _weighted_means(peer, count, _only(metrics, int, float, list))
+            if saved:
+                saved.with_suffix(".part").write_bytes(context_to_bytes(context))
+                files.replace(saved.with_suffix(".part"), saved)
+    return ArrayRecord(tensors), evaluations
+
+
+def _load(tensors: Tensors, arrays: list[Any]) -> None:
+    for (key, tensor), array in zip(tensors.items(), arrays, strict=True):
+        tensor.copy_(tensor.new_tensor(array))
+        if not tensor.is_floating_point() and (tensor.numpy() != array).any():
+            raise UpdateError(
+                f"The initial array {key!r} has integers, but the app returns fractions for it: "
+                "give it a floating-point dtype."
+            )
+
+
+def _send(app: Any, context: Any, kind: str, content: Any) -> Any:
+    """Pass a message to the app, and return the content of its reply."""
+    reply = app(Message(content, dst_node_id=context.node_id, message_type=kind), context)
+    if reply.has_error():
+        raise RuntimeError(f"The ClientApp could not {kind}: {reply.error.reason}")
+    return reply.content
+
+
+def _call_message_api(
+    app: Any, context: Any, kind: str, tensors: Tensors, config: Metrics
+) -> Reply:
+    """Return the arrays, number of examples and metrics of an app with ``@app.train()``."""
+    content = RecordDict({"arrays": ArrayRecord(tensors), "config": ConfigRecord(config)})
+    reply = _send(app, context, kind, content)
+    arrays = [record[key].numpy() for record in reply.array_records.values() for key in tensors]
+    (metrics,) = map(dict, reply.metric_records.values())
+    return arrays, metrics.pop(COUNT), metrics
+
+
+def _call_client_fn(app: Any, context: Any, kind: str, tensors: Tensors, config: Metrics) -> Reply:
+    """Return the arrays, number of examples and metrics of an app with a ``client_fn``."""
+    parameters = ndarrays_to_parameters([tensor.numpy() for tensor in tensors.values()])
+    if kind == "train":
+        content = compat.fitins_to_recorddict(FitIns(parameters, config), keep_input=False)
+        result = compat.recorddict_to_fitres(_send(app, context, kind, content), keep_input=False)
+        return parameters_to_ndarrays(result.parameters), result.num_examples, result.metrics
+    content = compat.evaluateins_to_recorddict(EvaluateIns(parameters, config), keep_input=False)
+    result = compat.recorddict_to_evaluateres(_send(app, context, kind, content))
+    return [], result.num_examples, {"loss": result.loss, **result.metrics}
+
+
+def _only(metrics: Metrics, *types: type) -> Metrics:
+    return {name: value for name, value in metrics.items() if isinstance(value, types)}
+
+
+def _weighted_means(peer: Peer | DistributedPeer, count: int, metrics: Metrics) -> Metrics:
+    """Average numbers and lists over all sites, weighted by their numbers of examples."""
+    if peer.config.privacy.noise_multiplier:  # epsilon would not cover a sum
+        return metrics
+    terms = {name: _finite_terms(value, count) for name, value in metrics.items()}
+    sums = dict(peer.sum({**terms, COUNT: count} if count else {}))
+    total = sums.pop(COUNT, 0)
+    return {name: _mean(np.asarray(summed), total) for name, summed in sums.items()}
+
+
+def _finite_terms(metric: Any, count: int) -> Any:
+    """Return a metric's weighted values, and flags for each infinity; NaN sets both."""
+    values = np.asarray(metric, float)
+    finite = np.where(np.isfinite(values), values, 0)
+    return np.stack([count * finite, ~(values < np.inf), ~(values > -np.inf)])
+
+
+def _mean(summed: Any, total: int) -> Any:
+    above, below = summed[1:] > 0
+    cases = [above & below, above, below]
+    return np.select(cases, [np.nan, np.inf, -np.inf], summed[0] / total).tolist()
