@@ -10,6 +10,7 @@ from p2pfl_torrent import P2PFLWarning, Peer, SumError
 from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
+from p2pfl_torrent.core.value_sums.places import Stage
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from tests.peer.sites import SECURE, Sites
 from tests.peer.test_sum import AUTO, MODEL, loop
@@ -131,3 +132,16 @@ async def test_values_that_were_unmasked_are_not_offered_again(tmp_path, monkeyp
 
     monkeypatch.setattr(SumCall, "find_result", claim_another_call)
     await Sites(tmp_path, 3, SECURE).run(MODEL, program=program)
+
+
+@pytest.mark.parametrize("stage", [Stage.EXCHANGED, Stage.TRAINING], ids=["join", "attach"])
+def test_a_sum_after_a_repeated_round_is_not_that_of_the_round_before(start, stage):
+    def end_round(n):
+        for each in (Stage.EXCHANGED, Stage.TRAINING):
+            peer._inner.member.value_sums.places.enter(2, each)
+            if each is stage:
+                total = peer.sum({"n": n})["n"]
+        return total
+
+    with start() as peer, pytest.warns(P2PFLWarning, match="values: the round is repeated"):
+        assert list(map(end_round, (10, 100))) == [10, 100]

@@ -52,10 +52,12 @@ class Places:
 
     Attributes:
         next: the place of the sum that is under way, or else of the next one.
+        repeated_round: the last round to whose stages the program has come a second time.
     """
 
     def __init__(self, on_stage_end: Callable[[], None]) -> None:
         self.next = Place(0, Stage.BEFORE)
+        self.repeated_round: int | None = None
         self._on_stage_end = on_stage_end
         self._first_round = 0
         self._is_exchanging = False
@@ -66,6 +68,8 @@ class Places:
 
     def enter(self, round: int, stage: Stage) -> None:
         """Record that the program has come to a stage. If it is there already, it counts on."""
+        if stage is Stage.EXCHANGED and self.next.stage_start == Place(round, Stage.TRAINING):
+            self.repeated_round = round
         if Place(round, stage) != self.next.stage_start:
             self._on_stage_end()
             self.next = Place(round, stage)

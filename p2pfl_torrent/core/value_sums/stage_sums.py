@@ -38,12 +38,13 @@ class StageSums:
                 fitting = place
         return fitting
 
-    def claim(self, call: OwnCall, result: m.Result) -> None:
-        """Record that a call has received a result."""
+    def claim(self, call: OwnCall, result: m.Result) -> bool:
+        """Record that a call has received a result, and return whether that was stored before."""
         was_stored = self._unclaimed.pop(result.place, None) is not None
         self._seen = max(self._seen, result.place.index + 1)
         if not result.is_failed and not (was_stored and call.is_in(result.place, result.calls)):
             self._matched_by_order.add((m.shapes_of(result.fields), call.origin))
+        return was_stored
 
     def may_have_confused(self, offer: m.Offer) -> bool:
         """Whether the program has left out this sum, and has received one that looks the same."""

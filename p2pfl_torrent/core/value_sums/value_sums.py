@@ -118,13 +118,16 @@ class ValueSums:
             with self._life.activity.call(Task.WAITING):
                 result = await self._next_result(call, stage)
         place = result.place
-        stage.claim(call, result)
+        was_stored = stage.claim(call, result)
         self.places.count_sum(place)
         if not place.is_in_loop:
             self._last_seen = place.round, len(self._life.machine.live)
         problems.check_fields(call.fields, result)
+        is_repeated = was_stored and place.is_in_loop and place.round == self.places.repeated_round
         if result.is_failed:
-            result = self._fail(call, result)
+            result = self._fail(call, place, problems.describe_failure(call, result, self._least))
+        elif is_repeated and not call.is_in(place, result.calls):
+            result = self._fail(call, place, "the round is repeated")
         else:
             for warning in problems.result_warnings(self._local, call, result):
                 self._life.runtime.emit(warning)
@@ -265,9 +268,8 @@ class ValueSums:
         if stage is not None and self.places.has_passed(place) and stage.may_have_confused(offer):
             self._life.runtime.emit(problems.left_out_warning(place, m.shapes_of(offer.fields)))
 
-    def _fail(self, call: OwnCall, result: m.Result) -> m.Result:
+    def _fail(self, call: OwnCall, place: Place, problem: str) -> m.Result:
         """Raise SumError or, inside the loop, warn and return this peer's own values."""
-        place, problem = result.place, problems.describe_failure(call, result, self._least)
         if not place.is_in_loop:
             raise SumError(
                 f"This sum has no result: {problem}. See that all sites run and make the same "
