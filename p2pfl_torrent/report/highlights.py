@@ -14,7 +14,7 @@ from p2pfl_torrent.report.round_attendance import (
     round_attendance,
 )
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
-from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links
+from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links, slowest_uplink
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
@@ -77,6 +77,7 @@ def highlights(run: RunSummary) -> list[str]:
         *_models(run),
         *_mode(run),
         *_depths(run),
+        *_why_lossy(run),
         *_privacy(run),
         *_secure_sums(run),
         *_links(run, links),
@@ -85,6 +86,7 @@ def highlights(run: RunSummary) -> list[str]:
         *_late(run),
         *_ends(run),
         *_faults(run),
+        *_not_emulated(run),
         *_attacks(run),
         *_log(run),
     ]
@@ -134,6 +136,24 @@ def _depths(run: RunSummary) -> Iterator[str]:
         yield f"The average was {'exact' if exact else 'lossy'} in every round."
     if depths := [depth for each in run.depths().values() for depth in each.values()]:
         yield f"Progressive {describe_depths(depths)}."
+
+
+def _why_lossy(run: RunSummary) -> Iterator[str]:
+    """Give the logged reason for the last lossy round, and the setting for exact rounds."""
+    if not (lossy := _lossy_rounds(run)):
+        return
+    reasons = (
+        f"Round {made.round} was lossy because {made.reason}. "
+        for peer in run.peers.values()
+        for made in peer.choices
+        if (made.round, made.subject) == (lossy[-1], "averages") and "layer" in made.choice
+    )
+    yield f"{next(reasons, '')}For exact rounds, set chunk.compression: none."
+
+
+def _not_emulated(run: RunSummary) -> Iterator[str]:
+    if notes := [event.text for event in run.fleet_events if event.what == "limits"]:
+        yield f"The testnet differed from its fleet: {' '.join(notes[: 2 * MAX_SENTENCES])}"
 
 
 def _learning(run: RunSummary) -> Iterator[str]:
@@ -203,6 +223,9 @@ def _secure_sums(run: RunSummary) -> Iterator[str]:
 
 def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
     """Describe slow links, and suggest a sufficient ``bittorrent.timeout``."""
+    if (slowest := slowest_uplink(run)) and all(link.peer != slowest[0] for link in links):
+        name, rate = run.name_of(slowest[0]), format_bit_rate(slowest[1])
+        yield f"{name} had the slowest measured uplink, {rate}."
     for link in links[:MAX_SENTENCES]:
         why = f"{run.name_of(link.peer)}'s link was slow" if link.peer else "most links were slow"
         rates = [

@@ -138,6 +138,8 @@ class _PeerLogReader:
                 peer.connect_seconds.add(event.seconds)
             case events.ChoiceMade():
                 peer.choices.append(event)
+            case events.LinksObserved() if event.uplink:
+                peer.uplinks[event.round] = 8 * event.uplink
             case events.BlockRefused():
                 peer.altered_blocks[event.sender] += 1
 

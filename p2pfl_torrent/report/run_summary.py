@@ -110,6 +110,7 @@ class PeerSummary(PeerHistory):
         samples: its samples; the counts continue after restarts.
         arrivals: the received chunks of one round, for the plot of arrivals.
         choices: the latest by which it has adapted rounds to the links.
+        uplinks: the bit/s at which other members have received from it, by round.
         altered_blocks: number of altered blocks, by sender.
     """
 
@@ -124,6 +125,7 @@ class PeerSummary(PeerHistory):
     samples: DownsampledSeries[Sample] = field(default_factory=DownsampledSeries)
     arrivals: list[tuple[float, ChunkReceived]] = field(default_factory=list)
     choices: deque[ChoiceMade] = field(default_factory=lambda: deque(maxlen=MAX_CHOICES))
+    uplinks: dict[int, float] = field(default_factory=dict)
     altered_blocks: Counter[str] = field(default_factory=Counter)
 
 

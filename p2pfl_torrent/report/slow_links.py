@@ -96,6 +96,21 @@ def slow_links(run: RunSummary) -> list[SlowLink]:
     return sorted(relevant, key=lambda link: (-len(link.cut_rounds), -sum(link.lost_seconds)))
 
 
+def slowest_uplink(run: RunSummary) -> tuple[str, float] | None:
+    """Return the PeerId and the bit/s of the slowest timed uplink, unless all are alike.
+
+    Where members average for each other, all wait equally long for it, so ``slow_links`` misses it.
+    """
+    rates = {
+        peer.peer: median(peer.uplinks.values()) for peer in run.peers.values() if peer.uplinks
+    }
+    if not rates:
+        return None
+    slowest = min(rates, key=rates.__getitem__)
+    is_alike = len(rates) > 1 and max(rates.values()) < MIN_RATIO * rates[slowest]
+    return None if is_alike else (slowest, rates[slowest])
+
+
 def _find_cause_of_missing_data(by_peer: Mapping[str, PeerRound]) -> Iterator[SlowLinkInRound]:
     """Find the link to blame for missing data; its peer is empty if data is missing everywhere."""
     missing = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
+from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl_torrent.fleetlog import FleetPeer
@@ -144,7 +145,8 @@ def plot_speeds(run: RunSummary) -> Plot | None:
     return Plot(
         "speed",
         "Speed of the links" if not limits else "Speed of the links and their limits",
-        "Mark: the mean while chunks were sent. Line: up to the highest rate in about a second."
+        "Mark: the mean while chunks were sent. Line: up to the highest rate. Where no "
+        "receiver has timed a sender, its rate includes buffered data, and can exceed the link's."
         + ("" if limits else " The limits of the links are not known."),
         draw,
         plot_height(len(measured)),
@@ -162,6 +164,8 @@ def _link_speeds(peer: PeerSummary, seat: FleetPeer) -> tuple[LinkSpeed | None, 
         for row, ways in ((down, ("bytes_down", "control_down")), (up, ("bytes_up", "control_up"))):
             went = sum(getattr(after, name) - getattr(before, name) for name in ways)
             row.append((8 * went, seconds))
+    if arrived := peer.uplinks.values():  # a sender also counts what its system has only buffered
+        return _speed(down, seat.down), LinkSpeed(max(arrived), fmean(arrived), seat.up)
     return _speed(down, seat.down), _speed(up, seat.up)
 
 
