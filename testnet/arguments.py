@@ -100,6 +100,8 @@ def _fleet(command: argparse.ArgumentParser, *, backend: bool = True) -> None:
     add("files", nargs="*", default=[], metavar="FILE",
         help="your program and the swarm's YAML files; its other arguments follow -- "
         "(default: the fleet's recipe)")  # fmt: skip
+    add("--config", action="append", default=[], metavar="FILE",
+        help="a swarm's YAML file that is not passed to your program; repeatable")  # fmt: skip
     add("--name", metavar="NAME", help="name of the run (default: the fleet's)")
     add("--peers", "--clients", dest="clients", type=int, metavar="N",
         help="number of peers; devices keep their shares")  # fmt: skip

@@ -11,6 +11,7 @@ from types import FrameType
 from p2pfl_torrent.cli.exit_status import FAILURE, INTERRUPTED, print_error, run_command
 from p2pfl_torrent.system.processes import RUNS_TESTNETS
 from testnet.arguments import parse
+from testnet.network.command import add_system_tools
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -27,6 +28,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not RUNS_TESTNETS:
         print_error("testnet", "It needs Linux: run it there, or use `p2pfl-torrent demo` here.")
         return FAILURE
+    add_system_tools()
     before = signal.signal(signal.SIGTERM, interrupt)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in shells' background jobs
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -34,7 +34,9 @@ def load_fleet(arguments: Namespace) -> Fleet:
     for key, text in arguments.settings:
         is_fleets = key in description.KEYS or key.startswith(("devices.", "profiles."))
         (changes if is_fleets else settings)[key] = _parse_value(key, text)
-    workload = read_workload(arguments.files, arguments.program_arguments, settings)
+    workload = read_workload(
+        arguments.files, arguments.program_arguments, settings, arguments.config
+    )
     fleet = description.load(arguments.fleet, workload, **changes)
     packages = description.checked_packages([*fleet.packages, *arguments.packages])
     return replace(fleet, packages=packages)

@@ -539,7 +539,10 @@ class FleetLauncher:
         if code is not None and code < 0:
             return f"signal {-code}"
         line = node_commands.last_line(self.run.log(name)) or f"exit code {code}"
-        return line + inputs.advice(line, plan.backend)
+        advice = inputs.advice(line, plan.backend)
+        if not advice and not self.state.peers[name].peer:
+            advice = inputs.advice_at_start(self.job.workload, plan.peer(name).number)
+        return line + advice
 
     def _log_and_print(self, what: str, text: str) -> None:
         """Log and print a message while there is no live view yet."""

@@ -15,14 +15,14 @@ from pathlib import Path
 import msgspec
 
 from testnet.engine import connect
-from testnet.network.command import run_command
+from testnet.network.command import add_system_tools, run_command
 from testnet.network.namespaces import unshare_command
 from testnet.plans.gpu import Gpu, MigSlice
 from testnet.processes.cgroups import hierarchies
 from testnet.sites import DEVICE, PUBLIC, Site, SiteKind
 from testnet.testnet_errors import TestnetError, Unavailable
 
-NAMESPACE_TOOLS = ("ip", "tc", "nsenter", "unshare", "setsid")
+NAMESPACE_TOOLS = ("ip", "tc", "nsenter", "unshare", "setsid", "sysctl")
 CONTAINER_TOOLS = ("nsenter", "ip", "tc")
 TRY_SECONDS = 10.0
 TCP = "/proc/sys/net/ipv4/tcp"
@@ -182,8 +182,9 @@ def why_no_namespaces() -> str:
     """Return why network namespaces cannot be created; "" if they can."""
     if not sys.platform.startswith("linux"):
         return "Network namespaces need Linux."
+    add_system_tools()
     if missing := [tool for tool in NAMESPACE_TOOLS if shutil.which(tool) is None]:
-        return f"Network namespaces need {' and '.join(missing)} (iproute2, util-linux)."
+        return f"Network namespaces need {' and '.join(missing)} (iproute2, util-linux, procps)."
     if not _succeeds("true"):
         return "This user may not create network namespaces."
     return ""

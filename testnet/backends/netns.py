@@ -19,7 +19,7 @@ from testnet.backends import BOOTSTRAP, PROBE, ProcessStatus
 from testnet.backends.plain_processes import ProcessBackend
 from testnet.network import namespaces, partitions, queue
 from testnet.network import veth as wires
-from testnet.network.command import batch, run_command
+from testnet.network.command import add_system_tools, batch, run_command
 from testnet.network.namespaces import namespace_file, setup_script
 from testnet.plans.plan import LinkShape
 from testnet.processes import process_tags
@@ -98,6 +98,7 @@ class NetnsBackend(ProcessBackend):
 
     def check(self) -> None:
         """Raise Unavailable if no namespaces can be created."""
+        add_system_tools()
         tools = ["ip", "tc", "nsenter", "unshare", "setsid"]
         if self.plan.shaping == "queue":
             tools.append("iptables")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -9,6 +10,12 @@ from collections.abc import Mapping, Sequence
 from testnet.testnet_errors import BackendError
 
 SECONDS = 60.0  # long, since a machine that starts a hundred peers is slow
+SYSTEM_FOLDERS = ("/usr/sbin", "/sbin")
+
+
+def add_system_tools() -> None:
+    """Append the folders of tc, nft, iptables and sysctl to PATH: Debian's users lack them."""
+    os.environ["PATH"] = os.pathsep.join(dict.fromkeys([*os.get_exec_path(), *SYSTEM_FOLDERS]))
 
 
 def run_command(

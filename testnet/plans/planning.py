@@ -75,7 +75,7 @@ class _Planner:
     sentences: list[str] = field(default_factory=list)
 
     def check_backend(self) -> None:
-        """Note if this machine cannot run the back end at all."""
+        """Note if this machine cannot run the back end, or the best one."""
         machine = self.machine
         why = {
             "netns": machine.why_no_namespaces,
@@ -85,6 +85,8 @@ class _Planner:
         }[self.backend]
         if why:
             self.note(f"The back end {self.backend} cannot run here. {why}")
+        if not self.fleet.backend and self.backend != "netns":
+            self.note(f"The back end is {self.backend}, not netns. {machine.why_no_namespaces}")
 
     def check_size(self) -> None:
         """Note if the swarm's file is for another number of peers."""

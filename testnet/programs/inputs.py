@@ -101,9 +101,20 @@ def advice(error: str, backend: str) -> str:
     return ""
 
 
+def advice_at_start(workload: Workload, number: int) -> str:
+    """Return advice for a program that got YAML files, and failed before it joined."""
+    files = _passed_files(workload, number) if workload.program else []
+    options = " ".join(f"--config {os.path.relpath(each, workload.directory)}" for each in files)
+    return options and f" (If the program takes no YAML file as an argument, write {options}.)"
+
+
+def _passed_files(workload: Workload, number: int) -> list[str]:
+    return [file.path for file in workload.files_of(number) if file.is_argument]
+
+
 def program_command(workload: Workload, number: int) -> list[str]:
     """Return a peer's program and arguments. Paths that begin with ``../`` become absolute."""
-    command = [workload.program, *(file.path for file in workload.files_of(number))]
+    command = [workload.program, *_passed_files(workload, number)]
     for word in workload.arguments:
         option, value = _split_option(workload.expand(word, number))
         is_outside = _leads_outside(value)

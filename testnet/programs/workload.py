@@ -26,10 +26,11 @@ SET_BY_TESTNET = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class SwarmFile:
-    """A YAML file with a configuration, by its absolute path."""
+    """A YAML file with a configuration, by its absolute path, and whether the program gets it."""
 
     path: str
     keys: Keys
+    is_argument: bool = field(default=True, repr=False)  # a sweep names its runs by the repr
 
     @property
     def is_for_one_site(self) -> bool:
@@ -106,8 +107,13 @@ class Workload:
         return {**self.fleet_keys, **self.file_keys(number), **self.settings}.get(key)
 
 
-def read_workload(files: Sequence[str], arguments: Sequence[str], settings: Keys) -> Workload:
+def read_workload(
+    files: Sequence[str], arguments: Sequence[str], settings: Keys, configs: Sequence[str] = ()
+) -> Workload:
     """Read the program and the files that a command line names.
+
+    Args:
+        configs: YAML files that the program does not get as arguments.
 
     Raises:
         P2PFLError: a file is missing or wrong, or a key cannot be set.
@@ -128,7 +134,11 @@ def read_workload(files: Sequence[str], arguments: Sequence[str], settings: Keys
         program=os.path.realpath(others[0]) if others else "",
         arguments=tuple(arguments),
         directory=os.getcwd(),
-        files=tuple(_read_file(Path(name)) for name in files if name not in others),
+        files=tuple(
+            _read_file(Path(name), is_argument=name in files)
+            for name in (*configs, *files)
+            if name not in others
+        ),
         settings=checked_keys(settings),
     )
 
@@ -138,9 +148,9 @@ def checked_keys(data: object) -> dict[str, Any]:
     return flatten(PeerConfig, check_keys(PeerConfig, data))
 
 
-def _read_file(path: Path) -> SwarmFile:
+def _read_file(path: Path, *, is_argument: bool) -> SwarmFile:
     data = read_yaml(path)
     try:
-        return SwarmFile(os.path.realpath(path), checked_keys(data))
+        return SwarmFile(os.path.realpath(path), checked_keys(data), is_argument)
     except ConfigError as error:
         raise DescriptionError(f"{path}: {error}") from error

@@ -106,3 +106,10 @@ def test_the_example_for_hospitals_trains_and_saves_a_resnet(monkeypatch):
     first = "resnet.embedder.embedder.convolution.weight"
     assert not before[first].equal(after[first])
     assert len(after["classifier.1.bias"]) == 10
+
+
+def test_a_program_that_refuses_the_swarms_file_is_told_of_config(capsys):
+    Path("mine.py").write_text("import argparse\nargparse.ArgumentParser().parse_args()")
+    Path("a.yaml").write_text("chunk.compression: none")
+    assert main(["up", "two.toml", "mine.py", "a.yaml"]) == 1
+    assert "--config a.yaml" in capsys.readouterr().err

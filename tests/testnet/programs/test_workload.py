@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ from testnet import from_arguments
 from testnet.arguments import parse
 from testnet.entry import main
 from testnet.plans.description import peer_config
+from testnet.programs import inputs
 from tests.testnet.machines import a_machine
 from tests.testnet.test_render import SCHEMA, VERSIONS
 
@@ -149,3 +152,30 @@ def test_a_mistake_is_one_line_before_anything_starts(words, sentence, capsys):
     [line] = capsys.readouterr().err.splitlines()
     assert sentence in line
     assert not Path("../runs").exists()
+
+
+def test_config_gives_a_file_to_the_testnet_alone():
+    Path("a.yaml").write_text("chunk.compression: none")
+    copy = second_copy("two.toml mine.py --config a.yaml")
+    assert (copy["command"][1:], copy["defaults"]["chunk.compression"]) == ([], "none")
+
+
+def test_the_tools_in_sbin_are_found_with_an_ordinary_users_path(monkeypatch):
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")
+    assert main(["plan", "two.toml"]) == 0
+    assert os.get_exec_path()[:3] == ["/usr/bin", "/bin", "/usr/sbin"]
+
+
+def test_a_fleet_says_why_it_has_no_namespaces(monkeypatch, capsys):
+    here = replace(a_machine(), why_no_namespaces="No tc.", why_no_engine="None.")
+    monkeypatch.setattr("testnet.machine.inspect_machine", lambda: here)
+    assert main(["plan", "hospitals"]) == 0
+    assert "No tc." in " ".join(capsys.readouterr().out.split())
+
+
+def test_containers_get_the_users_other_groups(monkeypatch):
+    arguments = parse(["plan", "two.toml", "mine.py", "--backend", "docker"])
+    plan = from_arguments.make_plan(arguments, from_arguments.load_fleet(arguments), a_machine())
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(os, "getgroups", lambda: [1000, 2000])
+    assert inputs.container_groups(plan) == ["1000", "2000"]
