@@ -132,7 +132,7 @@ def _init(commands: Any) -> None:
     add = command.add_argument
     add("file", nargs="?", default="swarm.yaml", metavar="FILE",
         help="file to create; - is standard output (swarm.yaml)")  # fmt: skip
-    add("--name", metavar="NAME", help="name of the swarm")
+    add("--name", metavar="NAME", help="name of the swarm; give each study its own")
     add("--peers", type=_whole_number(1, MAX_MEMBERS), metavar="N",
         help="number of members that round 1 waits for")  # fmt: skip
     add("--site", action="append", metavar="SITE",

@@ -30,7 +30,7 @@ def run_command(program: str, run: Callable[[], int], *, debug: bool) -> int:
     except Exception as error:  # noqa: BLE001 - a bug, too, is reported in one line
         if debug:
             traceback.print_exc()
-        print_error(program, str(error) if isinstance(error, P2PFLError) else _bug_message(error))
+        print_error(program, _message(error))
         return FAILURE
 
 
@@ -48,7 +48,13 @@ def _escape(error: UnicodeError) -> tuple[str, int]:
     return text.encode("ascii", "backslashreplace").decode(), error.end
 
 
-def _bug_message(error: Exception) -> str:
+def _message(error: Exception) -> str:
+    if isinstance(error, P2PFLError):
+        return str(error)
+    if isinstance(error, MemoryError):
+        return "There is not enough memory: raise this process's limit, or use a larger machine."
+    if isinstance(error, PermissionError) and error.filename:
+        return f"This user may not use {error.filename}: run as its owner, or `chown` it."
     what = f"{type(error).__name__}: {error}".rstrip(": ")
     return f"This is a bug ({what}); run it again with --debug and report what it prints."
 

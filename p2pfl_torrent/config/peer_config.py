@@ -367,6 +367,8 @@ def combine_sources(*sources: ConfigSource) -> PeerConfig:
         if not files:
             raise
         raise ConfigError(f"{' with '.join(map(str, files))}: {error}") from error
+    if len(sources) == 1 and isinstance(only := sources[0], PeerConfig):
+        config = replace(config, _origin=replace(config._origin, arguments=only._origin.arguments))
     if config.storage.state_dir != merged.get("storage", {}).get("state_dir"):
         return config  # OVERRIDES_VARIABLE has replaced it
     return replace(config, _origin=replace(config._origin, state_beside_file=beside))
@@ -417,8 +419,22 @@ def config_warnings(config: PeerConfig) -> Iterator[str]:
     yield from unread_keys(config, make_aggregator(config.federate.aggregator))
     yield from learning_warnings(config)
     yield from privacy_warnings(config)
+    yield from _robustness_warnings(config)
     if problem := missing_members(config):  # round 1 still begins after federate.join_timeout
         yield problem
+
+
+def _robustness_warnings(config: PeerConfig) -> Iterator[str]:
+    federate = config.federate
+    is_robust = make_aggregator(federate.aggregator).combine is not None
+    has_lossy_averages = federate.mode == "reduce" and not config._compression().is_exact
+    if has_lossy_averages and (is_robust or federate.clip_norm):
+        defence = federate.aggregator if is_robust else "federate.clip_norm"
+        yield (
+            f"With chunk.compression: {config.chunk.compression} in the mode reduce, one dishonest "
+            f"member can replace the model despite {defence}. "
+            "Set chunk.compression: none, or federate.mode: swarm."
+        )
 
 
 def learning_warnings(config: PeerConfig) -> Iterator[str]:

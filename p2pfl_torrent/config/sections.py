@@ -34,11 +34,13 @@ class Origin:
         filled: the keys that were filled in, with their values.
         state_beside_file: where a relative ``storage.state_dir`` would be if it counted from the
             file that names it; empty if that is the same directory.
+        arguments: keys for which the program has an argument, each with its name for messages.
     """
 
     given: frozenset[str] = frozenset()
     filled: tuple[tuple[str, Any], ...] = ()
     state_beside_file: str = ""
+    arguments: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
+from collections.abc import Iterable
 
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
@@ -24,6 +25,7 @@ class SiteNames:
 
     def __init__(self, config: Sections) -> None:
         self.by_id = {peer: name for name, peer in config.swarm.sites.items()}
+        self._arguments = config._origin.arguments
 
     def of(self, peer: str) -> str:
         """Return the name of a peer, or its PeerId if it has none."""
@@ -34,15 +36,25 @@ class SiteNames:
         return self.by_id.get(address.rpartition("/")[2], address)
 
     def in_text(self, text: str, *, keep_ids: bool = False) -> str:
-        """Replace the PeerIds in a text by names, or with ``keep_ids`` add the names."""
+        """Replace the PeerIds in a text by names, or with ``keep_ids`` add the names.
+
+        A key that the program sets by an argument gets that argument's name.
+        """
 
         def name(found: re.Match[str]) -> str:
             known = self.of(found[0])
             is_done = known == found[0] or text.endswith(f"{known} (", 0, found.start())
             return found[0] if is_done else f"{known} ({found[0]})" if keep_ids else known
 
-        text = _REFUSING.sub(lambda found: self.at(found[0]), text)
+        text = _REFUSING.sub(lambda found: self.at(found[0]), name_arguments(text, self._arguments))
         return _PEER_ID.sub(name, text) if self.by_id else text
+
+
+def name_arguments(text: str, arguments: Iterable[tuple[str, str]]) -> str:
+    """Put each argument's name before its key, unless the key is in parentheses already."""
+    for key, name in arguments:
+        text = re.sub(rf"(?<!\(){re.escape(key)}\b", f"{name} ({key})", text)
+    return text
 
 
 def check_sites(config: Sections) -> None:

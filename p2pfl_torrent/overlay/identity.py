@@ -95,8 +95,11 @@ class Identity:
             # A part of the path is a file.
             if isinstance(error, (FileExistsError, NotADirectoryError)):
                 reason = f"{file.parent} is not a directory"
+            advice = "give another state directory"
+            if isinstance(error, PermissionError):
+                advice = f"if another user has created it, `chown -R` its directory, or {advice}"
             raise IdentityError(
-                f"The identity key {file} cannot be used ({reason}): give another state directory."
+                f"The identity key {file} cannot be used ({reason}): {advice}."
             ) from error
 
 

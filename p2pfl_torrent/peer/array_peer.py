@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import trio
 
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.core.errors import JoinError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
@@ -164,7 +164,7 @@ class ArrayPeer:
         advice = "Give the others this peer's address, or each starts a swarm of its own."
         if all(map(is_loopback, self.addrs)):
             advice += " For other machines, set network.listen to /ip4/0.0.0.0/tcp/4001."
-        return advice
+        return SiteNames(self.config).in_text(advice)
 
     def advice_while_waiting(self, wait: WaitingForMembers) -> str:
         """Say what the user can do about a wait for members; empty if only patience helps."""
@@ -246,11 +246,12 @@ class ArrayPeer:
         elif self.member.was_finished:
             linger = self.config.bittorrent.linger if self.config.bittorrent.enable else 0
             stays = f" This peer stays for up to {duration(linger)}, in case others lack the model."
-            warn_user(
+            message = (
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "
                 f"federate.total_round_num at every peer.{stays if linger else ''}"
             )
+            warn_user(SiteNames(self.config).in_text(message))
         while self.member.has_next_round():
             before = self._exchanges
             self.member.value_sums.places.enter(self.round, Stage.TRAINING)

@@ -6,12 +6,13 @@ import difflib
 import inspect
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
 from p2pfl_torrent.config.key_validation import similar_key
 from p2pfl_torrent.config.peer_config import DEFAULTS_VARIABLE, dotted, keys_from_environment
+from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.learning.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
@@ -103,7 +104,7 @@ def plan_peer(
         print_errors_briefly()
     options.setdefault("on_address", _print_address)
     if not isinstance(model, Module):
-        raise ConfigError(f"The model is {quoted(model)}: give {function} a torch.nn.Module first.")
+        raise ConfigError(f"The model is {quoted(model)}: give {function} {_wanted_model(model)}.")
     if _is_configuration(address):
         raise ConfigError(
             f"The second argument of {function} is another peer's address: pass a file or keys as "
@@ -118,25 +119,46 @@ def plan_peer(
         advice = _suggestion(unknown[0], function, [*known, *inspect.signature(caller).parameters])
         raise ConfigError(f"{function} takes no {unknown[0]}=; {advice}")
     given = {"address": address or None, "listen": listen, "peers": peers, "rounds": rounds}
-    combined = combine_sources(
-        DEFAULTS,
-        keys_from_environment(DEFAULTS_VARIABLE),
-        defaults,
-        *(config if isinstance(config, (list, tuple)) else [config]),
-        dotted(keys),
-        {KEYS[name]: value for name, value in given.items() if value is not None},
+    arguments = tuple(
+        (key, "the address" if name == "address" else f"{name}=")
+        for name, key in KEYS.items()
+        if given[name] is not None or not (config or key in dotted(keys))
     )
+    try:
+        combined = combine_sources(
+            DEFAULTS,
+            keys_from_environment(DEFAULTS_VARIABLE),
+            defaults,
+            *(config if isinstance(config, (list, tuple)) else [config]),
+            dotted(keys),
+            {KEYS[name]: value for name, value in given.items() if value is not None},
+        )
+    except ConfigError as error:
+        error.args = (name_arguments(str(error), arguments),)
+        raise
     if peers is not None and combined.federate.client_num == 1 and combined.bittorrent.enable:
         raise ConfigError(
             "peers=1 leaves nobody to average with: count this peer and the others. To train "
             "alone, pass bittorrent__enable=False."
         )
+    combined = replace(combined, _origin=replace(combined._origin, arguments=arguments))
     return PeerPlan(kind, combined, model, options)
 
 
+def _wanted_model(given: object) -> str:
+    for kind, container in (((list, tuple), "ModuleList"), (Mapping, "ModuleDict")):
+        if isinstance(given, kind):
+            return f"a torch.nn.Module first, or several in one torch.nn.{container}"
+    return "a torch.nn.Module first"
+
+
 def _suggestion(name: str, function: str, arguments: Iterable[str]) -> str:
+    if name.endswith("epochs"):
+        length = "its length as total_steps=, and " if function == "attach" else ""
+        return f"your loop does the training: pass {length}the number of exchanges as rounds=."
     close = difflib.get_close_matches(name, [*KEYS, *arguments], 1, 0.8)
-    if not close and (key := similar_key(PeerConfig, name)):
+    key = similar_key(PeerConfig, name)
+    if not close and key and not key.startswith("task."):  # those are for the built-in recipes
         close = [each for each in KEYS if KEYS[each] == key] or [key.replace(".", "__")]
     return (
         f"did you mean {close[0]}=?"

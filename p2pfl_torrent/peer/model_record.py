@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
 import numpy as np
 from blake3 import blake3
@@ -16,6 +18,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.earlier_runs import follow_chain
 from p2pfl_torrent.core.record.entries import weights_spec
 from p2pfl_torrent.core.record.record_file import (
+    CHAIN_MAGIC,
+    MAGIC,
     Contents,
     VerificationError,
     Verified,
@@ -29,6 +33,7 @@ from p2pfl_torrent.store.earlier_records import EarlierRecords
 from p2pfl_torrent.store.record_log import RecordLog
 
 SUFFIX = ".record"
+BLOCK_BYTES = 1 << 20
 
 
 class NoRecordError(P2PFLError):
@@ -90,8 +95,12 @@ def sealed_record(
 
 def verify_files(model: Path, record: Path) -> Verified:
     """Return what a record proves of a model; VerificationError if they do not fit."""
-    contents, exporter = open_sealed(_read(record), verify)
-    data = _read(model)
+    with _opened(record) as file:
+        sealed = file.read(len(MAGIC))
+        sealed += file.read() if sealed in (MAGIC, CHAIN_MAGIC) else b""
+    contents, exporter = open_sealed(sealed, verify)
+    with _opened(model) as file:
+        data = file.read() if _may_have_hash(file, contents.file_hash) else b""
     if blake3(data).digest() != contents.file_hash:
         raise VerificationError(
             f"{model} is not the file that {record} was written for: it was changed, or belongs to "
@@ -107,9 +116,22 @@ def verify_files(model: Path, record: Path) -> Verified:
     return verify_model(contents, exporter, arrays, verify)
 
 
-def _read(path: Path) -> bytes:
+def _may_have_hash(file: BinaryIO, expected: bytes) -> bool:
+    """Compare a file's hash without loading it: a wrong file may not fit into the memory."""
+    if not file.seekable():
+        return True
+    hasher = blake3()
+    while block := file.read(BLOCK_BYTES):
+        hasher.update(block)
+    file.seek(0)
+    return hasher.digest() == expected
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[BinaryIO]:
     try:
-        return path.read_bytes()
+        with path.open("rb") as file:
+            yield file
     except OSError as error:
         raise VerificationError(
             f"{path} cannot be read ({error.strerror}): give a model and the record that export "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Callable
 from pathlib import Path
 
@@ -22,7 +23,7 @@ def existing_key(config: PeerConfig) -> Identity | None:
     """
     storage, site, security = config.storage, config.swarm.site, config.security
     folders = [Path(each) for each in (storage.state_dir, storage.previous_dir) if each]
-    folder = next((each for each in folders if (each / KEY_FILE).is_file()), None)
+    folder = next((each for each in folders if _may_have_key(each)), None)
     if folder is None:
         is_named = site or storage.previous_dir or security.invitation or security.allow
         if is_named and folders:
@@ -48,11 +49,18 @@ def existing_key(config: PeerConfig) -> Identity | None:
     return identity
 
 
+def _may_have_key(folder: Path) -> bool:
+    try:
+        return stat.S_ISREG((folder / KEY_FILE).stat().st_mode)
+    except (OSError, ValueError) as error:
+        return isinstance(error, PermissionError)  # loading the key then explains it
+
+
 def _no_key(config: PeerConfig, folder: Path) -> str:
     start = f"There is no key in {folder}, and the swarm would not know a new one"
     if beside := config._origin.state_beside_file:
         sibling = Path(beside).with_name(folder.name)  # also for storage.previous_dir
-        if any((each / KEY_FILE).is_file() for each in (Path(beside), sibling)):
+        if any(_may_have_key(each) for each in (Path(beside), sibling)):
             return (
                 f"{start}: relative paths count from the working directory, so start in the one "
                 f"that has {sibling}."
@@ -67,7 +75,7 @@ def _no_key(config: PeerConfig, folder: Path) -> str:
 def warn_of_second_directory(config: PeerConfig, emit: Callable[[WarningIssued], None]) -> None:
     """Warn if a peer gets a new key although its file's folder has a state directory with one."""
     beside = config._origin.state_beside_file
-    if beside and Path(beside, KEY_FILE).is_file():
+    if beside and _may_have_key(Path(beside)):
         message = (
             f"This peer starts anew in {config.storage.state_dir}, since relative paths count from "
             f"the working directory. To continue {beside}, start it in the directory of its file."

@@ -266,3 +266,10 @@ def test_sites_start_with_the_same_weights_and_train_with_other_random_numbers(
     program["main"]()
     assert torch.equal(*weights)
     assert not torch.equal(*numbers)
+
+
+@pytest.mark.parametrize("name", [[], ["--name", "hearts"]])
+@pytest.mark.parametrize("sites", [[], ["--sites", "2"], ["--site", "a", "--site", "b"]])
+def test_a_study_without_a_name_is_told_to_take_one(tmp_path, capsys, name, sites):
+    assert main(["init", str(tmp_path / "study.yaml"), "--yes", *sites, *name]) == 0
+    assert ("--name" in capsys.readouterr().out) == (not name)

@@ -54,6 +54,7 @@ def test_a_failing_program_is_shown_with_its_arguments_and_traceback(capsys) -> 
     Path("mine.py").write_text("import helper\nraise ValueError(helper.ARGUMENTS)")
     assert main(["run", "--peers", "1", "--plain", "mine.py", "--lr", "3", "--peers", "7"]) == 1
     shown = capsys.readouterr()
+    assert shown.out.startswith("All copies work in this directory")
     assert 'File "mine.py", line 2' in shown.out
     assert "peer-1 failed: ValueError: ['mine.py', '--lr', '3', '--peers', '7']" in shown.err
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import random
+import tracemalloc
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -289,3 +292,25 @@ async def test_a_run_without_a_record_gets_one_from_the_next_start_on(tmp_path, 
         (2, 0, 2),
         (3, 2, 2),
     ]
+
+
+@pytest.mark.parametrize("sentence", ["is not the file", "is no record"])
+def test_a_large_wrong_file_is_not_loaded(tmp_path, sentence):
+    model, record = write(tmp_path)
+    os.truncate(model, 1 << 26)
+    tracemalloc.start()
+    try:
+        with pytest.raises(VerificationError, match=sentence):
+            verify_files(model, model if sentence == "is no record" else record)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 25
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"), [(MemoryError(), "memory"), (PermissionError(13, "Denied", "a"), "chown")]
+)
+def test_a_limit_of_the_machine_is_not_called_a_bug(tmp_path, monkeypatch, capsys, error, advice):
+    monkeypatch.setattr("p2pfl_torrent.peer.model_record.deserialize", Mock(side_effect=error))
+    assert main(["verify", str(write(tmp_path)[0])]) == 1
+    assert advice in capsys.readouterr().err

@@ -93,6 +93,13 @@ def test_the_last_round_ends_with_the_last_step(options, ends):
         ({"steps_done": -1}, "steps_done is -1"),
         ({"steps_done": 10}, "count this run's steps from 0"),
         ({"total_step": 3}, "attach takes no total_step=; did you mean total_steps="),
+        ({"epochs": 3}, "takes no epochs=; .* total_steps="),
+        ({"lr": 3}, "takes no lr=; help"),
+        ({"model": [nn.ReLU()]}, "torch.nn.ModuleList"),
+        ({"model": {"a": nn.ReLU()}}, "torch.nn.ModuleDict"),
+        ({"rounds": 0}, r"rounds= \(federate.total_round_num\)"),
+        ({"listen": "here"}, r"listen= \(network.listen\)"),
+        ({"address": "there"}, r"the address \(network.bootstrap\)"),
         ({"model": "net"}, "give attach a torch.nn.Module"),
     ],
     ids=str,
@@ -199,7 +206,7 @@ def test_loops_with_their_own_count_lose_no_training_in_a_restart(tmp_path, roun
 def test_a_loop_that_restarts_after_the_last_round_still_comes_to_its_last_step(tmp_path):
     options = {"total_steps": 6, "rounds": 2, "storage__state_dir": str(tmp_path)}
     round_ends(alone(**options))
-    with pytest.warns(P2PFLWarning, match="All 2 rounds of this run are done"):
+    with pytest.warns(P2PFLWarning, match=r"All 2 rounds of this run are done.* raise rounds="):
         site = alone(steps_done=3, **options)
     assert (site.steps_done, site.step(), site.step()) == (3, 6, 7)
 

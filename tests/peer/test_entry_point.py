@@ -13,6 +13,7 @@ from p2pfl_torrent import (
     ConfigError,
     DistributedPeer,
     JoinError,
+    P2PFLError,
     P2PFLWarning,
     Peer,
     PeerConfig,
@@ -126,7 +127,7 @@ def test_a_peer_that_nobody_finds_says_that_the_others_need_its_address(capsys):
         join(nn.Linear(2, 2), federate__join_timeout=0.1).__enter__()
     [waiting] = [line for line in capsys.readouterr().err.splitlines() if "waits" in line]
     assert "this peer's address" in waiting
-    assert "set network.listen" in waiting
+    assert "set listen= (network.listen)" in waiting
 
 
 def test_a_lone_peer_is_told_why_its_round_is_repeated():
@@ -143,3 +144,14 @@ def test_a_model_that_was_not_trained_is_pointed_out_once(step, samples, notes, 
             model.bias.data += step
             peer.exchange(samples)
     assert capsys.readouterr().err.count("has not changed since") == notes
+
+
+def test_a_key_of_another_user_gets_advice(monkeypatch):
+    def stat(path, real=Path.stat, **options):
+        if path.name == "identity.key":
+            raise PermissionError(13, "Permission denied")
+        return real(path, **options)
+
+    monkeypatch.setattr(Path, "stat", stat)  # modes would not stop root
+    with pytest.raises(P2PFLError, match="chown"):
+        join(nn.Linear(2, 2), config=ALONE, storage__state_dir="state").__enter__()

@@ -51,6 +51,10 @@ QUESTIONS = (
 )
 
 PROGRAM = "train.py"
+UNNAMED = (
+    "Note: two studies with the same name, sites, model and settings are taken for one, and merge. "
+    "Give each its own --name (swarm.name)."
+)
 
 DAY = 86400.0
 OTHER_DEFAULTS = {"federate.join_timeout": DAY}
@@ -226,6 +230,7 @@ def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
         first = f"Put your model and data into {program}."
     peers = ["--peers", str(config.federate.client_num), "--run-dir", "trial"]
     return [
+        *([UNNAMED] if config.swarm.name == PeerConfig().swarm.name else []),
         f"{first} Try it on this machine:",
         f"  p2pfl-torrent run {shlex.join([*peers, str(program), str(configuration)])}",
     ]

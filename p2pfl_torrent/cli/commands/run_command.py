@@ -30,6 +30,10 @@ POLL = 0.2  # seconds between two reads of the peers' logs
 OWN_OPTIONS = ("--peers", "--run-dir", "--plain")
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 STATE = "state"  # each copy's state directory, inside its run directory
+SHARED_DIRECTORY = (
+    "All copies work in this directory, so they can overwrite your files and each other's. "
+    "On a testnet, each has its own."
+)
 
 
 def run(arguments: Namespace) -> int:
@@ -39,6 +43,7 @@ def run(arguments: Namespace) -> int:
     labels = [f"peer-{k}" for k in range(1, arguments.peers + 1)]
     swarm = SwarmState(Path(arguments.program).name, "", 0, labels)
     with open_run_directories("run", arguments.run_dir, console, labels) as dirs:
+        console.print(SHARED_DIRECTORY, soft_wrap=True)
         copies: dict[str, ChildProcess] = {}
         try:
             with ChildProcesses(dirs.run) as group, Display(swarm, console) as display:
