@@ -52,7 +52,9 @@ def run_client_app(
     if not any(tensor.is_floating_point() for tensor in tensors.values()):
         tensors = {key: tensor.double() for key, tensor in tensors.items()}  # as FedAvg's result
     with join(as_module(tensors), **options) as peer:
-        node_id = int.from_bytes(hashlib.sha256(peer.peer_id.encode()).digest()[:7], "big")
+        node_id = int.from_bytes(
+            hashlib.sha256(peer.statistics().peer.encode()).digest()[:7], "big"
+        )
         context = Context(1, node_id, dict(node_config or {}), RecordDict(), dict(run_config or {}))
         state_dir = peer.config.storage.state_dir
         saved = Path(state_dir, "flower-context") if state_dir else None

@@ -17,7 +17,8 @@ def protect_files(run: RunDir, plan: Plan, workload: Workload) -> str:
     if not workload.program or plan.backend == "docker":  # whose mounts are read-only
         return ""
     reached = inputs.reachable_folders(workload, len(plan.peers))
-    failures = dict.fromkeys(sorted(reached & inputs.IMAGE_FOLDERS), "the system needs that folder")
+    system = [each for each in sorted(reached & inputs.IMAGE_FOLDERS) if os.access(each, os.W_OK)]
+    failures = dict.fromkeys(system, "the system needs that folder")
     while covered := inputs.outermost(sorted(reached - failures.keys())):
         if not (failed := overlays.find_failures(run.node_folder(plan.peers[0].name), covered)):
             break
