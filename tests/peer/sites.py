@@ -105,7 +105,6 @@ class Sites:
         self.ids = identities(folder, count)
         base = {
             "federate": {"client_num": count, "total_round_num": 2, "join_timeout": TEST_TIMEOUT},
-            "bittorrent": {"timeout": TEST_TIMEOUT},
         }
         self.settings = merged(base, *settings)
         if self.settings["federate"].get("secure_sums") and "security" not in self.settings:

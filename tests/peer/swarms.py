@@ -144,7 +144,6 @@ def config(
 ) -> PeerConfig:
     mapping: dict[str, dict[str, Any]] = {
         "federate": {"client_num": count, "total_round_num": 2, "join_timeout": TEST_TIMEOUT},
-        "bittorrent": {"timeout": TEST_TIMEOUT},
         "chunk": {"num_chunks": NUM_CHUNKS, "block_size": 1024},
         "topology": {"type": "full"},
         "network": {"bootstrap": bootstrap},

@@ -18,7 +18,6 @@ def config(bootstrap: list[str]) -> PeerConfig:
     return PeerConfig.from_mapping(
         {
             "federate": {"client_num": 2, "total_round_num": 1, "join_timeout": 60.0},
-            "bittorrent": {"timeout": 30.0},
             "network": {"bootstrap": bootstrap},
         }
     )

@@ -19,7 +19,6 @@ def config(bootstrap: list[str], **sections: object) -> PeerConfig:
     return PeerConfig.from_mapping(
         {
             "federate": {"client_num": 2, "total_round_num": ROUNDS, "join_timeout": 60.0},
-            "bittorrent": {"timeout": 30.0},
             "network": {"bootstrap": bootstrap},
             **sections,
         }

@@ -187,6 +187,8 @@ async def test_a_peer_with_damaged_files_continues_a_round_with_layers(
 ) -> None:
     """It has published its layers, and the other peer is still training."""
     sections = {**LAYERS, "federate": {**LAYERS["federate"], "total_round_num": 4}}
+    if damage is no_updates:  # nobody has all of the update, so only a time-out ends its round
+        sections["bittorrent"] = {"timeout": 60.0}
     peers = StoppedPeer(tmp_path, sections=sections)
 
     async def stop_after_publishing() -> None:

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.peers import PeerId
 from tests.peer.processes import Member, Swarm, bootstrap_node, swarm, until
 from tests.peer.swarms import LAYERS
 
-TIMEOUT = 60.0  # seconds of the exchange window; no peer may wait that long here
+LONGEST_EXCHANGE = 30.0  # seconds; no peer may wait that long here
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +24,6 @@ def sections(count: int, rounds: int, **topology: object) -> dict[str, Any]:
     return {
         "federate": {"client_num": count, "total_round_num": rounds, "join_timeout": 100.0},
         "topology": topology,
-        "bittorrent": {"timeout": TIMEOUT},
     }
 
 
@@ -83,7 +82,7 @@ def kill_in_mid_exchange(victim: Member, others: Sequence[Member], round: int) -
 def assert_not_waited_for(reports: Sequence[Any]) -> None:
     """Check that the round ended long before its deadline."""
     assert {report["closed_by"] for report in reports} <= {"complete", "settled"}
-    assert max(report["exchange_seconds"] for report in reports) < TIMEOUT / 2
+    assert max(report["exchange_seconds"] for report in reports) < LONGEST_EXCHANGE
 
 
 def assert_complete_round(members: Sequence[Member], round: int, topology: TopologyTerms) -> None:

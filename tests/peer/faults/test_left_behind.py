@@ -25,7 +25,7 @@ BACK = 5
 def test_a_member_stopped_for_several_rounds_catches_up(choose, tmp_path: Path) -> None:
     settings = choose(sections(3, BACK + 2, type="full"))
     settings["federate"]["train_timeout"] = 3600.0
-    settings["bittorrent"]["timeout"] = 600.0
+    settings["bittorrent"] = {"timeout": 600.0}
     with bootstrap_node() as (_, address), swarm(tmp_path, settings) as fleet:
         *others, stopped = members = start_members(fleet, address, 3)
         one_round(members, 1)

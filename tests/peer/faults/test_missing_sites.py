@@ -25,12 +25,9 @@ async def test_a_secure_sum_names_the_site_without_data(tmp_path):
 
 
 async def test_a_site_that_is_stopped_and_returns_costs_one_secure_sum(tmp_path):
-    run, sites = (
-        Sites(
-            tmp_path, 3, SECURE, {"federate": {"total_round_num": 3}, "bittorrent": {"linger": 0}}
-        ),
-        {},
-    )
+    """With a deadline, the others begin the exchange while it still trains."""
+    settings = {"federate": {"total_round_num": 3}, "bittorrent": {"linger": 0, "timeout": 60}}
+    run, sites = Sites(tmp_path, 3, SECURE, settings), {}
 
     def are(round, phase):
         states = (sites[number].peer.statistics() for number in (0, 1))

@@ -19,7 +19,6 @@ SETTINGS = {
         "overlap": True,
     },
     "topology": {"type": "full"},
-    "bittorrent": {"timeout": 60.0},
 }
 
 pytestmark = pytest.mark.slow

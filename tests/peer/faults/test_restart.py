@@ -34,7 +34,6 @@ def config(bootstrap: list[str], state_dir: str = "") -> PeerConfig:
     return PeerConfig.from_mapping(
         {
             "federate": {"client_num": 2, "total_round_num": 2, "join_timeout": 60.0},
-            "bittorrent": {"timeout": 30.0},
             "network": {"bootstrap": bootstrap},
             "storage": {"state_dir": state_dir},
         }

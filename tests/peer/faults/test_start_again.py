@@ -53,7 +53,7 @@ class Site:
         }
         mapping = {
             "federate": federate,
-            "bittorrent": torrent or {"timeout": TEST_TIMEOUT},
+            "bittorrent": torrent or {},
             "topology": {"type": "full"},
             "network": {"listen": [self.listen], "bootstrap": list(bootstrap)},
             "storage": {"state_dir": str(self.state_dir)},
@@ -227,7 +227,7 @@ async def test_a_member_whose_time_out_differs_is_warned(tmp_path: Path) -> None
     await run_first_rounds(sites)
     with trio.fail_after(TEST_TIMEOUT):
         async with trio.open_nursery() as nursery:
-            unchanged = first.peer([], 2)
+            unchanged = first.peer([], 2, {"timeout": 100.0})
             nursery.start_soon(first.take_part, unchanged)
             await until_joined(unchanged)
             with pytest.warns(UserWarning, match="bittorrent.timeout is 777.0 here and 100.0"):

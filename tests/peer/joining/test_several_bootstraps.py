@@ -71,7 +71,6 @@ def config(bootstrap: Sequence[Bootstrap], state_dir: str = "") -> PeerConfig:
     return PeerConfig.from_mapping(
         {
             "federate": {"client_num": 2, "total_round_num": 1, "join_timeout": TEST_TIMEOUT},
-            "bittorrent": {"timeout": TEST_TIMEOUT},
             "topology": {"max_connection_attempts": 1},
             "network": {"bootstrap": [node.address for node in bootstrap]},
             "storage": {"state_dir": state_dir},

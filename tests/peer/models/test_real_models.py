@@ -47,7 +47,6 @@ class Swarm:
     def _peer(self, index: int, bootstrap: list[str]) -> AsyncPeer:
         sections: dict[str, dict[str, Any]] = {
             "federate": {"total_round_num": 1, "join_timeout": TEST_TIMEOUT},
-            "bittorrent": {"timeout": ROUND_SECONDS},
             "chunk": self._chunk,
         }
         return AsyncPeer(config(PEERS, bootstrap, "", sections), self.models[index])

@@ -28,7 +28,6 @@ async def test_models_with_another_order_end_with_equal_weights(tmp_path: Path) 
         return PeerConfig.from_mapping(
             {
                 "federate": {"client_num": 2, "total_round_num": rounds, "join_timeout": 60.0},
-                "bittorrent": {"timeout": 30.0},
                 "network": {"bootstrap": addresses[:1] if number == 2 else []},
                 "storage": {"state_dir": str(tmp_path / str(number))},
             }

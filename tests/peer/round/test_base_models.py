@@ -268,7 +268,6 @@ def test_a_killed_peer_continues_with_its_residuals(tmp_path: Path) -> None:
     sections = {
         "federate": {"client_num": 2, "total_round_num": 3, "join_timeout": 100.0},
         "topology": {"type": "full"},
-        "bittorrent": {"timeout": 60.0},
         "chunk": TOPK,
     }
     state, kept = str(tmp_path / "state"), tmp_path / "state" / "unsent" / "checkpoints"

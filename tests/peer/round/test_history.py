@@ -49,7 +49,6 @@ class Learner:
         settings = PeerConfig.from_mapping(
             {
                 "federate": {"client_num": 2, "total_round_num": 2, "join_timeout": 60.0},
-                "bittorrent": {"timeout": 30.0},
                 "chunk": {"importance_method": "magnitude", "num_chunks": 4, "block_size": 1024},
                 "network": {"bootstrap": bootstrap},
                 "storage": {"state_dir": str(state_dir)},

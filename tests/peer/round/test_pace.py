@@ -5,7 +5,7 @@ import torch
 import trio
 
 from p2pfl_torrent import AsyncPeer, Participation
-from p2pfl_torrent.core.exchange import pace
+from p2pfl_torrent.core.exchange import waiting
 from p2pfl_torrent.core.lifecycle import join_procedure, own_activity
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from tests.peer.sites import REDUCE, Sites, are_equal, mean, nudge, stopping_in
@@ -37,11 +37,10 @@ async def test_late_weights_count_in_the_next_round(tmp_path, skipping_clock):
 
 
 async def test_a_stuck_site_steps_aside_and_returns(tmp_path, skipping_clock, monkeypatch):
-    monkeypatch.setattr(pace, "LONG_ROUND", 6.0)
-    monkeypatch.setattr(pace, "MIN_SILENCE", 20.0)
+    monkeypatch.setattr(own_activity, "LONG_ROUND", 6.0)
+    monkeypatch.setattr(waiting, "MIN_SILENCE", 20.0)
     monkeypatch.setattr(own_activity, "NOTICE_SECONDS", 10.0)
     sites = Sites(tmp_path, 3, REDUCE, {"federate": {"total_round_num": 3}})
-    del sites.settings["bittorrent"]
     went_on, is_back = trio.Event(), trio.Event()
 
     async def train(site, round):

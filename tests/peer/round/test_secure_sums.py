@@ -52,6 +52,7 @@ from tests.peer.swarms import (
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore:federate.secure_sums hides")
+DEADLINE = {"bittorrent": {"timeout": TEST_TIMEOUT}}  # so that members mask while others train
 
 
 def settings(state_dirs: Path, count: int, **federate: Any) -> dict[str, Any]:
@@ -258,7 +259,7 @@ async def test_a_member_that_restarts_in_a_round_sits_it_out(tmp_path: Path) -> 
 
     has_returned = trio.Event()
     returned: Member | None = None
-    training, sections = Training(hold), settings(tmp_path, 4, total_round_num=2)
+    training, sections = Training(hold), settings(tmp_path, 4, total_round_num=2) | DEADLINE
     async with swarm_with_victim(tmp_path, sections, training) as (members, stop, nursery):
         await until(lambda: len(training.weights) == 4)
         old = members[3]
@@ -301,7 +302,7 @@ async def test_small_lists_second_lists_and_old_requests_are_refused(
         if round == 2 and member.number == 4:  # so that round 2 stays open
             await trio.sleep_forever()
 
-    sections = settings(tmp_path, 4, total_round_num=2)
+    sections = settings(tmp_path, 4, total_round_num=2) | DEADLINE
     async with swarm(4, before_exchange=hold, state_dirs=tmp_path, **sections) as members:
         owners = members[:3]
         await until(

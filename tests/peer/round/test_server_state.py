@@ -51,7 +51,6 @@ def config(state_dir: Path | None, bootstrap: list[str]) -> PeerConfig:
     return PeerConfig.from_mapping(
         {
             "federate": {"client_num": 2, "total_round_num": 2, "aggregator": "fedyogi"},
-            "bittorrent": {"timeout": 30.0},
             "network": {"bootstrap": bootstrap},
             "storage": {"state_dir": "" if state_dir is None else str(state_dir)},
         }
