@@ -123,3 +123,9 @@ def test_a_restart_is_not_taken_for_a_slow_link(passes):
     fault = Fault("interrupt", 0, 1, "waiting", 0.011, 10)
     outcome = passes(Case((3, 2, 4), faults=(fault,), values=4096))
     assert not [line for line in outcome.log if "too slow even for all layers" in line]
+
+
+def test_a_lead_that_cannot_open_a_sum_in_time_is_not_blamed(passes):
+    settings = SECURE | {"federate.train_timeout": 17.4, "bittorrent.timeout": 30}
+    faults = (Fault("outage", 2, 1, "transfer", 0.039, 2.5),)
+    passes(Case((7, 5.5, 1.9), 3, faults, settings=settings, longest_job=0.2, seed=1036))

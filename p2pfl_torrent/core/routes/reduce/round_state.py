@@ -192,7 +192,10 @@ class RoundState:
         """Whether this peer has seen an average signed too early, while an owner was present.
 
         An honest lead does not wait for a member that is away, nor beyond the end of collecting.
+        It also signs an empty average if it could not open a masked sum.
         """
+        if self.exchange.layout.is_masked and not average.sources:
+            return False
         is_early = self._watched_since <= average.seen_at < self.early_until
         involved = {self.registry.owner_of(update), *average.signatures} - {None}
         return is_early and involved <= self._present
