@@ -451,7 +451,7 @@ class FleetLauncher:
 
     def _end_waits(self, ended: EndedCopies, player: ActionScheduler) -> None:
         """End the waits for peers that nobody will start again."""
-        kills = {name: f.fault for f in self.state.faults if f.what == "kill" for name in f.peers}
+        kills = {name: f.name for f in self.state.faults if f.what == "kill" for name in f.peers}
         gone = {
             self.state.peers[name].peer: name
             for name in self.outcome.exit_codes
