@@ -269,6 +269,7 @@ class SimulatedRun:
         old = self.network.nodes.get(peer)
         process = self.network.process(self.network.add(peer).name)
         if isinstance(old, SimulatedProcess) and has_disk:
+            process.has_lied = old.has_lied  # the disk has what it has signed
             for event in process.restore_from(old):
                 self.network.feed(peer, event)
         self.checker.started(process, has_disk=has_disk)

@@ -14,6 +14,9 @@ FOUND = {
     "left behind by finished peers": Case("partition", 3, 3, 652, **AUTO),
     "no fragment is drawn": Case("deadline", 2, 3, 952, **DRAWN),
     "a quick restart in round 1": Case("farewell", 3, 3, 550, absence_timeout=900, **AUTO),
+    "a restart in round 1 changes the overlay": Case(
+        "hub", 5, 3, 10489, absence_timeout=900, **DRAWN
+    ),
     "a file is deleted before it is announced": Case("midway", 5, 3, 3255, **AUTO),
 }
 

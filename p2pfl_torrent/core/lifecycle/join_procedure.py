@@ -54,6 +54,8 @@ class JoinProcedure:
             await self._use_waiting_time(gatherer)
         if step is Step.GIVE_UP:
             raise self._damage or JoinError(self._too_few(gatherer))
+        if self._own is None and self._resumes_own_first_round(gatherer.furthest):
+            self._own = await self._runtime.fetch_initial_state(gatherer.until)
         if self._own is not None and self._keeps_position(gatherer.furthest):
             before = life.membership.joined_before or self._own.round
             return self._resume(self._own, min(before, gatherer.furthest, self._own.round))
@@ -178,6 +180,12 @@ class JoinProcedure:
         """
         lead = 0 if self._life.machine.route.has_common_model else 1
         return 0 < furthest <= self._own_round + lead and self._is_awaited_back(self._own_round)
+
+    def _resumes_own_first_round(self, furthest: int) -> bool:
+        """Whether this peer has a model of its own, and has restarted before it had stored any."""
+        life = self._life
+        was_member = life.pace.absences.is_restored and self._damage is None
+        return was_member and furthest <= 2 and not life.machine.route.has_common_model
 
     def _owes_last_update(self) -> bool:
         """Whether this peer has finished the run before the others could download its update."""
