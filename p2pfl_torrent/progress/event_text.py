@@ -160,10 +160,13 @@ def describe_absence(event: events.WaitingForAbsent, name_of: NameOf) -> str:
 
 def _advise_on_absence(event: events.WaitingForAbsent) -> str:
     if not event.go_on_file:
-        return "Too few sites remain to go on (federate.min_members), so start the others again."
+        return (
+            "Too few sites remain for an average, so start the others again. To leave a site out "
+            "for good, begin a new run with `p2pfl-torrent next --drop`."
+        )
     return (
-        f"To go on now, create the file {event.go_on_file} here, and go-on in the state "
-        "directories of the other sites. federate.absence_timeout limits this wait."
+        f"To go on now, create the file {event.go_on_file} here. Half of the waiting sites must do "
+        "so. federate.absence_timeout limits this wait."
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -42,13 +42,19 @@ def save_absences(state_dir: Path, swarm: bytes, saved: SavedAbsences) -> None:
     replace_file(state_dir / ABSENCES, [msgspec.json.encode(_Absences(1, swarm.hex(), saved))])
 
 
-def take_go_on(state_dir: Path, away: Set[PeerId]) -> Set[PeerId]:
+def take_go_on(state_dir: Path, away: Set[PeerId], names: Mapping[str, str]) -> Set[PeerId]:
     """Delete the file ``go-on``, and return the members that the user has given up by it.
 
-    These are the members that are away or, if the file has PeerIds, those among them.
+    These are the members that are away or, if the file names sites, those among them.
+
+    Args:
+        names: of the sites, by PeerId.
     """
     with suppress(OSError):
         text = read_file(state_dir / GO_ON).replace(b"\0", b"").decode(errors="ignore")  # or UTF-16
         remove(state_dir / GO_ON)
-        return {member for member in away if member in text or _ID_PREFIX not in text}
+        words = text.replace(",", " ").lstrip("\ufeff").split()
+        listed = {peer for peer, name in names.items() if name in words}
+        listed.update(word for word in words if word.startswith(_ID_PREFIX))
+        return {member for member in away if member in listed or not listed}
     return frozenset()

@@ -100,7 +100,7 @@ class Consortium:
     def go_on(self, *peers):
         for peer in peers:
             pace = self[peer].life.pace
-            pace.absences.give_up(pace.facts.away)
+            pace.absences.waive(pace.facts.away)
             self.network.feed(peer, Tick())
 
     def rounds_with(self, site, seen_by=SMALL):
@@ -111,8 +111,8 @@ class Consortium:
         ]
 
 
-@pytest.mark.parametrize("how", ["kill", "cut", "stopped"])
-@pytest.mark.parametrize("round", [1, 2])
+@pytest.mark.parametrize("how", ["kill", "cut", pytest.param("stopped", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("round", [pytest.param(1, marks=pytest.mark.slow), 2])
 @pytest.mark.parametrize("mode", MODES)
 def test_a_site_that_returns_has_cost_only_time(mode, round, how):
     sites, calm = (Consortium(rounds=2, **MODES[mode]) for _ in range(2))
@@ -206,6 +206,16 @@ def test_a_site_that_keeps_crashing_costs_the_patience_once_and_counts_when_mend
     sites.wait_until(lambda: len(sites.rounds_with(LARGE)) == 3, limit=4 * TRAINING)
 
 
+def test_an_outage_does_not_use_up_the_patience_with_other_sites():
+    sites = Consortium(training=20 * MINUTE, absence_timeout=600)
+    sites.reach(2, MINUTE)
+    sites.interrupt(SMALL, 45, "cut")
+    sites.wait(15 * MINUTE)
+    sites.interrupt(LARGE, 5 * MINUTE)
+    sites.finish()
+    assert sites.rounds_with(LARGE) == [1, 2, 3]
+
+
 def test_counting_in_a_round_renews_the_patience():
     sites = Consortium(absence_timeout=600)
     for round in 1, 2, 3:
@@ -268,12 +278,15 @@ def test_another_newcomer_waits_with_the_members():
 
 
 @pytest.mark.parametrize("training", [5, TRAINING])
-def test_a_site_follows_when_most_others_go_on(training):
+def test_all_sites_go_on_when_half_of_them_want_to(training):
     sites = Consortium(4, training=training, absence_timeout=HOUR)
     sites.reach(1, 0)
     sites.lose(LARGE)
     sites.wait(2 * TRAINING)
-    sites.go_on(THIRD, FOURTH)
+    sites.go_on(THIRD)
+    sites.wait(20 * MINUTE)
+    assert sites[THIRD].round == 1
+    sites.go_on(FOURTH)
     sites.wait(15)
     assert sites[SMALL].round >= 2
 

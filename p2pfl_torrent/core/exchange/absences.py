@@ -16,7 +16,8 @@ from p2pfl_torrent.core.exchange.waiting import LONG_ROUND, Absence, Facts, pati
 from p2pfl_torrent.core.membership.activity import MAX_STANCES, Activity, Stance, Task, short_id
 from p2pfl_torrent.core.peers import PeerId
 
-NOTICE_SECONDS = 30.0  # within which all members notice a loss, and announce their stances
+AGREEMENT_SECONDS = 30.0  # within which all members notice a loss, and announce their stances
+GOING_ON = Stance.WAIVED, Stance.GIVEN_UP, Stance.FAILING
 SAVED_STEP = 10  # seconds; what is saved changes no more often
 
 
@@ -65,10 +66,16 @@ class Absences:
             self._changed_at = now
         for member in sorted(before.keys() - roster.live.keys() - {facts.local}):
             if facts.round and not _is_stuck(activities.get(member)):
-                absence = self._absences.setdefault(member, Absence(now, now))
+                absence = self._absences.get(member)
+                if absence is None or absence.is_own_outage:
+                    absence = self._absences[member] = Absence(now, now)
                 absence.lost_at, absence.first_round = now, before[member]
                 absence.losses += 1
         self._forget(roster.revoked | (roster.left - roster.away))
+        found = (each for member, each in self._absences.items() if member not in roster.live)
+        recent = [each for each in found if now < each.lost_at + AGREEMENT_SECONDS]
+        for absence in recent if len(recent) > len(roster.live) else ():
+            absence.is_own_outage = absence.losses == 1
         self._by_short_id = {short_id(member): member for member in sorted(roster.away)}
         self._replaced -= roster.live.keys()
 
@@ -111,9 +118,10 @@ class Absences:
         }
         if facts.round and not facts.has_too_few and (seconds := patience_seconds(facts)):
             for member, absence in self._absences.items():
-                is_over = now >= absence.since + seconds
-                if is_over or self.most_announce(member, Stance.GIVEN_UP, Stance.FAILING):
-                    absence.is_given_up = True
+                # A peer that went on alone would get another model than those that wait.
+                votes = absence.is_waived + self._count(member, *GOING_ON)
+                is_agreed = member in facts.away and 2 * votes >= len(facts.live)
+                absence.is_given_up |= is_agreed or now >= absence.since + seconds
 
     def _learn(self, member: PeerId, stance: Stance, other: PeerId, now: float) -> None:
         facts = self._facts
@@ -125,30 +133,32 @@ class Absences:
             if absence is not None and other != facts.local:
                 self._absences.setdefault(other, absence)
         elif other != facts.local:
-            is_awaited = stance is Stance.AWAITED
+            is_awaited = stance.is_waiting
             self._absences.setdefault(member, Absence(now, now, 1, is_given_up=not is_awaited))
             if is_awaited:  # the other member has seen that rounds are long
                 facts.work_seconds = max(facts.work_seconds, LONG_ROUND)
 
     def follow_later_round(self, now: float) -> bool:
-        """Return whether most others are in a later round, and give up whom they do not await.
+        """Return whether most others are in a later round.
 
-        Members of earlier versions go on without announcing a stance.
+        If so, this peer gives up the members on which they have no stance: earlier versions go on
+        without announcing one.
         """
         facts = self._facts
         ahead = [each for each in facts.activities.values() if each.round > facts.round]
         if 2 * len(ahead) <= len(facts.live.keys() - {facts.local}):
             return False
-        if now < self._changed_at + NOTICE_SECONDS:
+        if now < self._changed_at + AGREEMENT_SECONDS:
             return False  # after an outage, this peer meets the others one by one
-        self.give_up(m for m in facts.away if not any(each.stance_on(m) for each in ahead))
+        for member in facts.away:
+            self._absences[member].is_given_up |= not any(each.stance_on(member) for each in ahead)
         return True
 
     def choose_predecessor(self, now: float, *, is_founder: bool) -> bool:
         """Take the place of the member that was lost last; return whether this call has done so.
 
         Args:
-            is_founder: whether this peer has begun the run. It is then none of those that it met.
+            is_founder: whether this peer has begun the run, and so replaces no member it has met.
         """
         absences = self._absences
         vacant = self.awaited(now) or [m for m in self._facts.away if absences[m].is_given_up]
@@ -158,10 +168,11 @@ class Absences:
         self.predecessor = max(vacant, key=lambda member: (absences[member].lost_at, member))
         return True
 
-    def give_up(self, members: Iterable[PeerId]) -> None:
-        """End the patience with members that are away."""
-        for member in members:
-            self._absences[member].is_given_up = True
+    def waive(self, members: Iterable[PeerId]) -> None:
+        """Record that the user wants to go on without members that are away."""
+        for absence in map(self._absences.__getitem__, members):
+            absence.is_waived = True
+            absence.is_given_up |= not self._facts.round  # no stances are announced before that
 
     def _forget(self, members: Collection[PeerId]) -> None:
         for member in members:
@@ -179,24 +190,27 @@ class Absences:
         return [m for m, each in found if not each.is_given_up and now < each.since + seconds]
 
     def given_up(self, now: float) -> Set[PeerId]:
-        """Return the members that are away, and have had their patience."""
+        """Return the members that are away, and whose patience is over."""
         facts = self._facts
         if facts.patience.away is not None and not facts.terms.has_deadline:
             return facts.away - set(self.awaited(now))
         return {member for member in facts.away if self._absences[member].is_given_up}
 
-    def most_announce(self, member: PeerId, *stances: Stance) -> bool:
-        """Whether most of the other live members announce one of these stances on a member."""
-        facts = self._facts
-        others = facts.live.keys() - {facts.local, member}
-        found = (facts.activities[other] for other in others & facts.activities.keys())
-        return 2 * sum(each.stance_on(member) in stances for each in found) > len(others)
+    def is_failing(self) -> bool:
+        """Whether most other live members announce that this peer keeps failing."""
+        return 2 * self._count(self._facts.local, Stance.FAILING) >= len(self._facts.live)
 
-    def are_open(self, now: float) -> bool:
+    def _count(self, member: PeerId, *stances: Stance) -> int:
+        """Return how many other live members announce one of these stances on a member."""
+        facts = self._facts
+        others = (each for other, each in facts.activities.items() if other != facts.local)
+        return sum(each.stance_on(member) in stances for each in others)
+
+    def needs_announcing(self, now: float) -> bool:
         """Whether other members need this peer's stances, even in a short round."""
         facts = self._facts
         others = (each for member, each in facts.activities.items() if member != facts.local)
-        if any(stance is Stance.AWAITED for each in others for _, stance in each.stances):
+        if any(stance.is_waiting for each in others for _, stance in each.stances):
             return True
         return any(stance is not Stance.GIVEN_UP for _, stance in self.stances(now))
 
@@ -204,7 +218,8 @@ class Absences:
         """Return what this peer announces; the most important stances, if there are many."""
         found = {} if self.predecessor is None else {self.predecessor: Stance.REPLACED}
         for member in self.awaited(now):
-            found.setdefault(member, Stance.AWAITED)
+            is_waived = self._absences[member].is_waived
+            found.setdefault(member, Stance.WAIVED if is_waived else Stance.AWAITED)
         given_up = self.given_up(now)
         for member, absence in reversed(self._absences.items()):
             if absence.is_given_up and absence.losses > 1:
@@ -221,6 +236,8 @@ class Absences:
         live = facts.live.keys() - {facts.local} if facts.round else ()
         members = dict.fromkeys(sorted(live), (0, 0, False))
         for member, each in self._absences.items():
+            if each.is_own_outage and member in live:
+                continue
             steps = 0 if each.is_given_up else int((now - each.since) / SAVED_STEP)
             members[member] = steps * SAVED_STEP, each.losses, each.is_given_up
         return SavedAbsences(int(facts.work_seconds // LONG_ROUND * LONG_ROUND), members)

@@ -336,14 +336,14 @@ class ExchangeMachine:
         if state.clock is None or state.phase in ("missed", "closed"):
             return []
         pace.advance(
-            now, partial(self._has_delivered, now), has_published=state.phase != "training"
+            now, partial(self._release_absent, now), has_published=state.phase != "training"
         )
         members = state.training(self.route.group.keys())
         change = state.clock.advance(members, now, pace.reasons, pace.early)
         return [] if change is None else [self._report_deadline(change, now)]
 
-    def _has_delivered(self, now: float, member: PeerId) -> bool:
-        """Whether the round needs nothing more of a member that is away, or is over elsewhere."""
+    def _release_absent(self, now: float, member: PeerId) -> bool:
+        """Follow others that have gone on; return whether the round can do without a member."""
         state, route = self.state, self.route
         if route.has_common_model and state.pace.absences.follow_later_round(now):
             return True

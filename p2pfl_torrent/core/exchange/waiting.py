@@ -92,6 +92,9 @@ class Absence:
         losses: their number; 0 if this peer has not seen the member since its own restart.
         first_round: the first round that awaits the member; 0 if this peer has not met it.
         is_given_up: whether the patience with it has ended.
+        is_waived: whether the user wants to go on without it.
+        is_own_outage: whether this peer lost most members at that time, and so was probably cut off
+            itself. The patience then begins anew once the member is back.
     """
 
     since: float
@@ -99,6 +102,8 @@ class Absence:
     losses: int = 0
     first_round: int = 0
     is_given_up: bool = False
+    is_waived: bool = False
+    is_own_outage: bool = False
 
 
 @dataclass(slots=True)

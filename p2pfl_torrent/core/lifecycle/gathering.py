@@ -172,7 +172,7 @@ class Gatherer:
 
     @property
     def needed(self) -> int:
-        """The number of members to wait for, without those that have had their patience."""
+        """The number of members to wait for, without those whose patience is over."""
         facts = self._pace.facts
         gone = self._pace.absences.given_up(self._runtime.now()) - self._membership.joining()
         if not gone:

@@ -26,7 +26,7 @@ from p2pfl_torrent.core.exchange.waiting import (
 )
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
-from p2pfl_torrent.core.membership.activity import Activity, Stance, Task
+from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.user_events import WarningIssued
 
@@ -199,7 +199,13 @@ class OwnActivity:
             self._long_round = state.round
         is_long = self._long_round >= state.round - 1 or usual >= self._terms.exchange_timeout
         absences, is_stuck = self._pace.absences, self._task is Task.STUCK
-        if not (is_long or self._is_prompt or self.is_early or is_stuck or absences.are_open(now)):
+        if not (
+            is_long
+            or self._is_prompt
+            or self.is_early
+            or is_stuck
+            or absences.needs_announcing(now)
+        ):
             return None
         return Activity(
             state.round,
@@ -273,7 +279,7 @@ class OwnActivity:
         state, is_first = self._state, self._task is Task.TRAINING and self._stuck_at == -math.inf
         if not is_first or self._recent or len(state.live) <= self._terms.min_members:
             return
-        if self._pace.absences.most_announce(state.local, Stance.FAILING):
+        if self._pace.absences.is_failing():
             self._task, self._stuck_at = Task.STUCK, now
             message = (
                 f"In round {state.round}, the others go on without this site, because it has "

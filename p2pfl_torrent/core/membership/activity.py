@@ -30,9 +30,15 @@ class Stance(Enum):
     """What a member does about another that is absent."""
 
     AWAITED = "w"  # it waits for that member
+    WAIVED = "v"  # it waits only until half of the live members want to go on too
     GIVEN_UP = "g"  # it has stopped waiting
     FAILING = "f"  # it has stopped waiting, and has lost that member more than once
     REPLACED = "r"  # it has a new key, and takes that member's place
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the member keeps its round open."""
+        return self in (Stance.AWAITED, Stance.WAIVED)
 
 
 def short_id(member: PeerId) -> str:
@@ -40,7 +46,7 @@ def short_id(member: PeerId) -> str:
     return member[-SHORT_ID:]
 
 
-_STANCE = re.compile(rf"([wgfr])(\w{{1,{SHORT_ID}}})")
+_STANCE = re.compile(rf"([wvgfr])(\w{{1,{SHORT_ID}}})")
 _TASKS = "|".join(task.value for task in Task)
 _ENTRY = re.compile(rf"{ACTIVITY}([0-9]{{1,10}})/({_TASKS})/([0-9]{{1,10}})/([a-z]*)")
 

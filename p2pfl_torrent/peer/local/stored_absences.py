@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import trio
 
+from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.peer.local_peer import LocalPeer
@@ -29,10 +30,12 @@ def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: tri
 async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
     absences = life.pace.absences
     saved = absences.save(trio.current_time())
+    sites = SiteNames(local.config).by_id
+    take_go_on(local.state_dir, frozenset(), sites)  # an old file would apply to all members
     while True:
         await trio.sleep(INTERVAL)
-        if members := take_go_on(local.state_dir, life.pace.facts.away):
-            absences.give_up(members)
+        if members := take_go_on(local.state_dir, life.pace.facts.away, sites):
+            absences.waive(members)
             life.runtime.feed(Tick())
         current = absences.save(trio.current_time())
         if current != saved and local.config.storage.state_dir:
