@@ -17,6 +17,7 @@ FOUND = {
     "a restart in round 1 changes the overlay": Case(
         "hub", 5, 3, 10489, absence_timeout=900, **DRAWN
     ),
+    "the other has finished alone": Case("hour", 2, 3, 11653, absence_timeout=900, **DRAWN),
     "a file is deleted before it is announced": Case("midway", 5, 3, 3255, **AUTO),
 }
 

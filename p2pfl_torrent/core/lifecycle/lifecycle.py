@@ -499,6 +499,12 @@ class Lifecycle:
             del self.derivations[min(self.derivations)]
         self.begin(self.round + 1, derivation.model_hash)
 
+    def finish_alone(self, base_hash: bytes) -> None:
+        """Begin the next round without an exchange. A member that returns must not wait for one."""
+        if self.is_networked and not self.round_terms.has_deadline:
+            self._announce_no_update()
+        self.begin(self.round + 1, base_hash)
+
     def _rejoin(self, missed: int, missed_since: float, behind: int) -> None:
         """After a missed round, announce from which round on others should wait for this peer.
 

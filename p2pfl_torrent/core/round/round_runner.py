@@ -356,7 +356,7 @@ class RoundRunner:
         )
         if is_over:
             await self._record_round(report, None, None)
-            self.life.begin(round + 1, base_hash)
+            self.life.finish_alone(base_hash)
         return ExchangeResult(weights, report, self.own_controls())
 
     def _exchanged(self, state: Arrays) -> dict[str, Array]:
