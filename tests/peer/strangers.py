@@ -77,7 +77,7 @@ def packed(message: msgspec.Struct) -> bytes:
 
 
 def hello(about: Facts, *, wanted: bool = False, record: bytes = b"") -> bytes:
-    return frame(m.Hello(about.swarm, 1, wanted, record))
+    return frame(m.Hello(about.swarm, 1, wanted, record, m.REVISION))
 
 
 def after_hello(message: Message) -> MakeData:

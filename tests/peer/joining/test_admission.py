@@ -144,7 +144,7 @@ class Spy:
         record = sign_record(
             me, about.swarm, 1, ACTIVE, 1, self.host.addrs(), self.identity.sign, credential
         )
-        hello = frame(m.Hello(about.swarm, 2, True, b""))
+        hello = frame(m.Hello(about.swarm, 2, True, b"", m.REVISION))
         terms, known = encode_terms(node.member.genesis.terms), victim.id.encode()
         return {
             "a manifest": (CHUNK, hello + frame(m.GetManifest(about.update)), manifest.wire),
