@@ -97,7 +97,10 @@ class WaitingInvariants(Invariants):
         self._check_patience()
         if self.terms.has_deadline or not self._least_patience:
             return
-        if any(self.network.process(peer).has_finished for peer in self.network.nodes):
+        everybody = list(map(self.network.process, self.network.nodes))
+        if any(each.banned for each in everybody):
+            return  # a lead that is banned for corrupt data cannot collect all updates
+        if any(each.has_finished for each in everybody):
             return  # a finished peer stays only for `bittorrent.linger`
         for other in self._uncounted(process, close):
             if {process.name, other.name} <= self.founders - self.excused:

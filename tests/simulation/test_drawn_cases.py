@@ -18,6 +18,7 @@ FOUND = {
         "hub", 5, 3, 10489, absence_timeout=900, **DRAWN
     ),
     "the other has finished alone": Case("hour", 2, 3, 11653, absence_timeout=900, **DRAWN),
+    "a member returns a round ahead": Case("halves", 3, 3, 20506, absence_timeout=900, **DRAWN),
     "a file is deleted before it is announced": Case("midway", 5, 3, 3255, **AUTO),
 }
 

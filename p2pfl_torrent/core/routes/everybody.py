@@ -147,6 +147,9 @@ class EverybodyRoute(Route):
     def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
         effects = super().members_changed(roster)
         before, self._last_live = self._last_live, self.exchange.live
+        if not self.exchange.round_terms.has_deadline:  # a member that returns may be ahead too
+            absences = self.exchange.pace.facts.absences
+            before = {**{peer: each.first_round for peer, each in absences.items()}, **before}
         ahead = filter(self._is_ahead, before.keys() & roster.live.keys())
         self._gone_ahead.update(peer for peer in ahead if before[peer] <= self.exchange.round)
         for known in list(self.registry) if self._caught_up_round else ():
