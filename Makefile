@@ -19,7 +19,8 @@ ARGS ?=
 PYTEST := $(BIN)/python -m pytest -rfEs
 # Two processes share the tests, a file at a time, except for slow ones that need a quiet machine.
 SHARED := --numprocesses 2 --dist loadfile
-ALONE := quiet or netns or docker
+ALONE := slow and (quiet or netns or docker)
+LATER := slow or thorough
 # All chosen tests may be slow, or none: pytest's exit code is 5 then.
 OR_NONE := || [ $$? -eq 5 ]
 
@@ -53,15 +54,15 @@ demo: $(DEMO_STAMP)  ## six peers learn together in this terminal (ARGS='--peers
 	$(BIN)/p2pfl-torrent demo --peers 6 --rounds 8 $(ARGS)
 
 test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)
-	$(PYTEST) $(SHARED) -m "not slow" $(ARGS) $(OR_NONE)
+	$(PYTEST) $(SHARED) -m "not ($(LATER))" $(ARGS) $(OR_NONE)
 
-test-all: test test-slow test-alone  ## those, then the slow ones: fleets, kills, learning runs
+test-all: test test-slow test-alone  ## those, then the rest: further cases, fleets, kills, learning runs
 
 test-slow: setup
-	$(PYTEST) $(SHARED) -m "slow and not ($(ALONE))" $(ARGS) $(OR_NONE)
+	$(PYTEST) $(SHARED) -m "($(LATER)) and not ($(ALONE))" $(ARGS) $(OR_NONE)
 
 test-alone: setup
-	$(PYTEST) -m "slow and ($(ALONE))" $(ARGS) $(OR_NONE)
+	$(PYTEST) -m "$(ALONE)" $(ARGS) $(OR_NONE)
 
 test-environments: setup  ## chosen tests with the oldest versions, Python 3.14, Wine, ARM and the recipes (ARGS=oldest for one)
 	$(BIN)/python -m tests.environments $(ARGS)

@@ -36,7 +36,8 @@ def can_build_fastecdsa() -> bool:
 
 def pip_settings() -> dict[str, str]:
     """Return the options of ``pip install`` that pip's files and variables set."""
-    configured = subprocess.run([*PIP, "config", "list"], capture_output=True, text=True).stdout
+    command, variables = [*PIP, "config", "list"], {**os.environ, "PIP_QUIET": "0"}
+    configured = subprocess.run(command, env=variables, capture_output=True, text=True).stdout
     return {
         key.removeprefix(section): ast.literal_eval(value).strip()
         for section in ("global.", "install.", ":env:.")  # the last one counts

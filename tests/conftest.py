@@ -1,8 +1,9 @@
-"""Settings for all tests: hypothesis, keys, threads, bytecode, garbage, Ctrl-C, Windows."""
+"""Settings for all tests: hypothesis, keys, threads, bytecode, garbage, marks, Ctrl-C, Windows."""
 
 from __future__ import annotations
 
 import gc
+import inspect
 import os
 import signal
 import sys
@@ -62,3 +63,23 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     from tests.seeded_keys import seed_keys  # after the variables above, which numpy reads once
 
     seed_keys(os.environ.get("TEST_KEYS", "") + item.nodeid)
+
+
+@pytest.hookimpl(tryfirst=True)  # before ``-m`` selects by marks
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Of a test that runs a swarm for each of its cases, mark all but the first `thorough`."""
+    seen = set()
+    for item in items:
+        is_quick = not (item.get_closest_marker("slow") or item.get_closest_marker("thorough"))
+        if is_quick and _runs_a_swarm(item):
+            test = item.nodeid.partition("[")[0]
+            if test in seen:
+                item.add_marker("thorough")
+            seen.add(test)
+
+
+def _runs_a_swarm(item: pytest.Item) -> bool:
+    if item.nodeid.startswith("tests/peer/"):
+        is_async = inspect.iscoroutinefunction(item.function)
+        return is_async and "autojump_clock" not in item.fixturenames  # which only mocks can use
+    return item.nodeid.startswith("tests/simulation/")

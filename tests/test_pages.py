@@ -34,19 +34,19 @@ BLOCKS = [(page, block) for page, text in PAGES.items() for block in blocks(text
 RUNS = ("python", "sh")
 KNOWN = (*RUNS, "text", "yaml", "toml")
 MAKEFILE = (ROOT / "Makefile").read_text("utf-8")
+RUN = dict.fromkeys(
+    page for page, block in BLOCKS if block.language in RUNS and block.marked("not run") is None
+)
 
 
 def ids(value: object) -> str | None:
     return f"{value.line}" if isinstance(value, Block) else None
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "page",
-    dict.fromkeys(
-        page for page, block in BLOCKS if block.language in RUNS and block.marked("not run") is None
-    ),
+    [pytest.param(page, marks=() if page == "README.md" else pytest.mark.slow) for page in RUN],
 )
 def test_all_blocks_of_a_page_run(page: str, tmp_path: Path) -> None:
     for name in ("examples", "testnet"):  # as in a clone of the repository

@@ -22,6 +22,7 @@ def test_uv_gets_the_settings_of_pip_unless_it_has_its_own(tmp_path, monkeypatch
     (tmp_path / "pip.conf").write_text(PIP_CONF, encoding="utf-8")
     monkeypatch.setenv("PIP_CONFIG_FILE", str(tmp_path / "pip.conf"))
     monkeypatch.setenv("PIP_FIND_LINKS", f"{tmp_path} {tmp_path}/missing https://c.example")
+    monkeypatch.setenv("PIP_QUIET", "1")  # which also silences `pip config list`
     monkeypatch.setenv("UV_DEFAULT_INDEX", "https://uv.example/simple")
     expected = {
         "SSL_CERT_FILE": "/etc/clinic ca.pem",

@@ -17,8 +17,6 @@ from tests.peer.swarms import LAYERS
 
 LONGEST_EXCHANGE = 30.0  # seconds; no peer may wait that long here
 
-pytestmark = pytest.mark.slow
-
 
 def sections(count: int, rounds: int, **topology: object) -> dict[str, Any]:
     return {
@@ -99,6 +97,7 @@ def assert_complete_round(members: Sequence[Member], round: int, topology: Topol
         until(lambda e=expected, m=member: e <= m.edges, [member], f"edges to {expected}")  # type: ignore[misc]
 
 
+@pytest.mark.slow
 def test_a_run_continues_without_its_bootstrap_node(tmp_path: Path) -> None:
     settings = sections(2, 4, type="full")
     with bootstrap_node() as (bootstrap, address), swarm(tmp_path, settings) as fleet:
@@ -124,6 +123,7 @@ def test_a_run_continues_without_its_bootstrap_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["mesh", "ring"])
+@pytest.mark.slow
 def test_members_do_not_wait_for_one_killed_during_an_exchange(kind: str, tmp_path: Path) -> None:
     settings = sections(6, 4, type=kind, connections=3)
     terms = PeerConfig.from_mapping(settings).topology_terms()
@@ -137,6 +137,7 @@ def test_members_do_not_wait_for_one_killed_during_an_exchange(kind: str, tmp_pa
         assert_complete_round(others, 3, terms)
 
 
+@pytest.mark.slow
 def test_a_member_killed_while_it_sends_layers_delays_nobody_and_returns(tmp_path: Path) -> None:
     settings, state = with_layers(sections(4, 6)), str(tmp_path / "state")
     with bootstrap_node() as (_, address), swarm(tmp_path, settings, megabytes=4) as fleet:
@@ -181,6 +182,7 @@ def test_a_founder_killed_in_round_1_finds_the_others_while_they_train(tmp_path:
             assert [owner["status"] for owner in reports[0]["owners"]] == ["complete"] * 3
 
 
+@pytest.mark.slow
 def test_a_killed_hub_of_a_star_is_replaced(tmp_path: Path) -> None:
     settings = sections(5, 4, type="star")
     terms = PeerConfig.from_mapping(settings).topology_terms()

@@ -18,7 +18,6 @@ from testnet.launcher import describe_remains
 from testnet.runs import run_directory
 from tests.testnet.engine_here import needs_image
 
-pytestmark = pytest.mark.slow
 HOSPITALS = Path(__file__).parents[3] / "examples" / "hospitals"
 
 AVERAGES_ITS_DATA = """\
@@ -45,6 +44,7 @@ def _two_sites():
 @pytest.mark.docker
 @needs_image
 @pytest.mark.usefixtures("_two_sites")
+@pytest.mark.slow
 def test_containers_run_a_program_on_their_own_data():
     assert main(["up", *WITH_DATA, "--backend", "docker"]) == 0
     run = run_directory.find("two")
@@ -81,6 +81,7 @@ def test_a_sweep_runs_only_what_is_missing_and_its_results_can_be_read(capsys):
         ("signal.pause()", "1", "did not join the swarm within"),
     ],
 )
+@pytest.mark.slow
 def test_a_program_that_never_joins_is_named_and_removed(ending, patience, sentence, capsys):
     Path("mine.py").write_text(f"import signal, subprocess\nprint('loading')\n{ending}")
     assert main(["up", "two.toml", "mine.py", "--start-timeout", patience]) == 1
@@ -92,6 +93,7 @@ def test_a_program_that_never_joins_is_named_and_removed(ending, patience, sente
 
 
 @pytest.mark.filterwarnings("ignore")  # of transformers
+@pytest.mark.slow
 def test_the_example_for_hospitals_trains_and_saves_a_resnet(monkeypatch):
     transformers = pytest.importorskip("transformers")
     small = transformers.ResNetConfig(embedding_size=8, hidden_sizes=[8], depths=[1])
