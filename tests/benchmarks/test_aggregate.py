@@ -11,6 +11,7 @@ import pytest
 from benchmarks.speed import aggregate
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["fedavg", "fedadam"])
 def test_both_ways_lead_to_the_same_bits(tmp_path: Path, name: str) -> None:
     file = tmp_path / "result.json"

@@ -7,6 +7,7 @@ import pytest
 from benchmarks import codings
 
 
+@pytest.mark.thorough
 def test_progressive_updates_are_the_fastest_between_hospitals(capsys):
     assert codings.main(["--factor", "256", "--json", "-"]) == 0
 

@@ -45,6 +45,7 @@ def row(condition: Condition, accuracy: list[float], seed: int = 0) -> RunResult
     return RunResult(condition, seed, accuracy, seconds, whole, [1] * len(accuracy), 1000.0, 1.0)
 
 
+@pytest.mark.thorough
 def test_a_run_can_be_repeated_exactly(plain: RunResult) -> None:
     assert replace(run(SMALL, 0), cpu_seconds=0.0) == replace(plain, cpu_seconds=0.0)
     assert plain.completeness == [1.0, 1.0]
@@ -52,6 +53,7 @@ def test_a_run_can_be_repeated_exactly(plain: RunResult) -> None:
     assert 0.0 < plain.accuracy[0] < 1.0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "change",
     [
@@ -85,6 +87,7 @@ def test_every_setting_changes_the_results(plain: RunResult, change: dict[str, o
         assert max(changed.completeness) < 0.5
 
 
+@pytest.mark.thorough
 def test_scaffold_sends_control_variates_and_changes_the_result() -> None:
     plain = replace(SMALL, plain_lr=0.5, rounds=3)
     averaged, corrected = run(plain, 0), run(replace(plain, aggregator="scaffold"), 0)
@@ -95,6 +98,7 @@ def test_scaffold_sends_control_variates_and_changes_the_result() -> None:
     assert corrected.accuracy != averaged.accuracy
 
 
+@pytest.mark.thorough
 def test_slow_links_and_a_share_decide_how_deep_updates_count() -> None:
     layered = replace(SMALL, mode="reduce", chunks=2, compression="progressive", patient=True)
     unequal = replace(layered, peers=5, links="unequal")
@@ -173,6 +177,7 @@ def test_a_table_compares_with_the_baseline() -> None:
     assert len(lines) == 4
 
 
+@pytest.mark.thorough
 def test_existing_runs_are_not_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

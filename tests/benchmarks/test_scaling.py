@@ -11,6 +11,7 @@ FREE = CpuCosts(0.0, 0.0, 0.0, 0.0)
 MODEL_BYTES = 18_000_000
 
 
+@pytest.mark.thorough
 def test_a_round_takes_as_long_as_links_and_arithmetic_need():
     slow = replace(FREE, source=5 / MODEL_BYTES)
     free, charged = (scaling.measure(4, MODEL_BYTES, costs, 128) for costs in (FREE, slow))

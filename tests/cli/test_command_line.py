@@ -181,6 +181,7 @@ def test_a_bootstrap_node_prints_its_address_and_ends_on_a_signal(
     assert (tmp_path / "state" / "identity.key").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.thorough
 def test_a_bootstrap_node_in_the_background_of_a_script_ends_on_sigterm() -> None:
     # Such a shell starts it with SIGINT ignored, and SIGTERM is passed on as SIGINT.
     ignore = "import os, signal, sys; signal.signal(signal.SIGINT, signal.SIG_IGN); "
@@ -197,6 +198,7 @@ def test_a_bootstrap_node_in_the_background_of_a_script_ends_on_sigterm() -> Non
     assert process.returncode == 130
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_during_the_interpreters_shutdown_is_ignored(number: int) -> None:
     code = (

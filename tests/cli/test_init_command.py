@@ -235,6 +235,7 @@ def test_sigterm_ends_the_program_through_its_with_block(program: dict[str, Any]
     assert not Path("model-1.safetensors").exists()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "keys",
     [

@@ -50,6 +50,7 @@ def test_two_members_meet_at_a_bootstrap_node(tmp_path: Path) -> None:
     assert reports[0]["rounds"][-1]["accuracy_after"] > 0.8
 
 
+@pytest.mark.thorough
 def test_waiting_in_vain_for_members_is_an_error(tmp_path: Path) -> None:
     file = tmp_path / "swarm.yaml"
     file.write_text("federate: {client_num: 2, join_timeout: 1}")
@@ -61,6 +62,7 @@ def test_waiting_in_vain_for_members_is_an_error(tmp_path: Path) -> None:
     assert not any("Traceback" in line for line in view)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_waiting_member_can_be_interrupted(number: int, tmp_path: Path) -> None:
     file = tmp_path / "swarm.yaml"
@@ -74,6 +76,7 @@ def test_a_waiting_member_can_be_interrupted(number: int, tmp_path: Path) -> Non
     assert peer.returncode == 130
 
 
+@pytest.mark.thorough
 def test_three_members_train_by_scaffold(tmp_path: Path) -> None:
     """The swarm's control variate is the weighted mean of the members' own."""
     file = tmp_path / "swarm.yaml"

@@ -120,6 +120,7 @@ JOIN = ("join", "swarm.yaml", "--part", "2/2")
 STATE = ("--state", "state")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("config", "difference"),
     [

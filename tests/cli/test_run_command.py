@@ -75,6 +75,7 @@ def test_a_program_that_is_no_peer_gets_a_sentence(words: str, sentence: str, ca
     assert sentence in capsys.readouterr().err
 
 
+@pytest.mark.thorough
 def test_an_option_of_run_after_the_program_is_pointed_out(capsys) -> None:
     Path("mine.py").write_text("import argparse\nargparse.ArgumentParser().parse_args()")
     assert main(["run", "--peers", "1", "mine.py", "--run-dir=trial"]) == 1

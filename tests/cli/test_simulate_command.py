@@ -60,12 +60,14 @@ def test_an_unknown_scenario_is_an_error(capsys: pytest.CaptureFixture[str]) -> 
     assert "did you mean churn?" in capsys.readouterr().err
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [[], ["--peers", "6", "--group-size", "3"], ["--secure-sums"]])
 def test_it_takes_the_mode_auto(options: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "calm", *SMALL, "--seed", "0", "--mode", "auto", *options]) == 0
     assert "all passed" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 def test_a_mistake_in_the_chosen_codec_is_found_and_can_be_repeated(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

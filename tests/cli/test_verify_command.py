@@ -257,6 +257,7 @@ class Tied(torch.nn.Module):
 LARGER_STATE = {"federate": {"aggregator": "fedadam", "shared_metrics": ["loss"]}}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "settings",
     [{"federate": {"mode": "auto"}}, SECURE, LARGER_STATE],
@@ -278,6 +279,7 @@ async def test_all_sites_export_the_same_record(tmp_path, capsys, settings):
     assert "a part of it" in exported(sites, 0, capsys, "--prefix", "first")
 
 
+@pytest.mark.thorough
 async def test_a_run_without_a_record_gets_one_from_the_next_start_on(tmp_path, capsys):
     sites = Sites(tmp_path, 2)
     await sites.run(Tied())

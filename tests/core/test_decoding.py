@@ -73,5 +73,6 @@ def test_an_unprepared_type_is_found(line: str) -> None:
     assert list(unprepared_lines(line)) == [1]
 
 
+@pytest.mark.thorough
 def test_threads_build_their_first_configurations_at_once() -> None:
     subprocess.run([sys.executable, "-W", "ignore", "-c", THREADS], check=True)

@@ -27,6 +27,7 @@ def linear():
     return nn.Linear(64, 100)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [{}, OVERLAP, REDUCE], ids=["swarm", "overlap", "reduce"])
 async def test_sites_that_stop_early_have_the_last_average(tmp_path, settings):
     sites = Sites(tmp_path, 3, TEN_ROUNDS, settings)
@@ -112,6 +113,7 @@ async def test_with_noise_a_solo_round_puts_the_start_weights_back(tmp_path):
     assert are_equal(stayed.final, left.final)
 
 
+@pytest.mark.thorough
 async def test_a_last_round_without_an_average_keeps_what_was_learned(tmp_path):
     sites = Sites(tmp_path, 3, REDUCE, {"federate": {"aggregator": "fedmedian"}})
 

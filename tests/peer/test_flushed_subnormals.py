@@ -56,6 +56,7 @@ def bits(model):
     return model.weight.detach().view(torch.int32)
 
 
+@pytest.mark.thorough
 def test_a_peer_averages_subnormal_weights_and_leaves_the_setting_to_the_program() -> None:
     addresses = queue.Queue()
     config = PeerConfig().with_values(
@@ -80,6 +81,7 @@ def test_a_peer_averages_subnormal_weights_and_leaves_the_setting_to_the_program
         assert site(joining, 3000, True) == first.result() == [2000]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "inputs"),
     [({}, 32768), (LAYERS, 64), (SECURE, 64)],

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import locale, logging, random, signal, sys, threading
 import numpy as np
@@ -56,6 +58,7 @@ print(*(name for name in before if before[name] != after[name]))
 """
 
 
+@pytest.mark.thorough
 def test_a_peer_does_not_change_the_programs_state() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=False

@@ -24,6 +24,7 @@ def alone(rounds: int = 1, **sections: dict[str, Any]) -> PeerConfig:
     )
 
 
+@pytest.mark.thorough
 async def test_num_samples_may_have_any_number_type() -> None:
     counts = (torch.tensor(10), 20.0, np.int64(30))
 

@@ -18,6 +18,7 @@ from tests.forked import Program
 from tests.overlay.hosts import a_host
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("moment", ["enter", "training", "exchange", "leave", "error"])
 @pytest.mark.parametrize("style", ["blocking", "trio"])
 def test_ctrl_c_stops_a_peer_properly(style: str, moment: str, tmp_path: Path) -> None:
@@ -57,6 +58,7 @@ def is_interrupted_at(call: int) -> bool:
     return False
 
 
+@pytest.mark.thorough
 def test_ctrl_c_just_after_a_lock_was_taken_stops_the_peer() -> None:
     has_ended = threading.Event()
 

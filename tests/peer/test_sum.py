@@ -32,6 +32,7 @@ async def outcome(site, values):
         return str(error)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [AUTO, SECURE], ids=["auto", "masked"])
 async def test_sums_are_exact_keep_their_types_and_survive_a_restart(tmp_path, settings):
     sites, results = Sites(tmp_path, 3, settings), []
@@ -86,6 +87,7 @@ async def test_a_site_that_only_validates_counts_and_the_report_has_its_scores(t
     assert "<td>1</td><td>c</td><td>0.250</td></tr>\n<tr><td>2</td><td>c</td><td>0.500</td>" in page
 
 
+@pytest.mark.thorough
 async def test_a_sum_of_the_largest_size_is_masked_and_exact(tmp_path):
     async def program(site):
         total = await site.peer.sum({"x": np.arange(300_000) / 8 - site.number})
@@ -94,6 +96,7 @@ async def test_a_sum_of_the_largest_size_is_masked_and_exact(tmp_path):
     await Sites(tmp_path, 3, SECURE).run(MODEL, program=program)
 
 
+@pytest.mark.thorough
 async def test_a_site_with_another_shape_gets_an_error_and_the_others_a_warning(tmp_path):
     sites, results = Sites(tmp_path, 3, AUTO), {}
 
@@ -118,6 +121,7 @@ async def test_two_sites_with_different_names_both_get_an_error(tmp_path):
     await Sites(tmp_path, 2, AUTO).run(MODEL, program=program)
 
 
+@pytest.mark.thorough
 async def test_a_site_without_values_gets_the_sum_and_a_cancelled_call_is_repeated(tmp_path):
     sites, has_cancelled = Sites(tmp_path, 3, AUTO), trio.Event()
 
@@ -134,6 +138,7 @@ async def test_a_site_without_values_gets_the_sum_and_a_cancelled_call_is_repeat
     await sites.run(MODEL, program=program)
 
 
+@pytest.mark.thorough
 async def test_too_few_members_raise_outside_the_loop_and_warn_inside_it(tmp_path):
     sites = Sites(tmp_path, 3, SECURE)
 

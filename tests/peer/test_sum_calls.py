@@ -106,6 +106,7 @@ async def test_sites_with_different_programs_are_not_warned(tmp_path):
     assert not sites.warned("sum")
 
 
+@pytest.mark.thorough
 async def test_a_site_that_runs_one_line_less_often_is_warned(tmp_path):
     async def program(site):
         for size in [100, 20] if site.number else [20]:

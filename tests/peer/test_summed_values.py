@@ -18,6 +18,7 @@ from tests.peer.test_sum import AUTO, MODEL, outcome
 TABLE = pd.DataFrame([[1, 2], [3, 4]], index=["f", "m"], columns=["healthy", "ill"])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [AUTO, SECURE], ids=["auto", "masked"])
 async def test_counts_in_another_order_are_refused_until_they_are_reindexed(tmp_path, settings):
     async def program(site):

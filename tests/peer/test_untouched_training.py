@@ -25,6 +25,7 @@ def trained(evaluate):
     return weights(model)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "effect",
     [

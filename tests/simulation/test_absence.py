@@ -111,6 +111,7 @@ class Consortium:
         ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["kill", "cut", pytest.param("stopped", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("round", [pytest.param(1, marks=pytest.mark.slow), 2])
 @pytest.mark.parametrize("mode", MODES)
@@ -122,6 +123,7 @@ def test_a_site_that_returns_has_cost_only_time(mode, round, how):
     assert sites.network.now < calm.network.now + 11 * MINUTE
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["kill", "cut", "error"])
 @pytest.mark.parametrize("mode", ["auto", "swarm", "secure"])
 def test_a_site_that_has_trained_already_counts_too(mode, how):
@@ -152,6 +154,7 @@ def test_a_site_counts_that_has_closed_its_round_before_the_others(round, how):
     assert sites.finish() == calm.finish()
 
 
+@pytest.mark.thorough
 def test_two_halves_wait_for_each_other():
     sites = Consortium(4)
     sites.reach(2, MINUTE)

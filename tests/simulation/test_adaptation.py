@@ -41,6 +41,7 @@ def choices(run, peer, subject):
     return {each.round: each for each in events(run, peer, ChoiceMade) if each.subject == subject}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("error", [5, 1 / 5])
 def test_from_round_3_on_a_wrong_probe_no_longer_counts(error):
     run = probed([error * RATE, RATE, RATE, RATE], rounds=4)
@@ -76,6 +77,7 @@ def test_known_uplinks_keep_a_busy_lead_from_fetching_exact_files(probe, is_wast
     assert bool(events(run, "0", LinksObserved)[0].unused_bytes) == is_wasted
 
 
+@pytest.mark.thorough
 def test_links_stay_busy_while_leads_average(monkeypatch):
     def exchange_seconds(job_seconds):
         monkeypatch.setattr(simulated_network, "JOB_SECONDS", job_seconds)
@@ -86,6 +88,7 @@ def test_links_stay_busy_while_leads_average(monkeypatch):
     assert exchange_seconds(1.0) < exchange_seconds(0.0) + 1.1  # only the checker's job counts
 
 
+@pytest.mark.thorough
 def test_the_last_round_sends_no_more_than_an_exact_one():
     layered, plain = probed([RATE] * 4, 2), probed([RATE] * 4, 2, settings=REDUCE)
 
@@ -96,6 +99,7 @@ def test_the_last_round_sends_no_more_than_an_exact_one():
     assert last_bytes(layered) <= 1.02 * last_bytes(plain)
 
 
+@pytest.mark.thorough
 def test_one_member_cannot_falsify_the_uplink_of_another():
     run = probed([RATE] * 5, rounds=2, rates=[RATE] * 5)
     lie = ev.FromFetcher("1", Received(1 << 60, 1))
@@ -107,6 +111,7 @@ def test_one_member_cannot_falsify_the_uplink_of_another():
     assert RATE / 2 < events(run, "0", LinksObserved)[1].uplink < 2 * RATE
 
 
+@pytest.mark.thorough
 def test_slow_pings_do_not_make_an_uplink_seem_fast():
     run = probed([RATE] * 4, rounds=2)
     for peer in "123":

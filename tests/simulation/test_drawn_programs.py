@@ -128,6 +128,7 @@ def test_a_sum_is_that_of_its_call_or_its_site_is_told(monkeypatch, seed):
             assert total[statement.row, list(callers[round, stage, statement.row])].all()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_sites_that_make_the_same_calls_are_never_warned(monkeypatch, seed):
     run = DrawnRun(monkeypatch, seed, conditions=["always"], restarts=0)

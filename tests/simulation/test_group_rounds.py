@@ -52,6 +52,7 @@ def cheat_at(level, cheat, monkeypatch):
     monkeypatch.setattr(simulated_network, "do_job", cheating)
 
 
+@pytest.mark.thorough
 def test_unequal_groups_give_all_the_mean_of_all_members():
     assert len({len(members) for members in GROUPS.members.values()}) > 1
     run = grouped(rounds=2)
@@ -69,6 +70,7 @@ class SmallLearner(Learner):
     shape = (32, 512)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("odd_groups", [1, 3])
 @pytest.mark.parametrize(
     "settings",
@@ -120,6 +122,7 @@ def test_a_delegate_that_is_killed_at_any_time_is_replaced(at):
     assert ended_at(run) < at + DETECTION_DELAY + 3
 
 
+@pytest.mark.thorough
 def test_the_group_of_a_silent_delegate_gets_the_totals_and_counts_in_the_next_round():
     run = grouped(rounds=2)
     machine = run.world.nodes[LEAD].machine
@@ -146,6 +149,7 @@ def test_a_slow_trainer_does_not_cost_its_group_the_round():
     assert all(node.closed_at[1] < 0.8 * WINDOW for p, node in run.world.nodes.items() if p != LEAD)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("late_group", [0, 1])
 @pytest.mark.parametrize("seconds", [0.9 * WINDOW, 1.5 * WINDOW])
 def test_a_late_group_takes_the_total_that_exists_and_keeps_its_change(late_group, seconds):
@@ -163,6 +167,7 @@ def test_a_late_group_takes_the_total_that_exists_and_keeps_its_change(late_grou
     assert rounded_values(run)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("cheat", ["shift", "omit", "double"])
 def test_a_lead_that_signs_a_wrong_total_is_outvoted_and_named(cheat, monkeypatch):
     cheat_at(Level.TOTAL, cheat, monkeypatch)

@@ -146,6 +146,7 @@ def test_all_peers_end_with_the_mean_of_all_updates() -> None:
     assert len(run.outcomes) == 4 * 3
 
 
+@pytest.mark.thorough
 def test_the_same_seed_gives_the_same_run_and_another_seed_another() -> None:
     def trace(seed: int) -> str:
         run = federation("abcd", rounds=3, window=8.0, down=BYTES / 8.0, seed=seed)
@@ -327,6 +328,7 @@ def test_a_restarted_peer_still_has_what_it_received(mode: str) -> None:
     assert len(counted) == 4
 
 
+@pytest.mark.thorough
 def test_with_overlap_an_exchange_takes_no_time_beside_the_next_training() -> None:
     def last(overlap: bool) -> float:
         run = federation("abcd", rounds=4, seconds=20.0, down=3 * BYTES / 15.0, overlap=overlap)

@@ -82,6 +82,7 @@ def assert_fedavg(run, rounds=3):
         np.testing.assert_allclose(model["w"][:, :count], rounds / count, rtol=1e-5)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [SWARM, LAYERS, GROUPS, {**REDUCE, "federate.overlap": True}])
 def test_every_site_counts_however_slow(settings):
     run = swarm([5, 100, 150, 200, 20 * MINUTE, 80 * MINUTE], settings)
@@ -153,6 +154,7 @@ def test_a_long_validation_with_signs_of_work_is_no_hang():
     assert_fedavg(run)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_honest", [True, False])
 def test_endless_work_is_believed_for_a_day_once(is_honest, monkeypatch):
     run = swarm([5, 5, 1.1 * waiting.MAX_WAIT], REDUCE)
@@ -242,6 +244,7 @@ def test_an_update_counts_although_its_owner_already_sits_out_the_next_round():
     assert SimulatedRun(case).run().violation == ""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [200072, 200286], ids=["missed the draw", "skips a round"])
 def test_a_site_that_returns_from_an_outage_causes_no_time_out(seed):
     run = SimulatedRun(Case("pace", 4, 3, seed, draws_settings=True, absence_timeout=0))
@@ -255,5 +258,6 @@ def test_a_site_that_returns_after_the_run_does_not_wait_for_members_that_have_f
     assert SimulatedRun(Case("pace", 4, 3, 200211, draws_settings=True)).run().violation == ""
 
 
+@pytest.mark.thorough
 def test_a_site_that_drew_itself_from_a_part_of_the_members_counts():
     assert SimulatedRun(Case("pace", 4, 3, 200602, draws_settings=True)).run().violation == ""

@@ -108,6 +108,7 @@ def error(run, rounds):
     return np.linalg.norm(run.models["0"]["w"] - mean) / np.linalg.norm(mean)
 
 
+@pytest.mark.thorough
 def test_fast_links_get_the_same_bits_as_without_compression():
     plain = federation([FAST] * 4, REDUCE)
 
@@ -122,12 +123,14 @@ def offered(run, round):
     return {tuple(each.manifest.offered_depths(0)) for each in contributions}
 
 
+@pytest.mark.thorough
 def test_after_a_quick_exact_round_no_layers_are_coded():
     run = federation([FAST] * 4, REDUCE | PROGRESSIVE)
 
     assert offered(run, 2) == {(EXACT,)}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("coding_seconds", "has_layers"), [(0.0, True), (3.0, False)])
 def test_layers_are_left_out_where_coding_takes_longer_than_they_save(
     coding_seconds, has_layers, monkeypatch
@@ -143,6 +146,7 @@ def test_layers_are_left_out_where_coding_takes_longer_than_they_save(
     assert (offered(run, 2) != {(EXACT,)}) == has_layers
 
 
+@pytest.mark.thorough
 def test_one_member_that_still_codes_layers_does_not_make_the_averages_lossy(monkeypatch):
     def finish_round(planner, *arguments):
         result = finish(planner, *arguments)
@@ -161,6 +165,7 @@ def test_one_member_that_still_codes_layers_does_not_make_the_averages_lossy(mon
     assert depths(run, 2) == [EXACT] * 4
 
 
+@pytest.mark.thorough
 def test_layers_return_when_a_link_becomes_slow():
     links = [Link(FAST, FAST)] * 4
     run = unstarted(links, REDUCE | PROGRESSIVE, rounds=4)
@@ -172,6 +177,7 @@ def test_layers_return_when_a_link_becomes_slow():
     assert offered(run, 3) == {(5, USUAL_DEPTH, EXACT)}
 
 
+@pytest.mark.thorough
 def test_layers_share_a_file_where_no_lead_stops_between_them():
     run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=4)
 
@@ -180,6 +186,7 @@ def test_layers_share_a_file_where_no_lead_stops_between_them():
     assert offered(run, 2) == {(5, USUAL_DEPTH, EXACT), (*slowest, EXACT)}
 
 
+@pytest.mark.thorough
 def test_the_first_file_gets_smaller_again_when_a_link_collapses():
     run = unstarted([Link(SLOW, 4 * SLOW)] * 5, REDUCE | PROGRESSIVE, rounds=5)
     run.world.at(6.0, lambda: run.world.links.links.update({"4": Link(CRAWLING, 4 * SLOW)}))
@@ -190,6 +197,7 @@ def test_the_first_file_gets_smaller_again_when_a_link_collapses():
     assert depths(run, 4)[-1] <= 3
 
 
+@pytest.mark.thorough
 def test_slow_links_send_a_tenth_and_end_much_sooner():
     plain = federation([SLOW] * 4, REDUCE)
 
@@ -200,6 +208,7 @@ def test_slow_links_send_a_tenth_and_end_much_sooner():
     assert seconds(layered, 2) < seconds(plain, 2) / 4
 
 
+@pytest.mark.thorough
 def test_a_far_slower_member_counts_with_the_layers_that_it_has_delivered():
     run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=4)
 
@@ -210,12 +219,14 @@ def test_a_far_slower_member_counts_with_the_layers_that_it_has_delivered():
     assert set(average_depths(run, 3)) == {USUAL_DEPTH}
 
 
+@pytest.mark.thorough
 def test_averages_are_shallower_for_a_member_with_a_far_slower_downlink():
     run = finished([Link(SLOW, 4 * SLOW)] * 4 + [Link(SLOW, SLOW / 8)], REDUCE | PROGRESSIVE, 3)
 
     assert median(average_depths(run, 2)) == MIN_AVERAGE_DEPTH
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("route", [REDUCE, GROUPS, {}], ids=["reduce", "groups", "swarm"])
 @pytest.mark.parametrize("share", [0.0, 0.1])
 def test_the_last_round_is_exact(route, share):
@@ -224,6 +235,7 @@ def test_the_last_round_is_exact(route, share):
     assert error(run, 1) < 1e-6
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("share", [0.0, 0.1])
 def test_the_last_update_has_no_layers_if_its_uplink_is_sure_to_carry_the_exact_values(share):
     uplinks = {"0": 4 * SLOW, "1": 4 * SLOW, "2": 4 * SLOW, "3": SLOW}
@@ -241,6 +253,7 @@ def test_the_last_update_has_no_layers_if_its_uplink_is_sure_to_carry_the_exact_
     assert depths(run, 2) == [EXACT] * 4
 
 
+@pytest.mark.thorough
 def test_the_last_round_does_not_wait_for_the_exact_values_of_a_far_slower_member():
     run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE, rounds=2)
 
@@ -251,6 +264,7 @@ def test_the_last_round_does_not_wait_for_the_exact_values_of_a_far_slower_membe
     assert set(average_depths(run, 2)) == {EXACT}
 
 
+@pytest.mark.thorough
 def test_the_last_round_has_layers_if_exact_values_would_miss_the_deadline():
     run = federation([SLOW] * 4, REDUCE | PROGRESSIVE | {"bittorrent.timeout": 20.0}, rounds=2)
 
@@ -258,6 +272,7 @@ def test_the_last_round_has_layers_if_exact_values_would_miss_the_deadline():
     assert run.world.nodes["0"].closed[2].closed_by == "complete"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("share", [0.0, 0.1])
 def test_what_a_member_has_learned_apart_from_the_others_counts(share):
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": share}
@@ -291,6 +306,7 @@ def test_all_members_can_go_back_to_an_earlier_model(route):
     np.testing.assert_allclose(run.models["0"]["w"], run.learners["0"].good, atol=1e-6)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("share", "depth"), [(0.01, 3), (0.19, 10), (1.0, EXACT)])
 def test_a_round_waits_for_the_share_that_is_asked_for(share, depth):
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": share}
@@ -319,6 +335,7 @@ def test_in_the_mode_swarm_fast_links_soon_get_exact_updates(topology):
     assert shares(run, 2) == [1.0] * 4
 
 
+@pytest.mark.thorough
 def test_in_the_mode_swarm_only_the_slow_owner_signs_a_shallow_update():
     run = federation([10 * SLOW] * 3 + [2 * CRAWLING], PROGRESSIVE, rounds=5)
 
@@ -327,6 +344,7 @@ def test_in_the_mode_swarm_only_the_slow_owner_signs_a_shallow_update():
     assert slowest < 0.02 < min(others)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_a_lead_that_codes_a_false_average_is_outvoted(seed):
     changes = PROGRESSIVE | {"chunk.progressive_share": 0.1}
@@ -334,6 +352,7 @@ def test_a_lead_that_codes_a_false_average_is_outvoted(seed):
     assert run(Case("cheat", 5, 3, seed, mode="reduce", changes=changes)).violation == ""
 
 
+@pytest.mark.thorough
 def test_averages_of_another_group_do_not_show_that_an_update_has_not_counted():
     changes = PROGRESSIVE | {"chunk.progressive_share": 1.0}
 
@@ -357,6 +376,7 @@ def test_in_the_mode_swarm_peers_with_different_starts_get_the_same_model(seed, 
     assert run(Case("churn", 12, 4, seed, mode="swarm", changes=changes)).violation == ""
 
 
+@pytest.mark.thorough
 def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once():
     run = federation([SLOW] * 4 + [CRAWLING], REDUCE | PROGRESSIVE)
 
@@ -367,6 +387,7 @@ def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once()
     assert any(e.owner == "4" != e.source for e in received)
 
 
+@pytest.mark.thorough
 def test_an_owner_that_lacks_averages_at_the_deadline_does_not_send_its_change_again():
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": 0.1, "bittorrent.timeout": 30.0}
     run = unstarted([Link(FAST, FAST)] * 3 + [Link(FAST, 1500)], settings, 2, learning_rounds=1)
@@ -378,6 +399,7 @@ def test_an_owner_that_lacks_averages_at_the_deadline_does_not_send_its_change_a
     assert 4 * np.vdot(run.models["0"]["w"], change) / np.vdot(change, change) < 1.1
 
 
+@pytest.mark.thorough
 def test_a_restarted_delegate_knows_that_its_copy_has_counted():
     changes = PROGRESSIVE | {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
 
@@ -386,6 +408,7 @@ def test_a_restarted_delegate_knows_that_its_copy_has_counted():
     assert run(case).violation == ""
 
 
+@pytest.mark.thorough
 def test_an_update_has_counted_although_the_manifest_of_its_groups_copy_is_unknown():
     case = Case("partition", 5, 4, 254, mode="reduce", group_size=3, changes=PROGRESSIVE)
 
@@ -399,6 +422,7 @@ def test_a_member_finds_out_that_the_copy_of_its_group_lacks_its_update():
     assert run(case).violation == ""
 
 
+@pytest.mark.thorough
 def test_a_change_that_an_unconfirmed_average_has_is_not_carried_over():
     faults = (
         "6.71 slow 0.124 40.0",

@@ -68,6 +68,7 @@ def test_all_get_the_checked_average_for_two_models_of_traffic(names):
     assert received < 1.1 * 3 * 2 * (len(names) - 1) * BYTES
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("aggregator", ["fedmedian", "fedadam"])
 def test_the_model_is_the_same_as_in_the_mode_swarm(aggregator):
     runs = (

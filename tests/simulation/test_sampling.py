@@ -23,6 +23,7 @@ def owners(process):
     return [[each.manifest.owner for each in c.contributions] for c in process.closed.values()]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("mode", "sample"), [("auto", 3), ("swarm", 0.35)])
 def test_every_round_has_the_drawn_members_and_every_sum_has_all(mode, sample):
     run = sampled(mode, sample, makes_sums=True)
@@ -34,6 +35,7 @@ def test_every_round_has_the_drawn_members_and_every_sum_has_all(mode, sample):
             assert close.absentees.expected == 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["auto", "swarm"])
 @pytest.mark.parametrize("is_drawn", [True, False])
 def test_a_dead_member_does_not_stall_a_round(mode, is_drawn):
@@ -50,6 +52,7 @@ def test_a_dead_member_does_not_stall_a_round(mode, is_drawn):
         assert len(owners(process)[-1]) == 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["auto", "swarm"])
 @pytest.mark.parametrize("survivors", [0, 1])
 def test_a_round_ends_although_too_few_drawn_members_are_left_for_a_quorum(mode, survivors):
@@ -66,6 +69,7 @@ def test_a_round_ends_although_too_few_drawn_members_are_left_for_a_quorum(mode,
         assert len(owners(process)[-1]) == 3
 
 
+@pytest.mark.thorough
 def test_a_drawn_member_that_has_lost_its_update_with_its_disk_goes_on():
     case = Case(
         "churn", 4, 3, 100050, None, "auto", changes={"federate.sample": 3}, makes_sums=True

@@ -125,6 +125,7 @@ def test_all_peers_get_the_same_model_and_the_numbers_of_the_paper() -> None:
             np.testing.assert_allclose(exact(array), weight, rtol=1e-4)
 
 
+@pytest.mark.thorough
 def test_it_reaches_the_common_optimum_which_plain_averaging_misses() -> None:
     run = federation("abcd", rounds=60, aggregator="scaffold", make_learner=Puller)
     run.run()

@@ -26,6 +26,7 @@ from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
 SEEDS = 3  # of each scenario; `p2pfl-torrent simulate` runs more
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_no_scenario_breaks_an_invariant(scenario: str) -> None:
     for seed in range(SEEDS):
@@ -33,6 +34,7 @@ def test_no_scenario_breaks_an_invariant(scenario: str) -> None:
         assert not result.violation, f"seed {seed}: {result.violation}"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_no_scenario_breaks_an_invariant_in_mode_reduce(scenario: str) -> None:
     for seed in range(SEEDS):
@@ -40,17 +42,20 @@ def test_no_scenario_breaks_an_invariant_in_mode_reduce(scenario: str) -> None:
         assert not result.violation, f"seed {seed}: {result.violation}"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("scenario", ["churn", "partition", "cheat"])
 def test_no_invariant_is_broken_with_groups(scenario: str) -> None:
     result = run(Case(scenario, peers=9, rounds=3, seed=0, mode="reduce", group_size=4))
     assert not result.violation
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [28, 283, 310])
 def test_a_peer_that_took_over_weights_learns_which_updates_they_contain(seed: int) -> None:
     assert not run(Case("churn", peers=12, rounds=4, seed=seed)).violation
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "case",
     [Case("partition", 7, 4, 15), Case("partition", 7, 5, 102, mode="reduce", secure_sums=True)],
@@ -64,10 +69,12 @@ def test_a_peer_asks_for_the_round_again_when_finished_members_come_back() -> No
     assert not run(Case("farewell", 5, 4, 202, draws_settings=True)).violation
 
 
+@pytest.mark.thorough
 def test_finished_peers_that_start_again_do_not_swap_their_models() -> None:
     assert not run(Case("farewell", 5, 4, 286, draws_settings=True)).violation
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [2, 18, 21])
 def test_peers_that_come_back_at_the_end_get_the_final_model_or_a_warning(seed: int) -> None:
     simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=seed))
@@ -79,6 +86,7 @@ def test_peers_that_come_back_at_the_end_get_the_final_model_or_a_warning(seed: 
             assert any("final model may not be" in str(event) for event in process.events)
 
 
+@pytest.mark.thorough
 def test_no_update_counts_twice_if_only_distant_members_have_the_same_weights(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -127,6 +135,7 @@ def test_a_peer_that_finds_too_few_members_at_the_end_takes_their_final_model() 
     assert not run(case).violation
 
 
+@pytest.mark.thorough
 def test_a_restarted_peer_finds_members_that_were_taken_for_dead() -> None:
     cuts = "7.92 cut 0.504 30.35", "13.31 cut 0.906 17.87", "14.22 cut 0.999 24.5"
     faults = tuple(map(parse_fault, (*cuts, "11.87 door 0.756 0.0", "14.99 crash 0.107 2.71")))
@@ -146,6 +155,7 @@ def test_a_group_gets_start_weights_that_its_own_delegate_has_only_fetched() -> 
     assert not run(case).violation
 
 
+@pytest.mark.thorough
 def test_no_request_stays_open_on_a_link_that_was_very_slow() -> None:
     assert not run(Case("slow", peers=7, rounds=4, seed=21)).violation
 
@@ -161,6 +171,7 @@ def test_a_peer_requests_no_chunks_after_the_last_round() -> None:
     assert downloader.requests_sent == requests
 
 
+@pytest.mark.thorough
 def test_a_deadline_that_passes_while_a_peer_is_frozen_is_no_violation() -> None:
     assert not run(Case("churn", peers=12, rounds=4, seed=802)).violation
 
@@ -178,6 +189,7 @@ def test_a_scenario_with_a_server_optimizer_is_refused_in_other_modes(mode: str)
         Case("halves", peers=5, rounds=2, seed=0, mode=mode)
 
 
+@pytest.mark.thorough
 def test_a_seed_gives_the_same_run_with_another_hash_seed() -> None:
     case = Case("churn", peers=5, rounds=2, seed=1)
     here = run(case)
@@ -230,6 +242,7 @@ def test_given_faults_replace_those_of_the_seed() -> None:
     assert run(replace(case, faults=())).trace_hash != original.trace_hash
 
 
+@pytest.mark.thorough
 def test_several_processes_give_the_same_results_as_one() -> None:
     cases = [Case("calm", peers=3, rounds=1, seed=seed) for seed in range(4)]
     one, several = (run_seeds(cases, jobs, lambda result: None) for jobs in (1, 2))
@@ -237,6 +250,7 @@ def test_several_processes_give_the_same_results_as_one() -> None:
     assert several.seeds == 4
 
 
+@pytest.mark.thorough
 def test_a_peer_that_was_frozen_may_wait_for_one_that_died_meanwhile() -> None:
     texts = ("14.38 crash 0.09 2.32", "16.7 gone 0.022 0.0", "17.66 freeze 0.468 22.61")
     faults = tuple(map(parse_fault, texts))
@@ -275,6 +289,7 @@ def test_a_failed_case_is_reduced_to_what_it_needs() -> None:
     assert shrink(case, fails, tries=0).all_faults() == case.all_faults()
 
 
+@pytest.mark.thorough
 def test_finished_peers_that_start_again_take_the_model_that_most_had() -> None:
     simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=17))
     network, before = simulated.network, []

@@ -52,6 +52,7 @@ def kill_at_request(monkeypatch, run, victim, place, kind, *, back_after):
     return pending
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "options",
     [
@@ -116,6 +117,7 @@ def test_a_lead_that_dies_while_it_unmasks_leaves_no_second_sum(monkeypatch):
     assert list(run.study.results[BEFORE].values()) == [None] * 4
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fault", [Fault(9.0, "join", 0.0, 0.0), Fault(9.0, "wipe", 0.0, 2.0)])
 def test_a_late_or_wiped_peer_gets_the_first_result(fault):
     run = study(fault, rounds=5)

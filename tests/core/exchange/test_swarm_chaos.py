@@ -48,6 +48,7 @@ def chaos(seed: int, *, gossip: bool, deaths: int, rounds: int) -> World:
     return world
 
 
+@pytest.mark.thorough
 @settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
 @given(st.integers(0, 2**32), st.booleans(), st.integers(0, 2))
 def test_rounds_stay_correct_under_faults(seed: int, gossip: bool, deaths: int) -> None:
@@ -72,6 +73,7 @@ def test_rounds_stay_correct_under_faults(seed: int, gossip: bool, deaths: int) 
     assert world.unanswered() == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_without_faults_every_round_is_complete_within_a_second(seed: int) -> None:
     world = World(NAMES, edges=RING, seed=seed, gossip=bool(seed % 2))

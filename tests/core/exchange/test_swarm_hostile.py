@@ -247,6 +247,7 @@ class Flood:
         self.asked += sum(isinstance(effect, ev.ToHolder) for effect in effects)
 
 
+@pytest.mark.thorough
 def test_offers_of_what_does_not_exist_stay_small_and_block_nobody() -> None:
     world = World("abc", edges=["ab", "ac"], gossip=False)
     world.begin(1)
@@ -268,6 +269,7 @@ def test_offers_of_what_does_not_exist_stay_small_and_block_nobody() -> None:
     assert {count[0] for count in world["a"].counts(1)} == {"a", "c"}
 
 
+@pytest.mark.thorough
 def test_announcements_that_are_withdrawn_do_not_accumulate() -> None:
     world = exchanging()
     flood = Flood(world["a"].machine)
@@ -351,6 +353,7 @@ def with_real_updates(world: World, message: m.Message) -> m.Message:
     return message
 
 
+@pytest.mark.thorough
 @settings(max_examples=80, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.booleans(), hostile(), st.floats(0, 20)), max_size=40))
 def test_nothing_that_a_peer_sends_raises_or_is_stored(

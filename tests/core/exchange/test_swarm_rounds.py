@@ -47,6 +47,7 @@ def test_two_peers_exchange_and_close_complete() -> None:
     assert world["a"].closed[1].missing == ()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("gossip", [True, False], ids=["gossip", "no gossip"])
 @pytest.mark.parametrize("edges", [None, RING, STAR], ids=["full", "ring", "star"])
 def test_six_peers_end_with_the_same_chunks(edges: list[str] | None, gossip: bool) -> None:
@@ -468,6 +469,7 @@ def test_a_round_does_not_wait_for_chunks_that_cannot_arrive_by_the_deadline() -
     assert world.picture("a", 1)["b"] == "########"
 
 
+@pytest.mark.thorough
 def test_several_slow_holders_together_can_deliver_a_chunk_in_time() -> None:
     """Seven holders have the only chunk of b. Each alone is too slow to deliver it to a."""
     model = ModelSpec((TensorSpec("a", "F32", (8192,)),))  # 32 KiB; 2 kB/s a link

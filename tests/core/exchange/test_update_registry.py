@@ -109,6 +109,7 @@ def test_updates_in_earlier_aggregates() -> None:
     assert registry.merged_before(3) == {first.update: 1, third.update: 2}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("share", [0.1, 0.3, 0.5, 1.0])
 @given(wanted=st.sets(st.integers(0, 8), min_size=1), order=st.permutations(range(9)))
 def test_critical_chunks_are_the_highest_ranks_of_the_wanted_ones(

@@ -197,6 +197,7 @@ actions = st.one_of(
 )  # fmt: skip
 
 
+@pytest.mark.thorough
 @settings(max_examples=300)
 @given(st.lists(actions, max_size=25))
 def test_every_admitted_peer_has_a_valid_invitation(

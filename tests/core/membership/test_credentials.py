@@ -109,6 +109,7 @@ def test_no_byte_of_an_invitation_can_be_changed(place: int, flip: int) -> None:
         verify_as_peer(bytes(credential))
 
 
+@pytest.mark.thorough
 @given(st.text(max_size=200) | st.binary(max_size=200).map(invitation_to_text))
 def test_random_text_is_refused(text: str) -> None:
     with pytest.raises(CredentialError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +17,7 @@ from tests.core.membership.test_membership_machine import record, suspicion
 NAMES = "abcdefghijkl"
 
 
+@pytest.mark.thorough
 @given(
     gone=st.sets(st.sampled_from(NAMES), max_size=5),
     suspicions=st.lists(st.tuples(st.sampled_from(NAMES), st.sampled_from(NAMES)), max_size=8),

@@ -162,6 +162,7 @@ def test_a_new_member_learns_of_the_dead_without_reporting_them() -> None:
     assert "a" not in network.changes("k").split()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_a_lossy_network_converges(seed: int) -> None:
     network = joined(loss=0.25, seed=seed)
@@ -173,6 +174,7 @@ def test_a_lossy_network_converges(seed: int) -> None:
     assert network.largest < 16_384
 
 
+@pytest.mark.thorough
 def test_forty_members_notice_ten_deaths() -> None:
     names = "".join(chr(ord("A") + i) for i in range(50))
     network = joined(names)

@@ -91,6 +91,7 @@ weights_of = st.lists(
 )
 
 
+@pytest.mark.thorough
 @given(specs, weights_of, st.randoms(use_true_random=False), st.data())
 @settings(max_examples=60)
 def test_order_of_arrival_changes_no_bit(

@@ -66,6 +66,7 @@ def matrices(text: str) -> ModelSpec:
     )
 
 
+@pytest.mark.thorough
 @given(cuts())
 def test_every_row_is_in_exactly_one_chunk(cut: tuple[ModelSpec, Architecture, int]) -> None:
     spec = cut[0]
@@ -83,6 +84,7 @@ def test_every_row_is_in_exactly_one_chunk(cut: tuple[ModelSpec, Architecture, i
     )
 
 
+@pytest.mark.thorough
 @given(cuts(), st.randoms(use_true_random=False))
 def test_grouped_tensors_can_be_in_any_order(
     cut: tuple[ModelSpec, Architecture, int], chance: Random
@@ -99,6 +101,7 @@ def test_grouped_tensors_can_be_in_any_order(
     assert planned(spec, made_of, chunks).digest == layout.digest
 
 
+@pytest.mark.thorough
 @given(
     st.sampled_from(CUT),
     st.lists(st.tuples(st.integers(1, 30_000), st.integers(1, 3000)), min_size=1, max_size=12),

@@ -68,6 +68,7 @@ def one(dtype: str, *shape: int) -> ModelSpec:
     return ModelSpec((TensorSpec("w", dtype, shape),))
 
 
+@pytest.mark.thorough
 @given(specs, compressions, st.integers(1, 5), st.integers(0, 99))
 @settings(max_examples=80)
 def test_decoded_model_has_its_dtypes_and_shapes(

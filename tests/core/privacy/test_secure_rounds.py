@@ -64,6 +64,7 @@ def round_with_deaths(size: int, deaths: dict[int, int], *, noticed: bool) -> Su
     return world
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("noticed", [True, False])
 @pytest.mark.parametrize(
     ("size", "who"), [(4, 1), (4, 3), pytest.param(6, 2, marks=pytest.mark.slow)]
@@ -89,6 +90,7 @@ def test_two_of_seven_may_die_at_any_time(noticed: bool) -> None:
         world.assert_exact(world.average(), world.files)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [3, 4])
 def test_if_too_many_die_there_is_no_average_rather_than_a_wrong_one(size: int) -> None:
     opened: Counter[bool] = Counter()

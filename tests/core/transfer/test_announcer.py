@@ -157,6 +157,7 @@ def test_in_a_long_exchange_more_chunks_share_an_announcement() -> None:
     )
 
 
+@pytest.mark.thorough
 def test_short_rounds_without_a_pause_stay_short() -> None:
     """The delay depends on the duration of one exchange, not of all of them."""
     world = World("abcde", edges=["ab", "bc", "cd", "de"], gossip=False, latency=0.1, chunks=4)
@@ -302,6 +303,7 @@ def test_from_the_second_round_on_each_peer_gets_a_manifest_once() -> None:
     assert manifests_sent(world, 2) == 8 * 7
 
 
+@pytest.mark.thorough
 def test_duplicates_end_again_after_a_peer_had_to_request_a_manifest() -> None:
     """A manifest was late on its usual path. After that, it arrives by two paths for a while."""
     world = ring_of_eight()

@@ -145,6 +145,7 @@ fields = st.recursive(
 )  # fmt: skip
 
 
+@pytest.mark.thorough
 @given(st.lists(fields, max_size=9), st.lists(fields, max_size=4))
 @settings(max_examples=40)
 def test_other_valid_msgpack_is_refused(header: list[object], table: list[object]) -> None:

@@ -67,6 +67,7 @@ class StoppedPeer:
         return original
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", DAMAGES)
 async def test_a_damaged_checkpoint_is_downloaded_again(how: str, tmp_path: Path) -> None:
     peers = StoppedPeer(tmp_path)
@@ -88,6 +89,7 @@ async def test_a_damaged_checkpoint_is_downloaded_again(how: str, tmp_path: Path
         assert {owner.status for owner in mine.owners} == {"complete"}
 
 
+@pytest.mark.thorough
 async def test_a_damaged_older_checkpoint_does_not_keep_a_peer_out(tmp_path: Path) -> None:
     peers = StoppedPeer(tmp_path, stops_in=3)
     async with trio.open_nursery() as nursery:
@@ -102,6 +104,7 @@ async def test_a_damaged_older_checkpoint_does_not_keep_a_peer_out(tmp_path: Pat
     assert again.reports[-1].model_hash == peers.first.reports[-1].model_hash
 
 
+@pytest.mark.thorough
 async def test_members_that_do_not_answer_are_asked_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,7 @@ def flip_exponent(path: Path) -> None:
     overwrite(path, data[:-1] + bytes([data[-1] & 0x80 | 0x7E]))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("sections", "folder", "topic"),
     [

@@ -46,6 +46,7 @@ def end_differently(member: Member) -> None:
     member.peer.exchange = exchange_less  # type: ignore[assignment, method-assign]
 
 
+@pytest.mark.thorough
 async def test_a_peer_late_for_the_last_round_gets_the_final_model(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if member is members[0] and round == LAST:
@@ -58,6 +59,7 @@ async def test_a_peer_late_for_the_last_round_gets_the_final_model(skipping_cloc
     assert have_one_model(members)
 
 
+@pytest.mark.thorough
 async def test_members_with_different_final_models_adopt_the_most_common_one(
     skipping_clock,
 ) -> None:
@@ -71,6 +73,7 @@ async def test_members_with_different_final_models_adopt_the_most_common_one(
     )
 
 
+@pytest.mark.thorough
 async def test_members_adopt_a_final_model_without_waiting_for_a_slow_one(skipping_clock) -> None:
     others_have_left = trio.Event()
 
@@ -88,6 +91,7 @@ async def test_members_adopt_a_final_model_without_waiting_for_a_slow_one(skippi
     assert have_one_model(others)
 
 
+@pytest.mark.thorough
 async def test_a_peer_without_samples_receives_the_aggregate(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if member is members[0]:
@@ -106,6 +110,7 @@ async def test_a_peer_without_samples_receives_the_aggregate(skipping_clock) -> 
     assert have_one_model(members)
 
 
+@pytest.mark.thorough
 async def test_a_restarted_finished_peer_serves_the_final_model(
     skipping_clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,6 +161,7 @@ async def test_a_peer_that_trained_past_the_end_gets_the_final_model(
     assert slow.reports[-1].model_hash in {site.reports[-1].model_hash for site in others}
 
 
+@pytest.mark.thorough
 async def test_a_finished_run_can_be_extended(skipping_clock, tmp_path: Path) -> None:
     sites = [Site(tmp_path, number) for number in (1, 2)]
     await run_first_rounds(sites)

@@ -48,6 +48,7 @@ async def test_a_peer_with_a_full_disk_waits_for_free_space(
     assert len(set(received)) == len(received)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("when", [1, 2])
 @pytest.mark.parametrize(
     "sections", [LAYERS, {"chunk": {"compression": "topk"}}], ids=["layers", "topk"]

@@ -23,6 +23,7 @@ async def start_differently(member: Member, round: int) -> None:
     node.member.store.finish_round(round - 1, "complete", node.member.life.base_hash, b"{}", ())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("aggregator", ["fedavg", "fedadam"])
 async def test_the_next_round_ends_with_one_model(aggregator: str, tmp_path: Path) -> None:
     async with swarm(

@@ -24,6 +24,7 @@ async def test_a_secure_sum_names_the_site_without_data(tmp_path):
     assert not run.warned("bittorrent.timeout")
 
 
+@pytest.mark.thorough
 async def test_a_site_that_is_stopped_and_returns_costs_one_secure_sum(tmp_path):
     """With a deadline, the others begin the exchange while it still trains."""
     settings = {"federate": {"total_round_num": 3}, "bittorrent": {"linger": 0, "timeout": 60}}
@@ -59,6 +60,7 @@ async def test_a_site_that_is_stopped_and_returns_costs_one_secure_sum(tmp_path)
     assert run.warned(f"{run.ids[2]} has left, because its program ended its loop. Nothing is")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("error", "cause"),
     [
@@ -108,6 +110,7 @@ def test_a_site_that_waits_is_told_at_once_who_has_left_and_why(error, cause):
     assert warning.endswith(f"give it this peer's address: {peer.addrs[0]}")
 
 
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore")
 async def test_observers_at_infinity_are_refused_before_the_training(tmp_path):
     model = nn.Sequential(nn.Linear(8, 8), torch.ao.quantization.MinMaxObserver())

@@ -79,6 +79,7 @@ def have_one_model(members: list[Member]) -> bool:
     return all(torch.equal(m.model.state_dict()[k], first[k]) for m in members for k in first)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", SETTINGS)
 async def test_a_site_with_another_result_is_warned_and_takes_the_common_model(name, errors):
     members = await run(3, 3, SETTINGS[name], faulty={2}, rounds={1, 3})
@@ -90,6 +91,7 @@ async def test_a_site_with_another_result_is_warned_and_takes_the_common_model(n
     assert len(second) == (0 if name == "overlap" else 1)  # with overlap, no call returns it
 
 
+@pytest.mark.thorough
 async def test_slow_answers_do_not_hide_another_result(skipping_clock, monkeypatch):
     request_derivation = state_fetcher.request_derivation
 
@@ -103,6 +105,7 @@ async def test_slow_answers_do_not_hide_another_result(skipping_clock, monkeypat
     assert have_one_model(members)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["swarm", "layers", "overlap"])
 async def test_a_site_that_always_gets_another_result_stops(name, errors):
     members = await run(3, 6, SETTINGS[name], faulty={2}, rounds=range(7))
@@ -150,6 +153,7 @@ async def test_of_two_sites_both_are_warned_and_neither_can_stop_the_other(name,
     assert have_one_model(members)
 
 
+@pytest.mark.thorough
 async def test_a_member_that_insists_on_another_result_harms_nobody(errors):
     async def never_compare() -> None:
         return None
@@ -162,6 +166,7 @@ async def test_a_member_that_insists_on_another_result_harms_nobody(errors):
     assert not topics(first) | topics(third)
 
 
+@pytest.mark.thorough
 async def test_a_site_that_always_merges_other_updates_is_only_warned(errors):
     async def before_exchange(member: Member, round: int) -> None:
         if round == 1 and member.number == 2:
@@ -179,6 +184,7 @@ async def test_a_site_that_always_merges_other_updates_is_only_warned(errors):
     assert have_one_model(members)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["swarm", "layers"])
 async def test_a_user_who_loads_other_weights_gets_no_such_warning(name):
     async def load_zeros(member: Member, round: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -52,6 +53,7 @@ async def one_catches_up_with_round_2(state_dirs: Path) -> dict[tuple[int, int],
         return merged_in(members[0])
 
 
+@pytest.mark.thorough
 async def test_a_restarted_peer_continues_from_the_downloaded_state(
     tmp_path: Path, clock: MockClock
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from p2pfl_torrent.core.peers import PeerId
@@ -47,9 +48,11 @@ async def run_rounds(*, declared_dead: bool, expected: int) -> None:
     assert members[0].reports[0].late
 
 
+@pytest.mark.thorough
 async def test_a_slow_member_keeps_its_place(skipping_clock) -> None:
     await run_rounds(declared_dead=False, expected=1)
 
 
+@pytest.mark.thorough
 async def test_members_wait_for_a_returned_member_from_the_next_round_on(skipping_clock) -> None:
     await run_rounds(declared_dead=True, expected=MISSED + 2)

@@ -97,6 +97,7 @@ async def until_joined(peer: AsyncPeer) -> None:
         await trio.sleep(0.01)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 async def test_members_can_restart_in_any_order(skipping_clock, tmp_path: Path, seed: int) -> None:
     sites = [Site(tmp_path, number) for number in range(1, 5)]
@@ -115,6 +116,7 @@ async def test_members_can_restart_in_any_order(skipping_clock, tmp_path: Path, 
     assert len({site.reports[-1].model_hash for site in sites}) == 1
 
 
+@pytest.mark.thorough
 async def test_a_founder_without_bootstrap_addresses_finds_its_members_again(
     skipping_clock,
     tmp_path: Path,
@@ -134,6 +136,7 @@ async def test_a_founder_without_bootstrap_addresses_finds_its_members_again(
     assert {report.members for site in sites for report in site.reports} == {3}
 
 
+@pytest.mark.thorough
 async def test_a_member_without_its_rounds_takes_part_in_the_next_one(
     skipping_clock,
     tmp_path: Path,
@@ -163,6 +166,7 @@ async def test_a_member_without_its_rounds_takes_part_in_the_next_one(
         assert len(report.owners) == len(sites)
 
 
+@pytest.mark.thorough
 async def test_a_member_without_its_weights_takes_part_although_the_other_was_ready_first(
     skipping_clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,6 +208,7 @@ def lose_disk(site: Site) -> None:
     write_private(site.state_dir / "identity.key", key)
 
 
+@pytest.mark.thorough
 async def test_all_members_can_change_the_time_outs(skipping_clock, tmp_path: Path) -> None:
     sites = [Site(tmp_path, number) for number in (1, 2)]
     await run_first_rounds(sites)
@@ -222,6 +227,7 @@ async def test_all_members_can_change_the_time_outs(skipping_clock, tmp_path: Pa
     assert deadlines == pytest.approx([777.0, 777.0])
 
 
+@pytest.mark.thorough
 async def test_a_member_whose_time_out_differs_is_warned(tmp_path: Path) -> None:
     first, second = sites = [Site(tmp_path, number) for number in (1, 2)]
     await run_first_rounds(sites)
@@ -254,6 +260,7 @@ async def test_a_directory_without_a_finished_round_is_used_again(tmp_path: Path
     assert [len(site.reports) for site in sites] == [1, 1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "is_first", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["last", "first"]
 )

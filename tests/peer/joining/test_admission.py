@@ -222,6 +222,7 @@ async def test_only_invited_peers_receive_data(tmp_path: Path) -> None:
     assert all(report.closed_by == "complete" for report in victim.reports)
 
 
+@pytest.mark.thorough
 async def test_an_allowlist_admits_only_listed_peers(tmp_path: Path) -> None:
     listed = identities(tmp_path, 2)
     (tmp_path / "late").mkdir()
@@ -303,6 +304,7 @@ JOINERS: dict[str, tuple[Callable[[str], dict[str, Any]], str]] = {
 }
 
 
+@pytest.mark.thorough
 async def test_a_refused_peer_is_told_what_to_do(tmp_path: Path) -> None:
     async with a_closed_swarm(2, tmp_path) as (members, stop):
         (tmp_path / "late").mkdir()

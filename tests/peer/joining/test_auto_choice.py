@@ -46,6 +46,7 @@ async def test_sites_train_with_the_choice(tmp_path, count, settings, mode):
     assert torch.equal(sites[0].model[0].weight, model()[0].weight)
 
 
+@pytest.mark.thorough
 async def test_a_restart_keeps_the_stored_choice(tmp_path, monkeypatch):
     sites = Sites(tmp_path, 2, AUTO)
     before = await sites.run(model())
@@ -59,6 +60,7 @@ async def test_a_restart_keeps_the_stored_choice(tmp_path, monkeypatch):
     assert have_one_model(after)
 
 
+@pytest.mark.thorough
 async def test_a_late_joiner_adopts_the_choice_and_the_model(tmp_path, monkeypatch):
     sites = Sites(tmp_path, 3, AUTO, {"federate": {"client_num": 2}})
     before = await sites.run(model(), only=[0, 1])
@@ -72,6 +74,7 @@ async def test_a_late_joiner_adopts_the_choice_and_the_model(tmp_path, monkeypat
     assert have_one_model(after)
 
 
+@pytest.mark.thorough
 async def test_a_newcomer_adopts_the_choice_of_the_running_swarm(tmp_path):
     sites = await Sites(tmp_path, 3, AUTO, {"chunk": {"frozen": "compare"}}).run(
         model(), changes=lambda number: {} if number else OTHER_CHOICE

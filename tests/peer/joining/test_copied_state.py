@@ -12,6 +12,7 @@ from p2pfl_torrent import AsyncPeer, JoinError
 from tests.peer.faults.test_start_again import TEST_TIMEOUT, Site
 
 
+@pytest.mark.thorough
 async def test_peers_with_a_copied_identity_are_refused(skipping_clock, tmp_path: Path) -> None:
     founder, original, copy = (Site(tmp_path, number) for number in (1, 2, 3))
     shutil.copy(original.state_dir / "identity.key", copy.state_dir)

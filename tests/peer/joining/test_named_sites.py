@@ -141,6 +141,7 @@ async def test_a_new_site_replaces_one_and_all_go_on_from_the_last_model():
     assert load_account(Path("state-north")).updates == 2
 
 
+@pytest.mark.thorough
 async def test_a_site_without_data_is_absent_and_not_one_that_never_joined():
     init("north", "south", "east")
     members = [site(name) for name in ("north", "south", "east")]

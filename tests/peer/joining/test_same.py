@@ -24,6 +24,7 @@ def classifier(names=("LABEL_0", "LABEL_1")):
     return model
 
 
+@pytest.mark.thorough
 async def test_only_the_site_with_other_values_is_stopped(tmp_path):
     sites, same = Sites(tmp_path, 2, AUTO), {"columns": ["age", "sex"]}
     odd = [
@@ -47,6 +48,7 @@ async def test_only_the_site_with_other_values_is_stopped(tmp_path):
         await AsyncPeer(config, classifier(NAMES), same=odd[0][1]).__aenter__()
 
 
+@pytest.mark.thorough
 async def test_a_run_that_is_stored_without_them_continues(tmp_path):
     sites = Sites(tmp_path, 2, AUTO)
     await sites.run(classifier())

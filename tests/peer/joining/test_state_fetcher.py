@@ -74,6 +74,7 @@ def bases_of(site):
     return BaseModels(None, site.checkpoints, site.fetcher, b"", timeout=1.5 * SIZE / RATE)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rates", [[RATE / 4] * 4, [1, 1, 1, RATE]], ids=["slow", "silent"])
 async def test_a_base_is_downloaded_once_from_all_its_owners(rates, sites, autojump_clock):
     owners = [sites.start(name, rate).finish(1) for name, rate in zip("abcd", rates, strict=True)]
@@ -91,6 +92,7 @@ async def test_a_base_is_completed_from_the_last_checkpoint(sites, autojump_cloc
     assert holder.sent == 2 * PIECE_UNIT
 
 
+@pytest.mark.thorough
 async def test_sites_pass_pieces_on_while_they_download(sites, autojump_clock):
     async def fetch(site):
         assert await site.fetch("a")
@@ -160,6 +162,7 @@ async def test_other_members_replace_broken_streams(sites, autojump_clock):
     assert not await sites.start("y").fetch("a")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("offsets", [EVERYWHERE, [1000]], ids=["all pieces", "one piece"])
 async def test_a_wrong_piece_list_costs_only_its_wrong_pieces(offsets, sites, autojump_clock):
     """Two sites pass the wrong pieces on to each other, and are not blamed for them."""
@@ -197,6 +200,7 @@ async def test_a_slow_member_with_a_wrong_piece_list_is_outvoted(sites, autojump
     assert trio.current_time() < 0.7 * SIZE / RATE
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("holders", "rate"), [("ab", SIZE / 1000), ("abc", RATE)])
 async def test_a_slow_or_outvoted_member_is_asked_again_if_its_rivals_fail(
     holders, rate, sites, autojump_clock
@@ -326,6 +330,7 @@ async def test_a_chain_whose_pieces_are_never_offered_is_replaced_by_the_checkpo
         assert await sites.start("z").finish(1).fetch("ab", 3, timeout=86_400.0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("wrong_round", [2, 3])
 async def test_a_wrong_chain_leaves_an_unfinished_checkpoint_intact(
     wrong_round, sites, autojump_clock

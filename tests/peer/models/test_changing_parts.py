@@ -199,6 +199,7 @@ def packed_model(number=0):
     return nn.ModuleDict({"packed": packed, "bits": eight_bits, "adapter": nn.Linear(4, 4)})
 
 
+@pytest.mark.thorough
 async def test_a_quantised_base_is_compared_and_does_not_travel(tmp_path):
     sites = await Sites(tmp_path / "a", 2, AUTO).run(packed_model)
     assert are_equal(*(site.final for site in sites))

@@ -42,6 +42,7 @@ def test_groups_with_layers_have_a_chunk_for_each_section_unless_the_swarm_is_ol
     assert adapt_setup(config, new, old.terms).layout == old.layout
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [{}, {"storage": {"keep_rounds": 0}}, LAYERS])
 async def test_committees_keep_only_the_last_averages_and_two_checkpoints(tmp_path, settings):
     async def check(member, round):

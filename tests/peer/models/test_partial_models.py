@@ -145,6 +145,7 @@ CASES: dict[str, tuple[Make, dict[str, Any], Callable[[str], bool]]] = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", CASES)
 async def test_excluded_tensors_never_leave_the_peer(case: str, tmp_path: Path) -> None:
     make, chunk, is_exchanged = CASES[case]
@@ -175,6 +176,7 @@ async def test_excluded_tensors_never_leave_the_peer(case: str, tmp_path: Path) 
     assert all(files_hold(tmp_path / str(index), merged) for index in (0, 1))
 
 
+@pytest.mark.thorough
 async def test_adapters_need_a_fraction_of_the_bytes(tmp_path: Path) -> None:
     run = Run(adapted, {"include": ["*lora_*"]}, tmp_path)
     await run.run_rounds()

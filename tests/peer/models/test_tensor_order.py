@@ -6,6 +6,7 @@ import unicodedata
 from pathlib import Path
 
 import msgspec
+import pytest
 import torch
 import trio
 from torch import nn
@@ -20,6 +21,7 @@ def model(names: str) -> nn.Module:
     return nn.ModuleDict({name: nn.Linear(4, 4) for name in names})
 
 
+@pytest.mark.thorough
 async def test_models_with_another_order_end_with_equal_weights(tmp_path: Path) -> None:
     addresses: list[str] = []
     models = {number: model("ab" if number == 1 else "ba") for number in (1, 2)}

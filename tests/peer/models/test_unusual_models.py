@@ -122,6 +122,7 @@ def trained_embedding(method: str, *, is_sparse: bool) -> torch.Tensor:
     return model.weight.detach()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["magnitude", "snip", "fisher"])
 def test_sparse_gradients_give_the_same_model_as_dense_ones(method: str) -> None:
     sparse, dense = (trained_embedding(method, is_sparse=each) for each in (True, False))

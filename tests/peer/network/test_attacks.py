@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
 import trio
 
 from benchmarks.attacks.stock_attacks import ATTACKS, CRASHES, Target
@@ -126,6 +127,7 @@ async def test_a_peer_survives_what_crashes_a_stock_host(skipping_clock) -> None
                 await pair.let_exchange()
 
 
+@pytest.mark.thorough
 async def test_a_peer_that_breaks_a_protocol_is_disconnected(skipping_clock) -> None:
     async with running_pair() as pair:
         about, tasks = facts(pair.victim), num_tasks()

@@ -76,6 +76,7 @@ def relays_used(member: Member) -> list[str]:
     return [edge.via for edge in member.events_of(EdgeChanged) if edge.change == "open"]
 
 
+@pytest.mark.thorough
 async def test_two_hidden_members_of_a_closed_swarm_train_through_the_bootstrap_node(
     tmp_path: Path,
 ) -> None:

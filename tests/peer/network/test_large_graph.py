@@ -54,6 +54,7 @@ def test_the_terms_of_a_large_graph_fit_into_a_genesis(
     assert text.startswith("the hash of topology.custom_graph and topology.members is ")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["swarm", "neighbour"])
 async def test_peers_with_a_large_graph_exchange_updates(mode: str, tmp_path: Path) -> None:
     ids = [str(peer) for peer in identities(tmp_path, 3)]

@@ -47,6 +47,7 @@ def serve_nothing_to(
     monkeypatch.setattr(machine, next_upload.__name__, next_upload_later)
 
 
+@pytest.mark.thorough
 async def test_a_changed_block_is_refused_and_fetched_from_another_peer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

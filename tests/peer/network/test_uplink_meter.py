@@ -38,6 +38,7 @@ async def test_all_members_share_the_work_by_the_measured_uplinks(probes, monkey
     assert sorted(weights[0].values()) == [0.5, 1.0, 1.5]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "sections",
     [{**LAYERS, "network": {"uplink": 10}}, {"federate": {"mode": "swarm"}}],

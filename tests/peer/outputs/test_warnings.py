@@ -15,6 +15,7 @@ SAME = {"federate": {"start_weights": "same"}}
 ALONE = PeerConfig.from_mapping({"bittorrent": {"enable": False}})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "settings",
     [{}, OVERLAP, REDUCE, {"federate": {"mode": "neighbour"}}, merged(SECURE, NOISE, SAME)],
@@ -28,6 +29,7 @@ async def test_a_calm_run_has_no_warning(tmp_path, settings):
     assert sites.warnings == []
 
 
+@pytest.mark.thorough
 async def test_a_site_without_data_is_no_reason_for_a_warning(tmp_path):
     sites = Sites(tmp_path, 3)
 
@@ -36,6 +38,7 @@ async def test_a_site_without_data_is_no_reason_for_a_warning(tmp_path):
     assert sites.warnings == []
 
 
+@pytest.mark.thorough
 async def test_each_site_is_warned_once_of_a_member_that_is_gone(tmp_path):
     async def train(site, round):
         return STOP if (site.number, round) == (2, 2) else await nudge(site, round)

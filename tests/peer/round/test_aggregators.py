@@ -12,6 +12,7 @@ from p2pfl_torrent import Aggregator, register_aggregator
 from tests.peer.swarms import Member, all_done, swarm
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["fedprox", "fedmedian", "trimmed_mean", "krum", "multi_krum"])
 async def test_all_peers_get_identical_models(name: str) -> None:
     no_liars = {"byzantine": 0} if name.endswith("krum") else {}
@@ -55,6 +56,7 @@ async def test_the_report_counts_chunks_without_merged_updates() -> None:
         assert report.untouched == report.owners[0].total > 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["fedadam", "fedyogi", "fedadagrad", "nesterov"])
 async def test_all_peers_have_the_same_optimizer_state(name: str, tmp_path: Path) -> None:
     async with swarm(3, state_dirs=tmp_path, federate={"aggregator": name}) as members:

@@ -168,6 +168,7 @@ async def test_start_weights_are_served_and_damaged_bases_ignored() -> None:
     assert sorted(seen) == [1, 1, 1, 2, 2, 2]
 
 
+@pytest.mark.thorough
 async def test_a_missing_base_is_fetched_from_its_owner() -> None:
     """Peers with different models of round 1 end round 2 with the same one."""
 
@@ -182,6 +183,7 @@ async def test_a_missing_base_is_fetched_from_its_owner() -> None:
     assert {member.reports[1].agreement for member in members} == {0.0, 0.5}
 
 
+@pytest.mark.thorough
 async def test_an_update_with_an_unknown_base_is_left_out_and_reported() -> None:
     async def lie(member: Member, round: int) -> None:
         if member.number == 1 and round == 2:
@@ -226,6 +228,7 @@ def fill_first_chunk(member: Member, owner: PeerId) -> None:
     exchange.wait_for_outcome = outcome_without  # type: ignore[method-assign]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("owner_has_it", [True, False])
 async def test_the_base_of_a_recycled_change_is_fetched_from_its_owner(
     owner_has_it: bool,

@@ -27,6 +27,7 @@ async def omit(merger, job, base_hash):
 COMPUTE = RoundMerger.average
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("cheat", "reason"), [(shift, "another result"), (omit, "left out")])
 async def test_wrong_averages_are_outvoted(cheat, reason, monkeypatch):
     trained, cheaters = {}, []

@@ -30,6 +30,7 @@ CHUNKS: list[tuple[dict[str, Any], float]] = [
 """Keys of ``chunk``, and the most bytes received as a share of the other peers' weights."""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("chunk", "ratio"), CHUNKS, ids=str)
 async def test_all_peers_get_identical_models(chunk: dict[str, Any], ratio: float) -> None:
     async with swarm(3, chunk=chunk) as members:
@@ -67,6 +68,7 @@ async def test_values_too_large_for_the_codec_are_an_error() -> None:
     assert members[0].reports[-1].model_hash == members[1].reports[-1].model_hash
 
 
+@pytest.mark.thorough
 async def test_invalid_chunks_are_left_out_and_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

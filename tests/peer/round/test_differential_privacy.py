@@ -53,6 +53,7 @@ async def test_the_model_moves_by_the_mean_of_clipped_changes_and_noise(mode: st
         assert member.reports[0].importance_method == ""
 
 
+@pytest.mark.thorough
 async def test_the_account_continues_after_a_restart(tmp_path: Path) -> None:
     privacy = {"clip_norm": 1.0, "noise_multiplier": 1.0}
     for total in (1, 2):

@@ -88,6 +88,7 @@ async def run_once(tmp_path: Path) -> list[Learner]:
     return [first, second]
 
 
+@pytest.mark.thorough
 async def test_a_restarted_peer_uses_its_earlier_history(tmp_path: Path) -> None:
     torch.manual_seed(0)
     before = await run_once(tmp_path)

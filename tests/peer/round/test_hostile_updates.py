@@ -106,6 +106,7 @@ class HostileMember:
         return make_manifest(layout=layout, **values)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", FILES)
 async def test_chunk_files_that_cannot_be_averaged_are_left_out(
     name: str, monkeypatch: pytest.MonkeyPatch
@@ -169,6 +170,7 @@ FIRST_SIGNED = {"two manifests for a round": 1, "a manifest for a far round": 10
 """The round of a manifest that is gossiped before the correct one of round 1."""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", FIRST_SIGNED)
 async def test_an_additional_manifest(name: str) -> None:
     equivocates = FIRST_SIGNED[name] == 1
@@ -222,6 +224,7 @@ BOUNDED = {"values without measure": poison(1e30)}
 """Values that can be averaged, but whose effect ``federate.clip_norm`` limits."""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", BOUNDED)
 async def test_very_large_values_are_clipped(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     attack = HostileMember(BOUNDED[name])

@@ -124,6 +124,7 @@ def test_adaptive_needs_no_statistics_for_methods_without_gradients() -> None:
     Peer(settings, nn.Linear(8, 8))
 
 
+@pytest.mark.thorough
 async def test_relayed_manifests_have_the_owners_ranks(tmp_path: Path) -> None:
     ids = identities(tmp_path, 4)
     async with swarm(

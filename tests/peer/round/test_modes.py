@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 import torch
 import trio
 
@@ -22,6 +23,7 @@ def flat(member: Member) -> Flat:
     return torch.cat(weights).numpy().astype(np.float64)
 
 
+@pytest.mark.thorough
 async def test_peers_on_a_ring_merge_only_their_neighbours_updates() -> None:
     trained: dict[tuple[int, int], Flat] = {}
 
@@ -49,6 +51,7 @@ async def test_peers_on_a_ring_merge_only_their_neighbours_updates() -> None:
             assert statuses == {"complete"}
 
 
+@pytest.mark.thorough
 async def test_fragments_transfer_the_configured_share() -> None:
     async with swarm(
         4,
@@ -63,6 +66,7 @@ async def test_fragments_transfer_the_configured_share() -> None:
     assert len({member.reports[-1].model_hash for member in members}) == 4
 
 
+@pytest.mark.thorough
 async def test_reduce_gives_all_the_average_for_two_models_of_traffic() -> None:
     trained: dict[int, Flat] = {}
 
@@ -90,6 +94,7 @@ async def test_reduce_gives_all_the_average_for_two_models_of_traffic() -> None:
     assert len({member.reports[-1].model_hash for member in members}) == 1
 
 
+@pytest.mark.thorough
 async def test_groups_give_all_the_average_and_each_peer_reports_its_own_group() -> None:
     trained: dict[int, Flat] = {}
 
@@ -139,6 +144,7 @@ class StepCounter(trio.abc.Instrument):
         self.steps += 1
 
 
+@pytest.mark.thorough
 async def test_a_chunk_with_too_few_versions_is_not_changed_and_counted() -> None:
     trained: dict[int, list[Flat]] = {}
 
@@ -180,6 +186,7 @@ async def test_a_chunk_with_too_few_versions_is_not_changed_and_counted() -> Non
     assert 0 < total < 5 * len(arrived)
 
 
+@pytest.mark.thorough
 async def test_neighbours_change_between_rounds() -> None:
     async with swarm(
         6,
@@ -204,6 +211,7 @@ async def test_neighbours_change_between_rounds() -> None:
         assert max(len(neighbours) for neighbours in connected) > 2
 
 
+@pytest.mark.thorough
 async def test_with_reduce_a_late_update_becomes_a_part_of_the_next_one(
     skipping_clock, monkeypatch
 ) -> None:

@@ -52,6 +52,7 @@ async def test_a_round_on_unscaled_data_warns_every_site(tmp_path, settings, bad
         assert are_equal(first.starts[bad_round], load_file(sites.state_dir(0) / name))
 
 
+@pytest.mark.thorough
 async def test_unequal_sites_and_a_rising_learning_rate_are_in_line(tmp_path):
     model, steps = nn.Linear(16, 4, bias=False), [1, 20, 60]
     nn.init.zeros_(model.weight)

@@ -40,6 +40,7 @@ def assert_same_reports(members: list[Member]) -> None:
         assert {report.agreement for report in of_round} == {1.0}
 
 
+@pytest.mark.thorough
 async def test_each_call_returns_the_previous_round_and_the_last_call_the_last_one() -> None:
     async with swarm(3, federate=OVERLAP) as members:
         await all_done(members)
@@ -56,6 +57,7 @@ async def test_each_call_returns_the_previous_round_and_the_last_call_the_last_o
         assert member.reports[-1].next_round == ROUNDS + 1
 
 
+@pytest.mark.thorough
 async def test_training_continues_from_the_aggregate_plus_own_progress() -> None:
     start_weights: dict[
         tuple[int, int], torch.Tensor
@@ -86,6 +88,7 @@ async def test_training_continues_from_the_aggregate_plus_own_progress() -> None
         assert torch.allclose(weights(member), expected, atol=1e-5)
 
 
+@pytest.mark.thorough
 async def test_a_slow_trainer_does_not_delay_the_exchange() -> None:
     """All members close round 1 while the slow one still trains round 2."""
 
@@ -105,6 +108,7 @@ def has_begun(member: Member, round: int) -> bool:
     return any(event.round == round for event in member.events_of(RoundStarted))
 
 
+@pytest.mark.thorough
 async def test_an_update_after_the_deadline_is_merged_late(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if (member.number, round) == (

@@ -13,6 +13,7 @@ from tests.peer.sites import REDUCE, Sites, are_equal, mean, nudge, stopping_in
 MODEL = torch.nn.Linear(8, 4)
 
 
+@pytest.mark.thorough
 async def test_late_weights_count_in_the_next_round(tmp_path, skipping_clock):
     sites = Sites(tmp_path, 3, REDUCE, {"bittorrent": {"timeout": 10}})
     has_closed, subscriptions = trio.Event(), []
@@ -114,6 +115,7 @@ async def test_a_member_that_leaves_at_its_first_line_has_come(tmp_path, skippin
     assert sites.warned("has left, because its program ended its loop")
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("slow_to_begin")
 async def test_a_member_that_begins_late_misses_no_round_that_draws_it(tmp_path, skipping_clock):
     sites = Sites(tmp_path, 3, {"federate": {"sample": 2, "total_round_num": 6}})
@@ -124,6 +126,7 @@ async def test_a_member_that_begins_late_misses_no_round_that_draws_it(tmp_path,
     assert {len(report.counted) for report in reports if report.owners} == {2}
 
 
+@pytest.mark.thorough
 async def test_members_know_that_a_site_is_back_before_it_trains(tmp_path, monkeypatch):
     sites = Sites(tmp_path, 3, REDUCE)
     is_away, is_back, rosters = trio.Event(), trio.Event(), []

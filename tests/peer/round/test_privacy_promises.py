@@ -17,6 +17,7 @@ def seeded(seed):
     return nn.Linear(4, 2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protection", [NOISE, SECURE], ids=["noise", "secure sums"])
 async def test_the_first_site_is_warned_that_its_weights_leave_in_clear(tmp_path, protection):
     sites = Sites(tmp_path, 3, protection)
@@ -35,6 +36,7 @@ async def test_a_site_refuses_start_weights_that_it_does_not_have(tmp_path):
     assert are_equal(sites.running[1].final, seeded(1).state_dict())
 
 
+@pytest.mark.thorough
 async def test_start_weights_are_compared_only_when_a_site_first_joins(tmp_path):
     sites = Sites(tmp_path, 2, SAME)
     await sites.run(seeded(0))
@@ -45,6 +47,7 @@ async def test_start_weights_are_compared_only_when_a_site_first_joins(tmp_path)
     assert are_equal(one.final, other.final)
 
 
+@pytest.mark.thorough
 async def test_secure_sums_that_allow_missing_sites_warn_without_noise(tmp_path):
     sites = Sites(tmp_path, 4, SECURE, {"federate": {"secure_absent": -1, "total_round_num": 1}})
 
@@ -53,6 +56,7 @@ async def test_secure_sums_that_allow_missing_sites_warn_without_noise(tmp_path)
     assert len(sites.warned("Set federate.secure_absent to 0")) == 4
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("restored", ["directory", "account", "key"])
 async def test_an_old_account_counts_the_rounds_since(tmp_path, restored):
     sites = Sites(tmp_path / "sites", 3, NOISE, {"federate": {"total_round_num": 4}})
@@ -75,6 +79,7 @@ async def test_an_old_account_counts_the_rounds_since(tmp_path, restored):
     assert len(sites.warned("The privacy account does not show what this site sent")) == 1
 
 
+@pytest.mark.thorough
 async def test_a_round_without_data_is_not_counted_after_a_restart(tmp_path):
     sites = Sites(tmp_path, 3, NOISE)
     await sites.run(seeded(0), samples=lambda number, round: 0 if (number, round) == (2, 2) else 1)
@@ -102,6 +107,7 @@ def test_a_budget_needs_noise():
         PeerConfig.from_mapping({"privacy": {"max_epsilon": 3}})
 
 
+@pytest.mark.thorough
 async def test_a_site_with_most_of_the_weight_is_warned(tmp_path):
     sites = Sites(tmp_path, 4, SECURE)
 

@@ -23,6 +23,7 @@ def change(site):
     return site.final["0.weight"].float() - site.starts[1]["0.weight"].float()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("route", [REDUCE, {}], ids=["reduce", "swarm"])
 async def test_a_tenth_of_the_bytes_gives_nearly_the_plain_model(tmp_path, route):
     plain, *_ = await Sites(tmp_path / "plain", 3, route).run(network())
@@ -37,6 +38,7 @@ async def test_a_tenth_of_the_bytes_gives_nearly_the_plain_model(tmp_path, route
     assert [report.is_exact for report in first.reports.values()] == [False, True]
 
 
+@pytest.mark.thorough
 async def test_a_site_that_loads_other_weights_after_a_restart_sends_them_exactly(tmp_path):
     sites = Sites(tmp_path, 2, REDUCE, TENTH, {"federate": {"total_round_num": 3}})
     await sites.run(network(), stopping_in(2))
@@ -65,6 +67,7 @@ async def test_a_peer_that_cannot_read_the_layers_is_refused_by_name(tmp_path):
     assert sites.warned("12D3KooWOld has a version")
 
 
+@pytest.mark.thorough
 async def test_exact_averages_have_the_bits_of_plain_ones(tmp_path):
     plain, *_ = await Sites(tmp_path / "plain", 3, REDUCE).run(network())
 
@@ -73,6 +76,7 @@ async def test_exact_averages_have_the_bits_of_plain_ones(tmp_path):
     assert are_equal(first.final, plain.final)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "dtype"),
     [

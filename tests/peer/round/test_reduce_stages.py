@@ -31,6 +31,7 @@ def change(site):
     return site.final["weight"] - site.starts[1]["weight"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("chunk", "error"),
     [
@@ -53,6 +54,7 @@ async def test_reduce_differs_from_swarm_only_by_the_coding_of_its_average(tmp_p
     assert first.reports[1].unconfirmed == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("route", [REDUCE, SECURE], ids=["reduce", "secure sums"])
 async def test_overlap_gives_the_same_model_as_in_the_mode_swarm(tmp_path, route):
     settings = merged(OVERLAP, {"federate": {"total_round_num": 3}, "chunk": {"delta": True}})
@@ -66,6 +68,7 @@ async def test_overlap_gives_the_same_model_as_in_the_mode_swarm(tmp_path, route
     torch.testing.assert_close(first.final, plain.final, rtol=0, atol=1e-6)
 
 
+@pytest.mark.thorough
 async def test_the_mode_reduce_needs_no_other_key(tmp_path):
     sites = Sites(tmp_path, 3, {"federate": {"mode": "reduce"}})
 
@@ -75,6 +78,7 @@ async def test_the_mode_reduce_needs_no_other_key(tmp_path):
     assert sites.warnings == []
 
 
+@pytest.mark.thorough
 async def test_a_change_that_missed_its_round_survives_a_restart(tmp_path):
     sites = Sites(tmp_path, 3, REDUCE, {"federate": {"aggregator": "fedmedian"}})
     samples = lambda number, round: 10 * (number < 2)  # noqa: E731 - too few for a median
@@ -86,6 +90,7 @@ async def test_a_change_that_missed_its_round_survives_a_restart(tmp_path):
     assert not are_equal(after.starts[2], before.starts[1])
 
 
+@pytest.mark.thorough
 async def test_a_secure_sum_waits_for_a_slow_site_beyond_the_timeout(tmp_path, clock):
     async def train(site, round):
         await nudge(site, round)
@@ -118,6 +123,7 @@ def test_secure_sums_with_invitations_need_the_list_of_their_members():
         PeerConfig.from_mapping(merged(SECURE, invited))
 
 
+@pytest.mark.thorough
 async def test_secure_sums_work_with_invitations(tmp_path):
     sites = Sites(tmp_path, 3, SECURE)
     sites.settings["security"].update(CLOSED)

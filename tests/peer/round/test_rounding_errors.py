@@ -37,10 +37,12 @@ async def changes_in_steps(tmp_path, dtype, *settings):
     return [float((sites[0].after[k]["weight"].unique() - 1) / step) for k in (1, 2, 3)]
 
 
+@pytest.mark.thorough
 async def test_other_codecs_round_small_changes_away(tmp_path):
     assert await changes_in_steps(tmp_path, torch.bfloat16) == [0, 0, 0]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("dtype", "settings", "expected"),
     [

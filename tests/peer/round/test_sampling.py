@@ -14,6 +14,7 @@ from p2pfl_torrent.report.load_run import load_run
 from tests.peer.sites import NOISE, Sites, are_equal, mean, nudge
 
 
+@pytest.mark.thorough
 async def test_the_model_is_the_mean_of_the_drawn_sites_even_if_others_train(tmp_path):
     sites = Sites(tmp_path, 4, {"federate": {"mode": "auto", "sample": 2, "total_round_num": 3}})
     drawn = {1: [], 2: [], 3: []}
@@ -35,6 +36,7 @@ async def test_the_model_is_the_mean_of_the_drawn_sites_even_if_others_train(tmp
     assert not sites.warnings
 
 
+@pytest.mark.thorough
 async def test_a_site_that_is_not_drawn_is_not_warned_of_its_metrics(tmp_path):
     federate = {"mode": "auto", "sample": 2, "shared_metrics": ["k"]}
     sites = Sites(tmp_path, 3, {"federate": federate})
@@ -51,6 +53,7 @@ async def test_a_site_that_is_not_drawn_is_not_warned_of_its_metrics(tmp_path):
     assert not sites.warnings
 
 
+@pytest.mark.thorough
 async def test_epsilon_counts_the_rounds_in_which_a_site_was_drawn(tmp_path):
     federate = {"mode": "auto", "sample": 2, "total_round_num": 3}
     for site in await Sites(tmp_path, 3, NOISE, {"federate": federate}).run(torch.nn.Linear(8, 8)):

@@ -71,6 +71,7 @@ async def run_members(state_dir: Path | None = None, rounds: int = ROUNDS) -> li
     return members
 
 
+@pytest.mark.thorough
 async def test_the_result_is_that_of_the_papers_equations() -> None:
     torch.manual_seed(0)
     x = nn.Linear(SIZE, 1, bias=False).double().weight.detach().numpy().copy()
@@ -94,6 +95,7 @@ async def test_the_result_is_that_of_the_papers_equations() -> None:
         np.testing.assert_allclose(member.model.weight.detach().numpy(), x, rtol=1e-10)
 
 
+@pytest.mark.thorough
 async def test_a_restarted_peer_continues_with_its_control_variates(
     tmp_path: Path, clock: MockClock
 ) -> None:

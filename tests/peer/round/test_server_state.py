@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch
 import trio
 from torch import nn
@@ -19,6 +20,7 @@ from p2pfl_torrent.peer.peer_runner import run_peer
 from tests.peer.swarms import Member, all_done, swarm
 
 
+@pytest.mark.thorough
 async def test_a_downloaded_state_contains_the_optimizer_state(
     skipping_clock, tmp_path: Path
 ) -> None:

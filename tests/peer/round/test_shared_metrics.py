@@ -48,6 +48,7 @@ def samples(number, round):
     return 100 * (number + 1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "settings",
     [
@@ -89,6 +90,7 @@ async def test_the_swarm_stops_together_and_keeps_its_best_round(settings, tmp_p
     assert run.warned("stopped early after round 6")
 
 
+@pytest.mark.thorough
 async def test_a_site_that_has_lost_its_state_decides_like_the_others(tmp_path):
     train = passing(lambda number, round: {"loss": abs(round - 2)})
     run = Sites(tmp_path, 2, STOPPING)
@@ -130,6 +132,7 @@ def test_settings_that_cannot_work_are_refused(settings, reason):
         PeerConfig.from_mapping(merged(STOPPING, settings))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "settings",
     [
@@ -151,6 +154,7 @@ async def test_a_round_without_the_hardest_site_is_not_compared(settings, tmp_pa
     assert len(run.warned("lacks this site's, because num_samples is 0")) == 1
 
 
+@pytest.mark.thorough
 async def test_a_run_of_an_earlier_version_goes_on_and_an_infinite_value_is_named(
     tmp_path, monkeypatch
 ):
@@ -169,6 +173,7 @@ async def test_a_run_of_an_earlier_version_goes_on_and_an_infinite_value_is_name
     assert len(run.warned("the mean of 'loss' lacks this site's, because it is inf")) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [REDUCE, SECURE], ids=["plain", "masked"])
 async def test_the_metric_of_a_tiny_site_counts_or_the_warning_says_why_not(tmp_path, settings):
     run = Sites(tmp_path, 3, SHARED, settings)

@@ -111,6 +111,7 @@ async def run_rounds(late: dict[int, int], max_staleness: int) -> tuple[Member, 
     return straggler, others
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("late", [{1: 2}, {1: 3}, {1: 2, 2: 3}], ids=str)
 async def test_a_late_update_is_merged_with_a_lower_weight(
     skipping_clock, late: dict[int, int]
@@ -135,6 +136,7 @@ async def test_a_late_update_is_merged_with_a_lower_weight(
             assert set(counted[1:]) <= {None}  # only once
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("late", "max_staleness"), [({1: 2}, 0), ({1: 4}, 1)], ids=str)
 async def test_an_update_that_is_too_late_is_reported_as_dropped(
     skipping_clock, monkeypatch, late: dict[int, int], max_staleness: int

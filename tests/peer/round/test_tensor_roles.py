@@ -21,6 +21,7 @@ def is_body_unchanged(site):
     return are_equal(weights(site.model[0]), weights(frozen_body()[0]))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "settings",
     [
@@ -39,6 +40,7 @@ async def test_frozen_parameters_keep_their_bits(tmp_path, settings):
     assert not torch.equal(results[0].model[1].weight, frozen_body()[1].weight)
 
 
+@pytest.mark.thorough
 async def test_a_site_that_trains_a_frozen_parameter_adds_all_of_its_noise(tmp_path):
     async def train(site, round):
         site.model[0].requires_grad_(site.number == 0)
@@ -77,6 +79,7 @@ async def test_a_server_optimizer_rests_from_the_round_in_which_a_layer_is_froze
     assert not torch.equal(first.after[2]["1.weight"], first.after[1]["1.weight"])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("mode", [{}, REDUCE, SECURE], ids=["swarm", "reduce", "secure sums"])
 async def test_a_server_optimizer_steps_from_the_exact_mean_of_bfloat16(tmp_path, mode):
     model = nn.Embedding(400, 16).bfloat16()
@@ -108,6 +111,7 @@ def setting_buffer(values_of):
     return train
 
 
+@pytest.mark.thorough
 async def test_secure_sums_keep_the_sign_of_a_variance(tmp_path):
     starts = torch.linspace(0.5, 1.5, 100)
 
@@ -118,6 +122,7 @@ async def test_secure_sums_keep_the_sign_of_a_variance(tmp_path):
     assert 0 <= float(first.model.measured.min()) < float(first.model.measured.max()) < 2e-4
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("start", "value"), [(torch.tensor(torch.inf), 0.5), (torch.tensor(0), 10**10)]
 )
@@ -133,6 +138,7 @@ async def test_secure_sums_refuse_by_name_what_they_cannot_carry(tmp_path, start
     assert all(len(site.reports) == 2 for site in results)
 
 
+@pytest.mark.thorough
 async def test_secure_sums_name_a_tensor_that_they_cut_or_round_away(tmp_path):
     async def train(site, round):
         with torch.no_grad():
@@ -149,6 +155,7 @@ async def test_secure_sums_name_a_tensor_that_they_cut_or_round_away(tmp_path):
     assert len(sites.warned("changes of measured were cut")) == 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("aggregator", ["fedavg", "fedmedian"])
 async def test_an_observer_that_starts_at_infinity_gets_its_mean(tmp_path, aggregator):
     model = with_buffer(torch.full((2,), torch.inf))
