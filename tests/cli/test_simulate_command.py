@@ -33,7 +33,7 @@ def test_it_counts_the_seeds_and_hashes_their_traces(
         results.append(json.loads(file.read_text()))
         assert "all passed" in capsys.readouterr().out
     both, first, second = results
-    assert set(both) == {"seeds", "failed", "events", "seconds", "trace_hash"}
+    assert set(both) == {"seeds", "failed", "faults", "skipped", "events", "seconds", "trace_hash"}
     assert (both["seeds"], first["seeds"], both["failed"]) == (2, 1, [])
     assert both["events"] == first["events"] + second["events"]
     assert len({result["trace_hash"] for result in results}) == 3

@@ -43,6 +43,7 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
         ("INFO", "Joined"),
         ("INFO", "WaitingForMembers"),
         ("INFO", "WaitingForWork"),
+        ("INFO", "WaitingForAbsent"),
         ("WARNING", "JoinRefused"),
         ("INFO", "MemberChanged"),
         ("INFO", "ReachabilityChanged"),
