@@ -10,7 +10,7 @@ import sys
 from collections.abc import Generator
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 import p2pfl_torrent.overlay  # noqa: F401 - on Python 3.14, libp2p cannot be imported before it
 
@@ -19,8 +19,8 @@ if sys.platform == "win32":
 
 # No deadline, as a busy machine can be slow. In CI, hypothesis tries the same examples every time,
 # so that a failure is always caused by the change.
-settings.register_profile("here", deadline=None)
-settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)
+settings.register_profile("here", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("ci", settings.get_profile("here"), derandomize=True, print_blob=True)
 settings.load_profile("ci" if os.environ.get("CI") else "here")
 
 # By default torch and numpy start a thread per core, which waste processor time while they wait for
