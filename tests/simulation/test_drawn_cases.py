@@ -19,6 +19,7 @@ FOUND = {
     ),
     "the other has finished alone": Case("hour", 2, 3, 11653, absence_timeout=900, **DRAWN),
     "a member returns a round ahead": Case("halves", 3, 3, 20506, absence_timeout=900, **DRAWN),
+    "the only other peer is still joining": Case("midway", 3, 3, 21326, **AUTO | {"chunks": 3}),
     "a file is deleted before it is announced": Case("midway", 5, 3, 3255, **AUTO),
 }
 

@@ -318,12 +318,14 @@ class Lifecycle:
             self._final = await self.take(self.total + 1, self.round_terms.exchange_timeout)
 
     async def _wait_for_min_members(self, until: float) -> None:
-        """Wait while other members are in the run, but too few for an exchange.
+        """Wait while other members are in the run or join it, but are too few for an exchange.
 
         The run is still in progress, so members that return can download its weights meanwhile.
         """
         runtime, reported = self.runtime, 0
-        while self._is_alone and (members := len(self.machine.live)) > 1 and runtime.now() < until:
+        while self._is_alone and runtime.now() < until:
+            if (members := len(self.machine.live)) <= 1 and not self.membership.joining():
+                return
             if members != reported:
                 left, reported = round(until - runtime.now(), 1), members
                 runtime.emit(WaitingForMembers(members, self.round_terms.min_members, left))
