@@ -519,7 +519,7 @@ class SwarmMember:
 
     async def leave(self, error: BaseException | None = None) -> None:
         """Announce that this peer leaves, and why. Takes two seconds at most."""
-        self.life.membership.farewell = self._farewell if error is None else farewell_after(error)
+        self.life.set_farewell(self._farewell if error is None else farewell_after(error))
         if self.life.round and self.life.is_networked:
             with suppress(StoreError):  # after a disk has failed, which the user knows already
                 self.final_weights = self._final_weights()

@@ -32,7 +32,7 @@ def passes(run):
     return passes
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(30), 1254])  # 1254: Ctrl-C after the last round
 def test_a_seed_passes(seed, run):
     assert not run(draw_case(seed)).problems, f"see python -m tests.virtual --seed {seed} --log"
 

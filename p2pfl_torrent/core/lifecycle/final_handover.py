@@ -9,6 +9,7 @@ from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED
 from p2pfl_torrent.core.exchange.waiting import Goal, Reason
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
+from p2pfl_torrent.core.membership.activity import read_activity
 from p2pfl_torrent.core.membership.statements import result_entry
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -64,7 +65,8 @@ class FinalHandover:
             await self._update_final_hashes(others)
             if self._has_progressed(others):
                 progress_at, pause = self._runtime.now(), FIRST_PAUSE
-            reasons = {w.reason for w in self._life.pace.waits(Goal.LEAVE, self._runtime.now())}
+            waits = self._life.pace.waits(Goal.LEAVE, self._runtime.now())
+            reasons = {wait.reason for wait in waits if not self._has_left_finished(wait.member)}
             if Reason.TRAINING in reasons:
                 progress_at = self._runtime.now()
             idle = self._runtime.now() - progress_at
@@ -90,6 +92,12 @@ class FinalHandover:
             asked = {*self._runtime.neighbours(), *self._sample}
             others = [peer for peer in others if peer in asked]
         return [peer for peer in others if peer not in self._ahead]
+
+    def _has_left_finished(self, member: PeerId) -> bool:
+        """Whether a member was interrupted only after its last round."""
+        record = self._life.membership.member_table.get(member)
+        last = None if record is None else read_activity(record.addrs[1:])
+        return last is not None and last.round >= self._life.round
 
     def _not_asked(self) -> set[PeerId]:
         return set(self._runtime.others()) - set(self._others())

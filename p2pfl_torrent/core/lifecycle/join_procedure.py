@@ -48,7 +48,7 @@ class JoinProcedure:
         if not life.is_networked:
             return await self._begin_alone()
         if self._own is not None and self._own.round > life.total:
-            return self._resume(self._own, life.total if self._owes_last_update() else 0)
+            return self._resume(self._own)
         gatherer = life.gatherer(life.round_terms.join_timeout)
         while (step := await self._next_step(gatherer)) is Step.WAIT:
             await self._use_waiting_time(gatherer)
@@ -186,15 +186,6 @@ class JoinProcedure:
         life = self._life
         was_member = life.pace.absences.is_restored and self._damage is None
         return was_member and furthest <= 2 and not life.machine.route.has_common_model
-
-    def _owes_last_update(self) -> bool:
-        """Whether this peer has finished the run before the others could download its update."""
-        life = self._life
-        return not life.machine.route.has_committees and any(
-            each.stance_on(life.machine.local) is Stance.AWAITED
-            for each in life.pace.facts.activities.values()
-            if each.has_published and each.round == life.total
-        )
 
     def _is_awaited_back(self, round: int) -> bool:
         """Whether this peer has restarted, and the others keep their round open for it."""

@@ -19,7 +19,13 @@ from p2pfl_torrent.core.exchange.state_votes import (
     quorum_round,
     rank_states,
 )
-from p2pfl_torrent.core.exchange.waiting import ABSENT, Goal, Patience, alone_seconds
+from p2pfl_torrent.core.exchange.waiting import (
+    ABSENT,
+    Goal,
+    Patience,
+    alone_seconds,
+    patience_seconds,
+)
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
 from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
@@ -27,6 +33,7 @@ from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEve
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
 from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import Manifest
@@ -108,6 +115,16 @@ class Lifecycle:
     def end_training(self) -> None:
         """Record that this peer trains no further round, also if the run has more."""
         self._advance(PhaseEvent.TRAINING_ENDS)
+
+    def set_farewell(self, farewell: Farewell) -> None:
+        """Record why this peer leaves.
+
+        If it is interrupted after the last round, the others may still need its update. So it does
+        not leave as a finished peer, for which they would not wait.
+        """
+        self.membership.farewell = farewell
+        if not farewell.is_final and patience_seconds(self.pace.facts):
+            self.membership.result = None
 
     def stop(self) -> None:
         """Record that this peer has stopped."""

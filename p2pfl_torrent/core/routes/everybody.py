@@ -242,8 +242,11 @@ class EverybodyRoute(Route):
         }
 
     def _is_ahead(self, member: PeerId) -> bool:
-        """Whether a member sits out the next round. It may have trained in this one."""
-        return self.has_common_model and self.exchange.live[member] > self.exchange.round + 1
+        """Whether a member sits out the next round, or is back for it, and may have an update."""
+        exchange = self.exchange
+        is_back = member in exchange.pace.facts.absences and not exchange.round_terms.has_deadline
+        last = exchange.round if is_back else exchange.round + 1
+        return self.has_common_model and exchange.live[member] > last
 
     def _has_published(self, member: PeerId) -> bool:
         return self.registry.find(member, self.exchange.round) is not None
