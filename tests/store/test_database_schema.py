@@ -85,6 +85,8 @@ def test_unsupported_versions_are_refused(finished: Path, other: int, why: str) 
 def test_every_version_has_a_recorded_directory(tmp_path: Path) -> None:
     recorded = {}
     for folder in FORMATS:
+        if folder.name.count("-") > 1:
+            continue  # further recordings of a version, by the release in the name
         state_dir = unpack(folder / "plain.tar.xz", tmp_path / folder.name) / "1" / "state"
         recorded[folder.name] = version(state_dir)
     assert recorded == {f"format-{number}": number for number in MIGRATIONS}

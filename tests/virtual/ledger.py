@@ -49,7 +49,8 @@ class Ledger:
         """Describe where a model differs from FedAvg in the trainings of a round.
 
         Args:
-            excused: sites that may be missing, which raises the shares of the others.
+            excused: sites that may be missing, which raises the shares of the others. A training
+                of an earlier round may also count in this one, which lowers them.
         """
         starts = map(self.start_weights, range(self._sites))
         changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)
@@ -58,7 +59,7 @@ class Ledger:
         for site in sorted(set(range(self._sites)) - set(excused)):
             least = most = 0.0
             if site in trainers:
-                least = samples_of(site) / sum(map(samples_of, trainers))
+                least = samples_of(site) / sum(map(samples_of, trainers | set(excused)))
                 most = samples_of(site) / sum(map(samples_of, trainers - set(excused)))
             shares, tolerance = change[:, self._places(site, round)] / STEP, TOLERANCE
             if self.has_layers:
