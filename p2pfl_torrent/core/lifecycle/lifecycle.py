@@ -535,13 +535,13 @@ class Lifecycle:
         This happens once for each return. If the others never waited, a peer that trains no faster
         than they do would be late in every round.
 
-        Where each peer has its own model, a neighbour may still be in a round that this peer has
-        skipped, and must stop waiting for it there.
+        Another member may still be in a round that this peer has skipped, and must stop waiting for
+        it there.
         """
         was_away = self.activity.was_away_since(missed_since)
         if was_away and self.round_terms.has_deadline and self._awaited_from < float("inf"):
             self.join_after(self.round + behind)
-        elif not (self.round_terms.has_deadline or self.machine.route.has_common_model):
+        elif not self.round_terms.has_deadline:
             if max(missed + 1, self._awaited_from) < self.round:
                 self.runtime.set_ready(self.round)
 
