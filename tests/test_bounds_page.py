@@ -34,7 +34,7 @@ WIRE = (
     "core.value_sums.messages", "protocols.request_protocol", "core.record.entries",
     "core.record.record", "core.record.sync", "core.record.earlier_runs",
     "core.transfer.checkpoint_pieces", "core.round.patches", "protocols.piece_protocol",
-    "peer.joining.shared_files",
+    "peer.weights.shared_files",
 )  # fmt: skip
 """Modules in which every constant ``MAX_…`` limits what other peers may send or request."""
 

@@ -19,9 +19,9 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
-from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
 from p2pfl_torrent.peer.joining.swarm_setup import StartWeights
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 
 

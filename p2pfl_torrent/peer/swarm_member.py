@@ -46,12 +46,10 @@ from p2pfl_torrent.peer.components import (
     open_store,
     restore_updates,
 )
-from p2pfl_torrent.peer.joining.checkpoint_source import CheckpointSource
 from p2pfl_torrent.peer.joining.refusals import Refusals
 from p2pfl_torrent.peer.joining.start_weights import warn_of_start_weights
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
-from p2pfl_torrent.peer.joining.weight_sharing import WeightSharing
 from p2pfl_torrent.peer.local.base_models import BaseModels
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource
 from p2pfl_torrent.peer.local.joint_decisions import JointDecisions
@@ -69,6 +67,8 @@ from p2pfl_torrent.peer.outputs.participation import participation
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
+from p2pfl_torrent.peer.weights.checkpoint_source import CheckpointSource
+from p2pfl_torrent.peer.weights.weight_sharing import WeightSharing
 from p2pfl_torrent.store import StoreError, delete_swarm
 from p2pfl_torrent.store.old_remainder import add_remainder
 

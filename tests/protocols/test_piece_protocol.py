@@ -13,7 +13,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.round.patches import Patch, decode_patch, encode_patch
 from p2pfl_torrent.core.transfer.checkpoint_pieces import PieceList, piece_offsets
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
-from p2pfl_torrent.peer.joining.shared_files import SharedFiles
+from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.protocols import piece_protocol as protocol
 from p2pfl_torrent.protocols.piece_protocol import Chain, FileInfo, GetPieces, Offered, OpenFile
 from p2pfl_torrent.protocols.state_protocol import RateLimit, write_message

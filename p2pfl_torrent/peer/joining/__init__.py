@@ -1,1 +1,1 @@
-"""Finds a peer's swarm, and gets the weights from which it starts."""
+"""Finds a peer's swarm, and decides on which terms and from whose weights it starts."""

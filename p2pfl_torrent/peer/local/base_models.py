@@ -17,7 +17,7 @@ from p2pfl_torrent.core.errors import DiskFullError
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
+from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 
 MAX_FETCHED = 2  # bases fetched in one round; each is a whole model in memory until the merge

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ChunkReceived, RoundStarted
-from p2pfl_torrent.peer.joining.state_fetcher import StateFetcher
+from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
 from p2pfl_torrent.protocols.state_protocol import State
 from p2pfl_torrent.store import StoreError
 from tests.peer.disks import overwrite

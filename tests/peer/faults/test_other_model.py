@@ -13,7 +13,7 @@ import trio
 
 from p2pfl_torrent import ModelMismatchError, WarningIssued
 from p2pfl_torrent.core.lifecycle.model_check import PATIENCE
-from p2pfl_torrent.peer.joining import state_fetcher
+from p2pfl_torrent.peer.weights import state_fetcher
 from tests.peer.swarms import LAYERS, Member, all_done, swarm, until
 
 SETTINGS: dict[str, dict[str, dict[str, Any]]] = {

@@ -15,11 +15,11 @@ from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.patches import apply_patch, encode_patch
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import SMALL_BYTES, MergedRound
-from p2pfl_torrent.peer.joining.piece_download import MAX_SENDERS
-from p2pfl_torrent.peer.joining.shared_files import SharedFiles
-from p2pfl_torrent.peer.joining.state_fetcher import Patching, StateFetcher
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.weights.piece_download import MAX_SENDERS
+from p2pfl_torrent.peer.weights.shared_files import SharedFiles
+from p2pfl_torrent.peer.weights.state_fetcher import Patching, StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store
 from p2pfl_torrent.store.patch_files import PatchFiles
 

@@ -13,14 +13,14 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.checkpoint_pieces import PieceRequests
 from p2pfl_torrent.core.user_events import PeerDropped, PeerEvent
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
-from p2pfl_torrent.peer.joining.download_progress import Progress
-from p2pfl_torrent.peer.joining.piece_download import (
+from p2pfl_torrent.peer.weights.download_progress import Progress
+from p2pfl_torrent.peer.weights.piece_download import (
     PROGRESS_SHARE,
     OpenStream,
     PieceDownload,
     WantedFile,
 )
-from p2pfl_torrent.peer.joining.shared_files import SharedFile, SharedFiles
+from p2pfl_torrent.peer.weights.shared_files import SharedFile, SharedFiles
 from p2pfl_torrent.protocols import state_protocol
 from p2pfl_torrent.store.partial_download import PartialDownload, download_path, open_download
 

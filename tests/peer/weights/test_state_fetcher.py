@@ -11,10 +11,10 @@ from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED
 from p2pfl_torrent.core.transfer.checkpoint_pieces import PIECE_UNIT
 from p2pfl_torrent.core.user_events import StateProgress, StorageChanged
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
-from p2pfl_torrent.peer.joining.shared_files import MAX_ABSENCE
 from p2pfl_torrent.peer.local.base_models import BaseModels
+from p2pfl_torrent.peer.weights.shared_files import MAX_ABSENCE
 from tests.peer.disks import Disk
-from tests.peer.joining.weight_sites import (
+from tests.peer.weights.weight_sites import (
     CHANGE,
     RATE,
     SIZE,

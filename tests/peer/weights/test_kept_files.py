@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from p2pfl_torrent.core.round.patches import Patch, encode_patch
-from p2pfl_torrent.peer.joining import shared_files
+from p2pfl_torrent.peer.weights import shared_files
 from p2pfl_torrent.store.patch_files import PatchFiles
 from tests.peer.swarms import all_done, swarm
 

@@ -14,8 +14,8 @@ from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.round.patches import decode_patch, encode_patch
 from p2pfl_torrent.core.user_events import PeerDropped
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
-from p2pfl_torrent.peer.joining.shared_files import SharedFiles
-from p2pfl_torrent.peer.joining.state_fetcher import Patching, StateFetcher
+from p2pfl_torrent.peer.weights.shared_files import SharedFiles
+from p2pfl_torrent.peer.weights.state_fetcher import Patching, StateFetcher
 from p2pfl_torrent.protocols import piece_protocol
 from p2pfl_torrent.protocols.state_protocol import RateLimit, serve_state
 from p2pfl_torrent.store import Checkpoints

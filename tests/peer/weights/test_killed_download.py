@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl_torrent.core.transfer.checkpoint_pieces import piece_offsets
 from tests.forked import Program
-from tests.peer.joining.weight_sites import CHANGE, SIZE
+from tests.peer.weights.weight_sites import CHANGE, SIZE
 
 NUM_PIECES = len(piece_offsets(SIZE)) + 2 * len(piece_offsets(CHANGE.nbytes))
 
@@ -21,7 +21,7 @@ def kill_until_done(folder, rng, most_changes):
     for kills in range(200):
         shutil.rmtree(folder / "a", ignore_errors=True)
         fatal = str(rng.randint(1, most_changes if stored < NUM_PIECES - 20 else 12))
-        with Program("tests.peer.joining.killed_download", folder, fatal) as program:
+        with Program("tests.peer.weights.killed_download", folder, fatal) as program:
             output, errors = program.communicate()
             stored += len(output.split())
             if not program.returncode:

@@ -1,6 +1,6 @@
 """Downloads a checkpoint and two patches, and kills itself at a given change of its files.
 
-    python -m tests.peer.joining.killed_download FOLDER CHANGE
+    python -m tests.peer.weights.killed_download FOLDER CHANGE
 
 It prints the offset of each piece that it has stored. Before a kill, half of a write succeeds.
 """
@@ -17,7 +17,7 @@ import trio
 import trio.testing
 
 from p2pfl_torrent.store import checkpoints, partial_download
-from tests.peer.joining.weight_sites import hash_after, open_sites, run_here
+from tests.peer.weights.weight_sites import hash_after, open_sites, run_here
 
 
 def die_at(fatal_change):

@@ -35,10 +35,10 @@ from p2pfl_torrent.core.round.patches import Patch
 from p2pfl_torrent.core.user_events import PeerEvent, StorageChanged
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.learning.subnormals import call_with_subnormals
-from p2pfl_torrent.peer.joining.download_progress import Progress
-from p2pfl_torrent.peer.joining.file_fetcher import FileFetcher
-from p2pfl_torrent.peer.joining.piece_download import OpenStream, Peers, WantedFile
-from p2pfl_torrent.peer.joining.shared_files import SharedFiles
+from p2pfl_torrent.peer.weights.download_progress import Progress
+from p2pfl_torrent.peer.weights.file_fetcher import FileFetcher
+from p2pfl_torrent.peer.weights.piece_download import OpenStream, Peers, WantedFile
+from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.protocols import piece_protocol, state_protocol
 from p2pfl_torrent.protocols.state_protocol import State, request_derivation, request_state
 from p2pfl_torrent.store import StoreError

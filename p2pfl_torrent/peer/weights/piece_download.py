@@ -14,8 +14,8 @@ from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.checkpoint_pieces import PieceList, PieceRequests, next_batch_size
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
-from p2pfl_torrent.peer.joining.download_progress import Progress
-from p2pfl_torrent.peer.joining.shared_files import HASHED_AT_A_TIME
+from p2pfl_torrent.peer.weights.download_progress import Progress
+from p2pfl_torrent.peer.weights.shared_files import HASHED_AT_A_TIME
 from p2pfl_torrent.protocols import piece_protocol as protocol
 from p2pfl_torrent.store.partial_download import PartialDownload, ReadAt
 from p2pfl_torrent.store.store_errors import StoreError
