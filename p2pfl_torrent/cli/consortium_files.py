@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl_torrent.cli.command_output import OutputError
-from p2pfl_torrent.cli.named_sites import Site
+from p2pfl_torrent.cli.named_sites import NamedSite
 from p2pfl_torrent.config import MAX_BOOTSTRAP, PeerConfig, privacy_warnings
 from p2pfl_torrent.config.key_texts import HEADER, yaml_with_comments
 from p2pfl_torrent.config.open_keys import Settings
@@ -24,7 +24,9 @@ SECURE_SUMS = {
 """The keys of ``--secure-sums``: those that protect best."""
 
 
-def member_keys(sites: Sequence[Site], common: Settings, nodes: Sequence[str]) -> dict[str, object]:
+def member_keys(
+    sites: Sequence[NamedSite], common: Settings, nodes: Sequence[str]
+) -> dict[str, object]:
     """Return the keys of the common file that list the sites.
 
     Args:
@@ -49,7 +51,7 @@ def member_keys(sites: Sequence[Site], common: Settings, nodes: Sequence[str]) -
     return keys
 
 
-def first_site_keys(site: Site, part: int) -> dict[str, object]:
+def first_site_keys(site: NamedSite, part: int) -> dict[str, object]:
     """Return the keys of a site's own file for the first run in which it takes part."""
     return {
         "swarm.site": site.name,
@@ -77,13 +79,13 @@ class RunFiles:
 
     path: Path
     common: Settings
-    sites: Mapping[Site, Settings]
+    sites: Mapping[NamedSite, Settings]
     number: int = 1
 
-    def _site_file(self, site: Site) -> Path:
+    def _site_file(self, site: NamedSite) -> Path:
         return self.path.with_name(f"site-{site.stem}{run_suffix(self.number)}.yaml")
 
-    def _invitation(self, site: Site) -> Path:
+    def _invitation(self, site: NamedSite) -> Path:
         return self.path.with_name(f"invitation-{site.stem}{run_suffix(self.number)}.txt")
 
     @property

@@ -18,7 +18,7 @@ _ENDPOINT = re.compile(r"/(ip4|ip6|dns4|dns6|dns)/([^/]+)/tcp/(\d+)(.*)")
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class NamedSite:
     """A member of a consortium.
 
     Attributes:
@@ -52,7 +52,7 @@ class Site:
         return {"network.listen": [listen], "network.announce": [self.address]}
 
 
-def parse_site(text: str) -> Site:
+def parse_site(text: str) -> NamedSite:
     """Parse ``NAME``, ``NAME=PEERID``, ``NAME=PEERID@HOST:PORT`` or ``NAME=MULTIADDR``.
 
     Raises:
@@ -61,7 +61,7 @@ def parse_site(text: str) -> Site:
     from p2pfl_torrent.peer.peer_identity import is_peer_id  # its imports are slow
 
     name, has_key, rest = (part.strip() for part in text.partition("="))
-    site = Site(normalize_name(name))
+    site = NamedSite(normalize_name(name))
     if not site.stem or re.search(r"12D3KooW|[@/,]", name):
         raise ConfigError(
             f"{quoted(text)} does not begin with one site's name: write NAME=PEERID@HOST:PORT, "
@@ -81,7 +81,7 @@ def parse_site(text: str) -> Site:
         )
     if address.startswith(("/ip4/0.0.0.0/", "/ip6/::/")) or re.search(r"/tcp/0\b", address):
         raise ConfigError(f"Nobody can dial {name} at {address}: give its public host and port.")
-    return Site(site.name, peer, address)
+    return NamedSite(site.name, peer, address)
 
 
 def _address(name: str, place: str) -> str:
@@ -99,10 +99,10 @@ def _address(name: str, place: str) -> str:
     )
 
 
-def check_distinct(sites: Sequence[Site]) -> None:
+def check_distinct(sites: Sequence[NamedSite]) -> None:
     """Raise ConfigError if two sites share a name, key or address, or cannot reach each other."""
     for what, key in (("name", "stem"), ("PeerId", "peer"), ("address", "address")):
-        seen: dict[str, Site] = {}
+        seen: dict[str, NamedSite] = {}
         for site in (site for site in sites if getattr(site, key)):
             if (first := seen.setdefault(getattr(site, key), site)) is not site:
                 raise ConfigError(
@@ -117,7 +117,7 @@ def check_distinct(sites: Sequence[Site]) -> None:
         )
 
 
-def with_local_keys(sites: Sequence[Site], folder: Path) -> list[Site]:
+def with_local_keys(sites: Sequence[NamedSite], folder: Path) -> list[NamedSite]:
     """Give each site without a PeerId a key in ``folder``, and a port on this machine."""
     from p2pfl_torrent.peer.peer_identity import identity_of  # its imports are slow
 
@@ -127,6 +127,6 @@ def with_local_keys(sites: Sequence[Site], folder: Path) -> list[Site]:
     return [
         site
         if site.peer
-        else Site(site.name, identity_of(folder / f"state-{site.stem}"), next(free))
+        else NamedSite(site.name, identity_of(folder / f"state-{site.stem}"), next(free))
         for site in sites
     ]

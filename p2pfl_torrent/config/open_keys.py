@@ -52,12 +52,12 @@ def patience_of(config: Sections) -> Patience:
         edges=config.topology.timeout,
         members=config.federate.wait_timeout,
         linger=config.bittorrent.linger,
-        is_members_written=is_given(config, "federate.wait_timeout"),
+        is_members_set=is_given(config, "federate.wait_timeout"),
         away=config.federate.absence_timeout if is_set else None,
     )
 
 
-def written_defaults(config: Sections) -> tuple[Timing, ...]:
+def timings_set_to_defaults(config: Sections) -> tuple[Timing, ...]:
     """Return ``RoundTerms.written``."""
     given = [term for term, path in TIMING_KEYS.items() if is_given(config, path)]
     if "exchange_timeout" in given and "quorum" in given:

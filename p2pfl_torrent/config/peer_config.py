@@ -25,9 +25,9 @@ from p2pfl_torrent.config.open_keys import (
     fill,
     given_in,
     is_auto,
+    timings_set_to_defaults,
     with_unset,
     without_unset,
-    written_defaults,
 )
 from p2pfl_torrent.config.privacy_settings import privacy_terms, privacy_warnings, secure_sum_terms
 from p2pfl_torrent.config.sections import Sections, aggregation_terms
@@ -278,7 +278,7 @@ class PeerConfig(Sections):
                 fill_decay=self.bittorrent.fill_decay,
                 critical_share=self.bittorrent.critical_share,
                 sample=0.0 if federate.sample == 1 else federate.sample,
-                written=written_defaults(self),
+                written=timings_set_to_defaults(self),
             ),
             compression=layout.compression.name + CODECS[layout.compression.codec].genesis_suffix,
             fragment_share=1.0

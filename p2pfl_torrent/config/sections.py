@@ -30,7 +30,7 @@ class Origin:
     """Where the values of the keys in ``open_keys.py`` come from.
 
     Attributes:
-        given: the keys that the user has written.
+        given: the keys that the user has set.
         filled: the keys that were filled in, with their values.
         state_beside_file: where a relative ``storage.state_dir`` would be if it counted from the
             file that names it; empty if that is the same directory.

@@ -118,7 +118,7 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     Its possible causes are listed if model and ``chunk.architecture`` are the same, as a difference
     in these explains it.
     """
-    found = _switched_features(ours, theirs) + _written_differences(ours.rounds, theirs.rounds)
+    found = _switched_features(ours, theirs) + _set_on_one_side(ours.rounds, theirs.rounds)
     theirs = _without_consequences(ours, theirs)
     is_even = EVEN_CUT in (ours.architecture, theirs.architecture)  # no key chooses that
     alike = replace(
@@ -164,13 +164,12 @@ def _switched_features(ours: Terms, theirs: Terms) -> list[str]:
     return found
 
 
-def _written_differences(ours: RoundTerms, theirs: RoundTerms) -> list[str]:
+def _set_on_one_side(ours: RoundTerms, theirs: RoundTerms) -> list[str]:
     """Describe the time-outs that have the same value, but are a deadline at only one side."""
     return [
         f"{key} is set {'here and not there' if term in ours.written else 'there and not here'}"
         for term, key in TIMING_KEYS.items()
-        if getattr(ours, term) == getattr(theirs, term)
-        and ours.is_written(term) != theirs.is_written(term)
+        if getattr(ours, term) == getattr(theirs, term) and ours.is_set(term) != theirs.is_set(term)
     ]
 
 

@@ -34,7 +34,7 @@ TIMING_DEFAULTS: dict[Timing, float] = {
     "exchange_timeout": 600.0,
     "quorum": 0.5,
 }
-"""The terms that leave working members out only if the user has written them."""
+"""The terms that leave working members out only if the user has set them."""
 
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
@@ -126,19 +126,19 @@ class RoundTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     sample: Annotated[float, msgspec.Meta(ge=0, le=1 << 31)] = 0.0
     written: Annotated[tuple[Timing, ...], msgspec.Meta(max_length=len(TIMING_DEFAULTS))] = ()
 
-    def is_written(self, term: Timing) -> bool:
+    def is_set(self, term: Timing) -> bool:
         """Whether the user has set a term."""
         return getattr(self, term) != TIMING_DEFAULTS[term] or term in self.written
 
     @property
     def has_countdown(self) -> bool:
         """Whether the time-out runs from a quorum on, even while other members still train."""
-        return self.is_written("exchange_timeout") or self.is_written("quorum")
+        return self.is_set("exchange_timeout") or self.is_set("quorum")
 
     @property
     def has_deadline(self) -> bool:
         """Whether rounds go on without members that are too slow."""
-        return self.has_countdown or self.is_written("train_timeout")
+        return self.has_countdown or self.is_set("train_timeout")
 
 
 class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

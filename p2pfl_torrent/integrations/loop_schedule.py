@@ -87,7 +87,7 @@ class LoopSchedule(ExchangeSchedule):
         """Keep a checkpoint from within the current round, or warn that its training is lost."""
         step, round = self._training.step, self._checkpoint_round()
         is_trained = not self.is_over and round >= self._round
-        if is_trained and self.peer._holds_checkpoint(round):
+        if is_trained and self.peer._has_checkpoint(round):
             return
         super()._restore_start()
         is_published = self.config.federate.overlap and step == self._steps_until(self._round)

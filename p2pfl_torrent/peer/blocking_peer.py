@@ -234,7 +234,7 @@ class Peer:
         """Load the round's start weights, unless the training goes on from a checkpoint."""
         inner, start = self._inner, self._inner.start_weights()
         if self._checkpoint_round == inner.round:
-            self._has_kept_checkpoint = self._can_continue() or self._model.holds(start)
+            self._has_kept_checkpoint = self._can_continue() or self._model.has_weights(start)
         self._model.begin(
             inner.round, start, inner.own_controls(), is_trained=self._has_kept_checkpoint
         )
@@ -415,7 +415,7 @@ class Peer:
             return False
         return self._inner.member.has_same_start
 
-    def _holds_checkpoint(self, round: int) -> bool:
+    def _has_checkpoint(self, round: int) -> bool:
         """Whether the model holds a checkpoint of this round from which the training can go on."""
         if round != self._inner.round:
             return False

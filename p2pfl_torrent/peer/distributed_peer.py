@@ -216,8 +216,8 @@ class DistributedPeer:
         """As ``Peer.restore_weights``."""
         return self._call("restore_weights", lambda: self._peer.restore_weights(), bool)
 
-    def _holds_checkpoint(self, round: int) -> bool:
-        return self._call("attach", lambda: self._peer._holds_checkpoint(round), bool)
+    def _has_checkpoint(self, round: int) -> bool:
+        return self._call("attach", lambda: self._peer._has_checkpoint(round), bool)
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """As ``Peer.progress`` at rank 0; does nothing at other ranks."""

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from p2pfl_torrent.cli.command_output import STDOUT
 from p2pfl_torrent.cli.consortium_files import SECURE_SUMS, RunFiles, first_site_keys, member_keys
-from p2pfl_torrent.cli.named_sites import Site, check_distinct, parse_site, with_local_keys
+from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site, with_local_keys
 from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, list_keys
@@ -129,7 +129,7 @@ def run(arguments: Namespace) -> int:
     return 0
 
 
-def _named_sites(arguments: Namespace) -> list[Site]:
+def _named_sites(arguments: Namespace) -> list[NamedSite]:
     """Return the sites of ``--site``, or local ones for ``--sites`` with secure sums."""
     given = arguments.site or []
     if len(given) == 1 and given[0].isdecimal() and not arguments.sites:  # short for --sites
@@ -157,7 +157,7 @@ def _write_for_named_sites(
     config: PeerConfig,
     keys: list[str],
     offered: Collection[str],
-    sites: list[Site],
+    sites: list[NamedSite],
 ) -> int:
     """Write the files of a closed swarm, with which every site can start."""
     path = Path(arguments.file)

@@ -17,7 +17,7 @@ from p2pfl_torrent.cli.consortium_files import (
     member_keys,
     run_suffix,
 )
-from p2pfl_torrent.cli.named_sites import Site, check_distinct, parse_site, with_local_keys
+from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site, with_local_keys
 from p2pfl_torrent.config import PeerConfig, read_text, read_yaml
 from p2pfl_torrent.config.config_schema import absolute_path, iterate_keys
 from p2pfl_torrent.config.key_validation import check_keys, flatten
@@ -99,7 +99,7 @@ def _number_of_run(path: Path, config: PeerConfig) -> int:
     found = re.search(r"-([1-9]\d{0,5})$", path.stem)
     if found is None or not config.swarm.name.endswith(found[0]):
         return 1
-    stems = [Site(name).stem for name in config.swarm.sites]
+    stems = [NamedSite(name).stem for name in config.swarm.sites]
     return (
         int(found[1])
         if any(path.with_name(f"site-{s}{found[0]}.yaml").exists() for s in stems)
@@ -112,7 +112,7 @@ def _renumbered(name: str, run: int, other_run: int) -> str:
     return name.rstrip("/\\").removesuffix(run_suffix(run)) + run_suffix(other_run)
 
 
-def _read_sites(path: Path, config: PeerConfig, number: int) -> dict[Site, Keys]:
+def _read_sites(path: Path, config: PeerConfig, number: int) -> dict[NamedSite, Keys]:
     """Return the sites of this run, each with the keys in its own file."""
     addresses = {
         peer: address
@@ -122,12 +122,12 @@ def _read_sites(path: Path, config: PeerConfig, number: int) -> dict[Site, Keys]
     }
     found = {}
     for name, peer in (config.swarm.sites or _numbered_sites(path)).items():
-        site = Site(name, peer, addresses.get(peer, ""))
+        site = NamedSite(name, peer, addresses.get(peer, ""))
         found[site] = _read_site(path, site, number)
     return found
 
 
-def _read_site(path: Path, site: Site, number: int) -> Keys:
+def _read_site(path: Path, site: NamedSite, number: int) -> Keys:
     """Return the keys in a site's own file for a run."""
     file = path.with_name(f"site-{site.stem}{run_suffix(number)}.yaml")
     keys = _read_keys(file) if file.exists() else {}
@@ -163,8 +163,8 @@ def _numbered_sites(path: Path) -> dict[str, str]:
 
 
 def _next_sites(
-    old: list[Site], drop: Sequence[str], add: Sequence[str], folder: Path, least: int
-) -> list[Site]:
+    old: list[NamedSite], drop: Sequence[str], add: Sequence[str], folder: Path, least: int
+) -> list[NamedSite]:
     """Return the sites of the next run. A site that is added again gets its new address.
 
     Args:
@@ -216,8 +216,8 @@ def _changed_keys(
 
 
 def _own_keys(
-    sites: Sequence[Site], old: dict[Site, Keys], path: Path, number: int
-) -> dict[Site, Keys]:
+    sites: Sequence[NamedSite], old: dict[NamedSite, Keys], path: Path, number: int
+) -> dict[NamedSite, Keys]:
     """Return the keys of each site's own file for the run after this one."""
     before = {site.peer: keys for site, keys in old.items()}
     known = {
@@ -235,7 +235,7 @@ def _own_keys(
     return {site: keys or _added(site, next(free_parts), number) for site, keys in known.items()}
 
 
-def _returning(site: Site, path: Path, number: int) -> Keys:
+def _returning(site: NamedSite, path: Path, number: int) -> Keys:
     """Return the own keys of a site that was dropped before this run; none for a new site."""
     for earlier in range(number - 1, 0, -1):
         file = path.with_stem(_renumbered(path.stem, number, earlier))
@@ -244,13 +244,15 @@ def _returning(site: Site, path: Path, number: int) -> Keys:
             members = PeerConfig.load(file).swarm.sites or _numbered_sites(file)
         for name, peer in members.items():
             if peer == site.peer:
-                before = _read_site(path, Site(name), earlier)
+                before = _read_site(path, NamedSite(name), earlier)
                 keys = _continued(site, before, earlier, number + 1, has_moved=True)
                 return keys | {"swarm.newcomer": True}
     return {}
 
 
-def _continued(site: Site, before: Keys, last_run: int, next_run: int, *, has_moved: bool) -> Keys:
+def _continued(
+    site: NamedSite, before: Keys, last_run: int, next_run: int, *, has_moved: bool
+) -> Keys:
     """Return the own keys of a site for the next run, from those of its last run."""
     keys = {key: value for key, value in before.items() if key != "swarm.newcomer"}
     if has_moved:
@@ -262,7 +264,7 @@ def _continued(site: Site, before: Keys, last_run: int, next_run: int, *, has_mo
     return keys | {"swarm.site": site.name, "storage.previous_dir": before["storage.state_dir"]}
 
 
-def _added(site: Site, part: int, number: int) -> Keys:
+def _added(site: NamedSite, part: int, number: int) -> Keys:
     keys = first_site_keys(site, part)
     return keys | {
         "swarm.newcomer": True,

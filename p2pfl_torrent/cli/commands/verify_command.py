@@ -11,7 +11,7 @@ from pathlib import Path
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.record.history import RunHistory
+from p2pfl_torrent.core.record.history import RecordedRun
 from p2pfl_torrent.core.record.record_file import VerificationError, Verified
 from p2pfl_torrent.peer.model_record import SUFFIX, record_path, verify_files
 from p2pfl_torrent.peer.peer_identity import is_peer_id
@@ -40,7 +40,7 @@ def run(arguments: Namespace) -> int:
     return 0
 
 
-def _as_json(history: RunHistory) -> dict[str, object]:
+def _as_json(history: RecordedRun) -> dict[str, object]:
     genesis = history.genesis
     fields = {**asdict(history), "genesis": json.loads(genesis.encode())}
     return {"swarm_id": genesis.swarm_id.hex(), **fields}
@@ -140,7 +140,7 @@ def _describe_origin(verified: Verified) -> Iterator[str]:
         yield f"The record does not show where the start weights of {later.terms.name!r} come from."
 
 
-def _describe_run(history: RunHistory, stances: Mapping[PeerId, str]) -> Iterator[str]:
+def _describe_run(history: RecordedRun, stances: Mapping[PeerId, str]) -> Iterator[str]:
     terms, width = history.genesis.terms, max(map(len, history.sites.values()), default=0)
     for peer, name in history.sites.items():
         part = stances.get(peer, "") + _describe_updates(peer, history)
@@ -157,7 +157,7 @@ def _describe_run(history: RunHistory, stances: Mapping[PeerId, str]) -> Iterato
         yield f"The record does not show whose updates counted in {counted(unknown, 'round')}."
 
 
-def _describe_updates(peer: PeerId, history: RunHistory) -> str:
+def _describe_updates(peer: PeerId, history: RecordedRun) -> str:
     verb, parts = "counted" if history.uses_all_updates else "was considered", []
     if rounds := [each.round for each in history.rounds if peer in each.counted]:
         parts.append(f"{verb} {in_rounds(rounds)}")

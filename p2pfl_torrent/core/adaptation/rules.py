@@ -241,13 +241,13 @@ class LastRound(NamedTuple):
         uplink: the owner's; 0 if it is unknown.
         downlink: the slowest that owners have named in their last updates; infinite for none.
         seconds: the length of the exchange to plan for.
-        has_deadline: whether a late update is left out.
+        is_timeout_set: whether the user has set the exchange time-out, which leaves out late data.
     """
 
     uplink: int
     downlink: float
     seconds: float
-    has_deadline: bool
+    is_timeout_set: bool
 
 
 def choose_layers(
@@ -279,7 +279,7 @@ def choose_layers(
 
 
 def _can_omit_last_layers(layout: Layout, last: LastRound) -> bool:
-    share = SAFE_SHARE if last.has_deadline else EXACT_SHARE
+    share = SAFE_SHARE if last.is_timeout_set else EXACT_SHARE
     return layout.spec.nbytes <= share * last.seconds * min(last.uplink, last.downlink)
 
 

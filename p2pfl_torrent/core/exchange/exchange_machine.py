@@ -339,7 +339,7 @@ class ExchangeMachine:
             now, partial(self._release_absent, now), has_published=state.phase != "training"
         )
         members = state.training(self.route.group.keys())
-        change = state.clock.advance(members, now, pace.reasons, pace.early)
+        change = state.clock.advance(members, now, pace.reasons, pace.late_owners)
         return [] if change is None else [self._report_deadline(change, now)]
 
     def _release_absent(self, now: float, member: PeerId) -> bool:

@@ -178,7 +178,7 @@ class ExchangeState:
         """
         if self.clock is None or self.clock.deadline is None:
             return math.inf
-        if not self.round_terms.is_written("exchange_timeout"):
+        if not self.round_terms.is_set("exchange_timeout"):
             return math.inf  # the clock will stand still for a slow chunk
         rate = RATE_HEADROOM * self.picker.total_rate()
         if not rate:

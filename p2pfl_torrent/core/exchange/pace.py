@@ -23,7 +23,7 @@ from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.peers import PeerId
 
-NO_PATIENCE = Patience(0.0, 0.0, 0.0, is_members_written=True, away=0.0)
+NO_PATIENCE = Patience(0.0, 0.0, 0.0, is_members_set=True, away=0.0)
 
 
 class Pace:
@@ -35,7 +35,7 @@ class Pace:
     Attributes:
         activities: the latest that each member has announced, this peer included.
         last_activities: the same, also of members that have withdrawn theirs since.
-        early: the members that hand in weights from before the round.
+        late_owners: the members that hand in weights from before the round.
         reasons: for which the round stays open, as of the last event.
     """
 
@@ -44,7 +44,7 @@ class Pace:
         self.absences = Absences(self.facts, is_open=is_open)
         self.activities: dict[PeerId, Activity] = {}
         self.last_activities: dict[PeerId, Activity] = {}
-        self.early: Set[PeerId] = frozenset()
+        self.late_owners: Set[PeerId] = frozenset()
         self.reasons: Set[Reason] = frozenset()
         self._overdue: set[PeerId] = set()  # not trusted again before they have published
         self._overdue_round = 0  # the last in which a member became overdue
@@ -118,7 +118,7 @@ class Pace:
     def _distrust_overdue(self, now: float, *, has_published: bool) -> None:
         """Ignore the activities of the members that have owed their updates for too long."""
         facts = self.facts
-        is_due = now >= training_ends_at(facts) and not facts.terms.is_written("train_timeout")
+        is_due = now >= training_ends_at(facts) and not facts.terms.is_set("train_timeout")
         if not is_due or not (overdue := facts.owing() - {facts.local}):
             return
         if not has_published and self._overdue_round < facts.round:
@@ -147,7 +147,7 @@ class Pace:
             for member, activity in self.activities.items()
             if member in facts.live and member not in self._overdue
         }
-        self.early = {member for member, each in trusted.items() if each.is_early}
+        self.late_owners = {member for member, each in trusted.items() if each.has_late_weights}
         usual = (each.usual_seconds for each in trusted.values())
         facts.work_seconds = max(facts.work_seconds, self._worked, *usual)
         is_waited_for = any(each.waits_for(facts.round) for each in trusted.values())

@@ -111,16 +111,16 @@ class RoundClock:
         live: Set[PeerId],
         now: float,
         reasons: Collection[Reason] = (),
-        early: Set[PeerId] = frozenset(),
+        late_owners: Set[PeerId] = frozenset(),
     ) -> DeadlineChange | None:
         """Set the deadline if it is time, or stop the clock. Returns a new deadline, or None.
 
         Args:
-            reasons, early: as in ``Pace``.
+            reasons, late_owners: as in ``Pace``.
         """
         before, why = self.changes, "resumed"
         if self.opened_at == math.inf:
-            has_quorum = self._has_quorum(live, early)
+            has_quorum = self._has_quorum(live, late_owners)
             if has_quorum or now >= self._train_deadline:
                 why = "quorum" if has_quorum else "train_timeout"
                 self.opened_at, self._window = now, (now, self._terms.exchange_timeout)
@@ -134,13 +134,13 @@ class RoundClock:
         self.deadline = None if deadline == math.inf else deadline
         return None if self.deadline is None else DeadlineChange(deadline, why)
 
-    def _has_quorum(self, live: Set[PeerId], early: Set[PeerId]) -> bool:
-        """Whether enough members have published. An early update must not hurry the others."""
+    def _has_quorum(self, live: Set[PeerId], late_owners: Set[PeerId]) -> bool:
+        """Whether enough members have published. Late weights must not hurry the others."""
         needed = self.quorum(len(live))
         if len(self._published) < needed or len(self._published) < self._least <= len(live):
             return False
         published = self._published & live
-        is_enough_on_time = len(published - early) >= min(needed, len(live - early))
+        is_enough_on_time = len(published - late_owners) >= min(needed, len(live - late_owners))
         return len(published) >= needed and is_enough_on_time
 
     def _set_paused(self, is_paused: bool, now: float) -> None:
@@ -172,7 +172,7 @@ class RoundClock:
         """
         if now <= self.opened_at:
             return math.inf
-        if self.deadline is not None and self._terms.is_written("exchange_timeout"):
+        if self.deadline is not None and self._terms.is_set("exchange_timeout"):
             return self.deadline - now
         return planning_seconds(self._terms, now - self._began_at)
 

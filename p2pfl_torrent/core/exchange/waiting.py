@@ -72,14 +72,14 @@ class Patience:
         edges: for the connections to its neighbours, before the first round.
         members: for members to return, if too few are left in the middle of a run.
         linger: after the last round, while no other member comes closer to the final model.
-        is_members_written: whether the user has set ``members``.
+        is_members_set: whether the user has set ``members``.
         away: for a member that is away; None if the user has not set that.
     """
 
     edges: float
     members: float
     linger: float
-    is_members_written: bool = False
+    is_members_set: bool = False
     away: float | None = None
 
 
@@ -173,7 +173,7 @@ def decide(facts: Facts, goal: Goal, now: float) -> list[Wait]:
 def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
     terms, owing, until = facts.terms, facts.owing(), training_ends_at(facts)
     trained_at = until if owing else min(until, max(facts.owed_at, facts.away_at))
-    if goal is Goal.SUM and not terms.is_written("train_timeout"):
+    if goal is Goal.SUM and not terms.is_set("train_timeout"):
         until = max(facts.began_at, facts.away_at) + MAX_WAIT
     elif goal is Goal.LEAVE:
         until = min(until, facts.began_at + MAX_WAIT)
@@ -206,7 +206,7 @@ def _for_absent(facts: Facts, goal: Goal) -> Iterator[Wait]:
         if absence.is_given_up or member in facts.delivered or not is_needed:
             continue
         until = absence.since + seconds
-        if facts.has_too_few and patience.is_members_written:
+        if facts.has_too_few and patience.is_members_set:
             until = min(until, absence.lost_at + patience.members)
         if member in facts.away:
             yield Wait(member, Reason.AWAY, until)
@@ -230,7 +230,7 @@ def _may_return(facts: Facts) -> Set[PeerId]:
     """Return the members for which a round stays open if too few are left."""
     if facts.terms.has_deadline:
         return facts.away & facts.dead
-    is_patient = facts.patience.is_members_written or patience_seconds(facts)
+    is_patient = facts.patience.is_members_set or patience_seconds(facts)
     return facts.away if is_patient else facts.away - facts.left
 
 
@@ -250,7 +250,7 @@ def patience_seconds(facts: Facts) -> float:
 
 def alone_seconds(facts: Facts, training_seconds: float = 0.0) -> float:
     """Return how long to wait if too few members are left, given this peer's last training."""
-    if facts.patience.is_members_written or not _may_return(facts):
+    if facts.patience.is_members_set or not _may_return(facts):
         return facts.patience.members
     longest = max(training_seconds, facts.work_seconds)
     return max(facts.patience.members, min(MAX_WAIT, TRAININGS * longest))
@@ -258,7 +258,7 @@ def alone_seconds(facts: Facts, training_seconds: float = 0.0) -> float:
 
 def training_ends_at(facts: Facts) -> float:
     """Return when a peer stops waiting for members that announce that they work."""
-    if facts.terms.is_written("train_timeout"):
+    if facts.terms.is_set("train_timeout"):
         return facts.began_at + facts.terms.train_timeout
     return max(facts.waited_since, facts.away_at) + MAX_WAIT
 
@@ -269,7 +269,7 @@ def stuck_after(terms: RoundTerms, usual_seconds: float) -> float:
     Args:
         usual_seconds: the longest of its recent trainings; 0 if it has not finished any.
     """
-    if terms.is_written("train_timeout"):
+    if terms.is_set("train_timeout"):
         return math.inf
     return _trainings(usual_seconds) if usual_seconds else MAX_WAIT
 
@@ -279,24 +279,24 @@ def _trainings(usual_seconds: float) -> float:
 
 
 def stops_clock(terms: RoundTerms, reasons: Collection[Reason], *, has_quorum: bool) -> bool:
-    """Whether a clock stands still for these reasons. That of a written time-out never does.
+    """Whether a clock stands still for these reasons. That of a set time-out never does.
 
     Args:
         has_quorum: whether the clock counts ``exchange_timeout``, and not ``train_timeout``.
     """
-    if not reasons or terms.is_written("exchange_timeout" if has_quorum else "train_timeout"):
+    if not reasons or terms.is_set("exchange_timeout" if has_quorum else "train_timeout"):
         return False
     return not (has_quorum and terms.has_countdown) or set(reasons) != {Reason.TRAINING}
 
 
 def transfer_seconds(terms: RoundTerms, nbytes: int, share: float = 1.0) -> float:
     """Return the time for a single transfer that gets a share of the exchange's time-out."""
-    needed = 0.0 if terms.is_written("exchange_timeout") else min(MAX_WAIT, nbytes / LEAST_RATE)
+    needed = 0.0 if terms.is_set("exchange_timeout") else min(MAX_WAIT, nbytes / LEAST_RATE)
     return max(share * terms.exchange_timeout, needed)
 
 
 def planning_seconds(terms: RoundTerms, training_seconds: float) -> float:
     """Return the length of an exchange to plan for, when choosing how many bytes to send."""
-    if terms.is_written("exchange_timeout"):
+    if terms.is_set("exchange_timeout"):
         return terms.exchange_timeout
     return max(terms.exchange_timeout, training_seconds)

@@ -72,14 +72,16 @@ class FinalHandover:
             idle = self._runtime.now() - progress_at
             # Do not wait until `linger` is over for members that are still downloading: the others
             # leave then, and could no longer provide their weights.
-            is_early = is_restart and self._lacks_members()
-            if idle >= linger / 2 or (all(peer in self._final for peer in others) and not is_early):
+            must_wait = is_restart and self._lacks_members()
+            if idle >= linger / 2 or (
+                all(peer in self._final for peer in others) and not must_wait
+            ):
                 taken = await self._adopt_majority(is_restart=is_restart) or taken
             # A member that is away may have counted in the last round, and lack only its result.
-            is_early |= (
+            must_wait |= (
                 Reason.AWAY in reasons and not is_restart and self._life.round > self._life.total
             )
-            if idle >= linger or (self._is_done(others, is_restart=is_restart) and not is_early):
+            if idle >= linger or (self._is_done(others, is_restart=is_restart) and not must_wait):
                 self._warn_of_other_models(is_restart=is_restart)
                 return taken
             await self._runtime.sleep(pause)

@@ -53,7 +53,7 @@ class OwnActivity:
     Attributes:
         has_temporary_key: whether this peer would return from a restart as a newcomer.
         sensor: is asked only when the program has been silent for long.
-        is_early: as in ``Activity``.
+        has_late_weights: as in ``Activity``.
         training_seconds: that the program has spent outside the library before its last exchange.
         was_regular: whether that training had a usual length, and this peer was a member all along.
     """
@@ -68,7 +68,7 @@ class OwnActivity:
         self.has_temporary_key = False
         self._reports = reports
         self.sensor: WorkSensor | None = None
-        self.is_early = False
+        self.has_late_weights = False
         self.training_seconds, self.was_regular = 0.0, True
         self._runtime = runtime
         self._machine = machine
@@ -79,8 +79,8 @@ class OwnActivity:
         # Secure sums deal when the last member has trained, so all must learn of that at once.
         self._is_prompt = machine.layout.is_masked and not self._terms.has_countdown
         collecting = (machine.state.terms.collect_share or 1.0) * self._terms.exchange_timeout
-        is_written = self._terms.is_written("exchange_timeout")
-        self._long_after = LONG_ROUND if is_written else min(LONG_ROUND, collecting / 6)
+        is_set = self._terms.is_set("exchange_timeout")
+        self._long_after = LONG_ROUND if is_set else min(LONG_ROUND, collecting / 6)
         self._task = Task.TRAINING
         self._has_ended = False
         self._waits = 0  # with overlap, an exchange also waits while the program trains
@@ -202,7 +202,7 @@ class OwnActivity:
         if not (
             is_long
             or self._is_prompt
-            or self.is_early
+            or self.has_late_weights
             or is_stuck
             or absences.needs_announcing(now)
         ):
@@ -213,7 +213,7 @@ class OwnActivity:
             math.ceil(usual),
             has_published=state.phase != "training",
             is_transferring=self._is_transferring(now),
-            is_early=self.is_early,
+            has_late_weights=self.has_late_weights,
             stances=absences.stances(now),
         )
 

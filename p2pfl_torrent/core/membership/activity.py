@@ -60,7 +60,7 @@ class Activity:
         usual_seconds: the longest of its recent trainings; 0 until it has finished one.
         has_published: whether it has published its update of that round, or has none.
         is_transferring: whether it is downloading or averaging chunks, and makes progress.
-        is_early: whether it hands in weights that it has trained before this round began.
+        has_late_weights: whether it hands in weights that it trained for an earlier round.
         stances: on absent members, each with its ``short_id``.
     """
 
@@ -69,7 +69,7 @@ class Activity:
     usual_seconds: int = 0
     has_published: bool = False
     is_transferring: bool = False
-    is_early: bool = False
+    has_late_weights: bool = False
     stances: tuple[tuple[str, Stance], ...] = ()
 
     @property
@@ -101,7 +101,7 @@ class Activity:
     @property
     def entry(self) -> str:
         """The first of the ``entries``."""
-        flags = "p" * self.has_published + "t" * self.is_transferring + "e" * self.is_early
+        flags = "p" * self.has_published + "t" * self.is_transferring + "e" * self.has_late_weights
         return f"{ACTIVITY}{self.round}/{self.task.value}/{self.usual_seconds}/{flags}"
 
 

@@ -34,7 +34,7 @@ class RecordedRound:
 
 
 @dataclass(frozen=True, slots=True)
-class RunHistory:
+class RecordedRun:
     """What the record of one run shows of a model.
 
     Attributes:
@@ -61,7 +61,7 @@ class RunHistory:
 
 def read_history(
     genesis: Genesis, entries: Sequence[SignedEntry], round: int, model_hash: bytes, verify: Verify
-) -> RunHistory:
+) -> RecordedRun:
     """Return the history of a round's model; RemoteProtocolError if an entry is not valid."""
     sites = _check_signatures(entries, genesis.swarm_id, verify)
     by_round: dict[int, list[SignedEntry]] = {}
@@ -80,7 +80,7 @@ def read_history(
     ]
     metrics = genesis.terms.metrics
     scored = "" if metrics is None else metrics.best_metric
-    return RunHistory(
+    return RecordedRun(
         genesis=genesis,
         round=round,
         total_rounds=max([round, *by_round]),

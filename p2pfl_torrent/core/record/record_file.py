@@ -28,7 +28,7 @@ from p2pfl_torrent.core.record.entries import (
     SignatureBytes,
     SignedEntry,
 )
-from p2pfl_torrent.core.record.history import RunHistory, read_history, signers_of
+from p2pfl_torrent.core.record.history import RecordedRun, read_history, signers_of
 from p2pfl_torrent.core.transfer.manifest import Hash
 
 MAGIC = b"p2pfl-torrent record 1\n"
@@ -81,7 +81,7 @@ def _sealed_bytes(contents: bytes) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class EarlierRun(RunHistory):
+class EarlierRun(RecordedRun):
     """A run whose model the following run has begun with.
 
     Attributes:
@@ -93,7 +93,7 @@ class EarlierRun(RunHistory):
 
 
 @dataclass(frozen=True, slots=True)
-class Verified(RunHistory):
+class Verified(RecordedRun):
     """What a record proves of a model. The inherited attributes are about the last run.
 
     Attributes:
@@ -190,7 +190,7 @@ def _earlier_runs(
         genesis = record.genesis
 
 
-def _attributes(history: RunHistory) -> dict[str, Any]:
+def _attributes(history: RecordedRun) -> dict[str, Any]:
     return {field.name: getattr(history, field.name) for field in fields(history)}
 
 

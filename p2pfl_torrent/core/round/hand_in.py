@@ -28,7 +28,7 @@ class HandIn:
     @property
     def is_pending(self) -> bool:
         """Whether the weights to publish are from a round that was skipped."""
-        return self._life.activity.is_early
+        return self._life.activity.has_late_weights
 
     async def skips_round(self) -> bool:
         """Decide whether to keep trained weights for a later round than the current one."""
@@ -58,7 +58,7 @@ class HandIn:
             self._set_pending(False)
 
     def _set_pending(self, is_pending: bool) -> None:
-        self._life.activity.is_early = is_pending
+        self._life.activity.has_late_weights = is_pending
         self._life.activity.announce()
 
     def _is_merely_slow(self) -> bool:

@@ -61,7 +61,7 @@ class SumAttendance:
         reasons = {wait.reason for wait in waits}
         self._is_held = stops_clock(self._terms, reasons, has_quorum=self._has_quorum)
         self._lacks_members, self._advanced_at = bool(reasons & ABSENT), now
-        if self._terms.is_written("train_timeout"):
+        if self._terms.is_set("train_timeout"):
             self._deadline = min(self._deadline, self._began_at + self._terms.train_timeout)
 
     @property

@@ -257,7 +257,7 @@ class ValueSums:
         stored = self._storage.result(request.place)
         if stored is not None and not isinstance(request, m.Result):
             return stored
-        skipped_to = self._life.round if self._life.activity.is_early else 0
+        skipped_to = self._life.round if self._life.activity.has_late_weights else 0
         has_passed = self.places.has_passed(request.place, skipped_to)
         return m.encode(m.Declined(stored is not None or has_passed))
 

@@ -267,7 +267,7 @@ class LocalModel:
                 "the peer, or list them in chunk.exclude, at every site."
             )
 
-    def holds(self, arrays: Arrays) -> bool:
+    def has_weights(self, arrays: Arrays) -> bool:
         """Whether the model has these weights."""
         return self._hash() == model_hash(self.spec, arrays)
 

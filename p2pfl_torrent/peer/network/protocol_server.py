@@ -100,9 +100,9 @@ class ProtocolServer:
 
     async def _serve_probe(self, stream: Stream) -> None:
         peer, now = PeerId(stream.remote), trio.current_time()
-        is_early = now < self._probed_at.get(peer, -math.inf) + MIN_PROBE_PAUSE
+        is_too_soon = now < self._probed_at.get(peer, -math.inf) + MIN_PROBE_PAUSE
         is_member = peer in self._membership.machine.member_table
-        if is_early or not is_member or self._exchange.banned_for(peer):
+        if is_too_soon or not is_member or self._exchange.banned_for(peer):
             await stream.reset()
             return
         self._probed_at[peer] = now

@@ -129,11 +129,11 @@ def _too_few(terms: Terms) -> str:
 def _advice(terms: Terms) -> str:
     """Name the setting that has ended a round before everything had arrived."""
     less = "at every peer, or train less in a round at the slow ones."
-    if terms.rounds.is_written("exchange_timeout"):
+    if terms.rounds.is_set("exchange_timeout"):
         return f"Raise bittorrent.timeout {less}"
-    if terms.rounds.is_written("quorum"):
+    if terms.rounds.is_set("quorum"):
         return f"Since federate.quorum is set, set a long bittorrent.timeout {less}"
-    if terms.rounds.is_written("train_timeout"):
+    if terms.rounds.is_set("train_timeout"):
         return f"Raise federate.train_timeout {less}"
     return "No deadline is set, so a site was cut off or stood still: look at the sites' output."
 

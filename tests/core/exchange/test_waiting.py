@@ -66,7 +66,7 @@ def test_with_a_deadline_nobody_waits_for_a_lost_member(term):
 
 
 def test_a_wait_timeout_that_is_set_limits_the_wait_of_too_few():
-    patience = replace(UNSET, members=5, is_members_written=True, away=DAY)
+    patience = replace(UNSET, members=5, is_members_set=True, away=DAY)
     assert limit(after_loss(patience=patience, min_members=3)) == 5
     assert limit(after_loss(patience=patience)) == DAY
 

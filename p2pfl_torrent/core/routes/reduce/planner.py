@@ -89,7 +89,7 @@ class Planner:
             uplink=self._seen.uplinks.get(exchange.local, 0),
             downlink=min(filter(None, downlinks), default=math.inf),
             seconds=planning_seconds(terms, now - exchange.opened_at),
-            has_deadline=terms.is_written("exchange_timeout"),
+            is_timeout_set=terms.is_set("exchange_timeout"),
         )
 
     def _counted_last(self) -> Collection[int]:

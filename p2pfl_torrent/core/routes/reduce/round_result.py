@@ -75,7 +75,7 @@ class RoundResult:
         That delays the checker's own download, so it is not done with a deadline.
         """
         state, averages = self._state, self._state.averages(chunk)
-        if len(averages) != 1 or state.exchange.round_terms.is_written("exchange_timeout"):
+        if len(averages) != 1 or state.exchange.round_terms.is_set("exchange_timeout"):
             return []
         is_checker = state.local in state.next_signers(chunk)[:1]  # its duty says what it needs
         return [] if is_checker or not averages[0].sources else [state.copy_of(averages[0], chunk)]

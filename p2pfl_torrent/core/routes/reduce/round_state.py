@@ -196,9 +196,9 @@ class RoundState:
         """
         if self.exchange.layout.is_masked and not average.sources:
             return False
-        is_early = self._watched_since <= average.seen_at < self.early_until
+        is_too_soon = self._watched_since <= average.seen_at < self.early_until
         involved = {self.registry.owner_of(update), *average.signatures} - {None}
-        return is_early and involved <= self._present
+        return is_too_soon and involved <= self._present
 
     def copy_of(self, average: Average, chunk: int) -> UpdateId:
         """The manifest by which to read or fetch an average. Each signer has a copy."""
