@@ -196,6 +196,9 @@ def _sweep(commands: Any) -> None:
         help="a key as for --set, and its values; several keys give all combinations")  # fmt: skip
     add("--seeds", type=_seed_count, default=3, metavar="N",
         help="number of seeds, counted from --seed or from 1 (3)")  # fmt: skip
+    add("--alone", action="store_true", help="also train each site alone, to compare by site")
+    add("--pooled", metavar="DIR",
+        help="as --alone, and also train on all sites' data, which is in DIR")  # fmt: skip
 
 
 def _status(commands: Any) -> None:

@@ -81,7 +81,7 @@ class FleetJob:
         workload: what the peers run.
         start_timeout: seconds within which a user's program must join.
         checks_links: whether links are measured before the peers start.
-        settings: as in ``FleetFile``.
+        settings, training: as in ``FleetFile``.
     """
 
     plan: Plan
@@ -94,6 +94,7 @@ class FleetJob:
     start_timeout: float = START_TIMEOUT
     checks_links: bool = True
     settings: Mapping[str, str] = field(default_factory=dict)
+    training: str = ""
 
     @property
     def max_seconds(self) -> float:
@@ -212,7 +213,7 @@ class FleetLauncher:
         )
         job, federate = self.job, self.job.config.federate
         about = ("", 0) if job.workload.program else (job.topology, federate.total_round_num)
-        self._fleet = FleetFile(plan.run, *about, seats, plan.seed, job.settings)
+        self._fleet = FleetFile(plan.run, *about, seats, plan.seed, job.settings, job.training)
         self.state = FleetState(plan.run, *about, seats)
         self._supervisor = Supervisor(job.start_timeout)
         self.outcome.may_end_early = bool(
@@ -375,10 +376,14 @@ class FleetLauncher:
 
     def _configure_peers(self, bootstrap: str) -> None:
         """Create each peer's key, and write the files from which it starts."""
-        from p2pfl_torrent.peer.peer_identity import identity_of  # libp2p takes a second to load
+        from p2pfl_torrent.overlay.identity import Identity  # libp2p takes a second to load
+        from p2pfl_torrent.peer.peer_identity import identity_of
 
         plan, workload = self.job.plan, self.job.workload
         sites = {peer.name: identity_of(self.run.state(peer.name)) for peer in plan.peers}
+        # Pooled training may start a single peer, whose settings are valid only for the full swarm.
+        for number in range(len(sites), self.job.config.federate.client_num):
+            sites[f"peer-{number + 1}"] = Identity.ephemeral().peer_id
         if not workload.program:
             keys = {**peer_files.member_keys(workload, sites), "network.bootstrap": [bootstrap]}
             self.run.write(

@@ -932,6 +932,11 @@ class MetricsSection:
         "writes nothing unasked",
         normalize=absolute_path,
     )
+    test_checksum: bool = local_key(
+        False,
+        "log a checksum of what `evaluate` gives the model, so that `report` can compare test data",
+        "logs say nothing about single samples; `testnet sweep --alone` sets it",
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ MERGED = ("complete", "partial", "late", "dead")  # statuses of updates that wer
 SOLO = "solo"  # ``closed_by`` of a round with too few members
 TAKEN = "late"  # and of one whose result was downloaded from other members
 UNDERWAY = "underway"  # ``closed_by`` of a round that is exchanged while the next one is trained
+CHECKSUM_MODULUS = 1 << 48  # of ``test_checksum``, so that every reader of JSON keeps it exact
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +153,9 @@ class RoundReport:
         is_exact: whether the new weights were computed from exact values. It is False with a lossy
             ``chunk.compression``, and with ``progressive`` if an update or an average was sent in
             layers. None if nothing was merged here.
+        num_samples: the number that the caller passed to ``exchange``.
+        test_samples, test_checksum: with ``metrics.test_checksum``, the number of samples that
+            ``evaluate`` gave the model in its first call, and the sum of their hashes; else 0.
     """
 
     round: int
@@ -194,6 +198,9 @@ class RoundReport:
     scores_before: Mapping[str, float] = field(default_factory=dict)
     scores_after: Mapping[str, float] = field(default_factory=dict)
     is_exact: bool | None = None
+    num_samples: int = 0
+    test_samples: int = 0
+    test_checksum: int = 0
 
     def scores(self, when: str) -> dict[str, float]:
         """Return the results of ``evaluate`` "before" or "after" merging, also of older logs."""

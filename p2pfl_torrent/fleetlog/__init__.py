@@ -58,6 +58,9 @@ give up root's privileges, cannot read the user's."""
 SWEEP_SUFFIX = ".sweep.json"
 """Follows a sweep's name in that of the file which lists its runs."""
 
+ALONE, FEDERATED, POOLED = "alone", "federated", "pooled"
+"""The values of ``FleetFile.training``."""
+
 
 class NoRunError(RunLogError):
     """There is no run in the given place."""
@@ -95,6 +98,7 @@ class FleetFile:
         seats: the peers.
         seed: the fleet's seed; None if it is not known.
         settings: all else that defines the run, as text by key.
+        training: its kind, in a sweep with baselines. All kinds have the federated run's settings.
     """
 
     name: str
@@ -103,6 +107,7 @@ class FleetFile:
     seats: tuple[FleetPeer, ...]
     seed: int | None = None
     settings: Mapping[str, str] = field(default_factory=dict, hash=False)
+    training: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -125,13 +125,24 @@ PARTIAL_MODES = ("neighbour", "fragment")
 def score(report: RoundReport, name: str) -> float | None:
     """Return a score such as ``auc_before`` or ``auc_after``, or a shared metric: ``auc_shared``.
 
-    Without ``evaluate``, the metric "loss" is ``loss_before``.
+    Without ``evaluate``, the metric "loss" is ``loss_before``. A solo round has no merge, so it
+    ends with the scores from before.
     """
     what, _, when = name.rpartition("_")
+    if when == "after" and report.solo and not report.scores(when):
+        when = "before"
     value = (report.shared_metrics if when == "shared" else report.scores(when)).get(what)
     if name == "loss_before" and value is None and report.loss_after is None:
         return report.metrics.get("loss")
     return value
+
+
+def mean_score(scores: Iterable[tuple[float | None, int]]) -> float | None:
+    """Return the mean of the known scores, weighted by their test samples if all were counted."""
+    known = [(value, count) for value, count in scores if value is not None]
+    if not known or not all(count for _, count in known):
+        return mean(value for value, _ in known)
+    return sum(value * count for value, count in known) / sum(count for _, count in known)
 
 
 def average_cell(reports: Sequence[RoundReport]) -> str:
@@ -257,10 +268,10 @@ class RunHistory(Generic[P]):
     def means(self, what: str) -> dict[int, float]:
         """Return the peers' mean of a ``score`` of their reports, by round, where it is known."""
         found = {
-            number: [value for each in by_peer.values() if (value := score(each, what)) is not None]
+            number: mean_score((score(each, what), each.test_samples) for each in by_peer.values())
             for number, by_peer in self.reports()
         }
-        return {number: sum(values) / len(values) for number, values in found.items() if values}
+        return {number: value for number, value in found.items() if value is not None}
 
     def score_names(self) -> list[str]:
         """Return the names of the scores in the peers' last reports, the accuracy first."""

@@ -437,7 +437,7 @@ class SwarmMember:
         with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
             await self.keeper.confirm()
             await self._outliers.review(result)
-        return replace(result, report=self._review(result.report))
+        return replace(result, report=self._review(replace(result.report, num_samples=num_samples)))
 
     def _note_member_change(self, event: MemberChanged) -> None:
         if self._has_joined:

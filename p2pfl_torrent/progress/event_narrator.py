@@ -162,8 +162,8 @@ class EventNarrator:
         return True
 
     def _finish(self, label: str, report: events.RoundReport) -> list[str]:
-        lines = []
-        if self._run.peers[label].was_alone(report.round):
+        lines, peer = [], self._run.peers[label]
+        if peer.was_alone(report.round) and peer.settings.get("bittorrent.enable") != "False":
             lines.append(describe_rounds(ALONE, [label], [report.round]))
         elif report.late:
             lines.append(describe_rounds(LATE, [label], [report.round]))

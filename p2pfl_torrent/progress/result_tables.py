@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl_torrent.fleetlog.run_history import average_cell
+from p2pfl_torrent.fleetlog.run_history import average_cell, score
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from p2pfl_torrent.statistics import RoundReport
-from p2pfl_torrent.wording import change, mean, number, size
+from p2pfl_torrent.wording import change, mean, number, printable, size
 
 MAX_HASHES = 2  # that fit into a cell
 
@@ -45,11 +45,11 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
         "unused",
     ):
         table.add_column(name, justify="right", no_wrap=True)
-    table.add_column("accuracy", no_wrap=True)
+    shown = main_score([report for _, reports in rounds for report in reports])
+    for name in shown:
+        table.add_column(Text(printable(name)), no_wrap=True)
     table.add_column("model", overflow="fold")
     for number_, reports in rounds:
-        before = [r.accuracy_before for r in reports if r.accuracy_before is not None]
-        after = [r.accuracy_after for r in reports if r.accuracy_after is not None]
         table.add_row(
             str(number_),
             f"{max((r.seconds for r in reports), default=0):.1f} s",
@@ -59,10 +59,23 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
             *(average_cell(reports) for _ in average),
             size(sum(r.bytes_payload for r in reports)),
             size(sum(r.bytes_duplicate for r in reports)),
-            change(mean(before), mean(after)),
+            *(_score_cell(reports, name) for name in shown),
             model_hashes(reports),
         )
     return table
+
+
+def main_score(reports: Sequence[RoundReport]) -> list[str]:
+    """Return at most one name: the accuracy, or else another score, or else the training's loss."""
+    names = [name for r in reports for when in ("after", "before") for name in r.scores(when)]
+    names += ["loss" for report in reports if "loss" in report.metrics]
+    return ["accuracy"] if "accuracy" in names else names[:1]
+
+
+def _score_cell(reports: Sequence[RoundReport], name: str) -> str:
+    before = mean(score(report, f"{name}_before") for report in reports)
+    after = mean(report.scores("after").get(name) for report in reports)
+    return number(before) if after is None else change(before, after)
 
 
 def _attendance(reports: Sequence[RoundReport]) -> str:

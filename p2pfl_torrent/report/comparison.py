@@ -3,19 +3,33 @@
 from __future__ import annotations
 
 import math
+import posixpath
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, median, stdev
 
 from p2pfl_torrent.core.user_input import repair_text
-from p2pfl_torrent.fleetlog import NoRunError, read_run
+from p2pfl_torrent.fleetlog import ALONE, POOLED, NoRunError, read_run
+from p2pfl_torrent.fleetlog.run_history import PeerHistory, score
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.run_summary import RunSummary
 from p2pfl_torrent.wording import counted
 
 SECONDS, BYTES = "seconds", "bytes"
 """Names of the values that every round has, beside its scores."""
+
+TRAINING_LOSS = "training loss"
+
+
+@dataclass(frozen=True, slots=True)
+class SiteResult:
+    """A site's scores after its last round, and its data as in ``RoundReport``."""
+
+    scores: Mapping[str, float]
+    num_samples: int
+    test_samples: int
+    test_checksum: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +40,9 @@ class RunCurve:
         rounds: each round's values. Scores are the peers' means; seconds and bytes count from the
             start of round 1.
         is_complete: whether a peer has finished the run.
+        source: the name of its sweep, or else its own.
+        training, fleet: ``training`` and ``settings`` of its ``FleetFile``.
+        sites: the results of the peers that have finished the last round.
     """
 
     name: str
@@ -33,6 +50,15 @@ class RunCurve:
     settings: Mapping[str, str]
     rounds: Mapping[int, Mapping[str, float]]
     is_complete: bool
+    source: str
+    training: str
+    fleet: Mapping[str, str]
+    sites: Mapping[str, SiteResult]
+
+    @property
+    def is_baseline(self) -> bool:
+        """Whether a sweep has derived it from a federated run."""
+        return self.training in (ALONE, POOLED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +82,11 @@ class Spread:
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """Runs with equal settings, named after the settings in which they differ from the others."""
+    """Runs with equal settings. ``differences`` lists those in which they differ from others."""
 
     label: str
     runs: Sequence[RunCurve]
+    differences: str
 
     def by_round(self, name: str) -> dict[int, Spread]:
         """Return a value in each round, over the runs that have it."""
@@ -92,8 +119,13 @@ class Comparison:
         return f"{counted(runs, 'run')} of {counted(len(self.variants), 'variant')}."
 
 
-def compare_runs(directories: Sequence[Path]) -> Comparison:
+def compare_runs(
+    directories: Sequence[Path], sweeps: Mapping[Path, str] | None = None
+) -> Comparison:
     """Read and compare runs. An unfinished run is a variant of its own, so that it skews no mean.
+
+    Args:
+        sweeps: the name of the sweep, for each directory that is part of one.
 
     Raises:
         RunLogError: a log cannot be read, or no run has finished a round.
@@ -103,7 +135,7 @@ def compare_runs(directories: Sequence[Path]) -> Comparison:
     for path in directories:
         name = repair_text(path.name if names.count(path.name) == 1 else str(path))
         try:
-            runs.append(_read_curve(path, name))
+            runs.append(_read_curve(path, name, (sweeps or {}).get(path, name)))
         except NoRunError:
             notes.append(f"{name} is left out: it has not finished a round.")
     if not runs:
@@ -111,28 +143,50 @@ def compare_runs(directories: Sequence[Path]) -> Comparison:
     found = (name for run in runs for values in run.rounds.values() for name in values)
     scores = [name for name in dict.fromkeys(found) if name not in (SECONDS, BYTES)]
     if not scores:
-        notes.append("The runs have no scores: pass evaluate= to join, Peer or the callback.")
+        notes.append(
+            "The runs have no scores: pass evaluate= to attach, join, Peer or the callback."
+        )
     return Comparison(_group(runs), scores, notes)
 
 
-def _read_curve(directory: Path, name: str) -> RunCurve:
+def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
     fleet, run = read_run(directory), load_run(directory)
     rounds = dict(_costs(run))
     if not rounds:
         raise NoRunError(f"{name} has not finished a round.")
-    scores = {what: run.means(f"{what}_after") for what in run.score_names()}
-    scores |= {f"shared {what}": run.means(f"{what}_shared") for what in run.shared_names()}
-    if "loss" not in scores:
-        scores["training loss"] = run.means("loss_before")
-    for what, means in scores.items():
-        for number, value in means.items():
-            rounds[number][f"score {what}" if what in (SECONDS, BYTES) else what] = value
+    keys = {
+        f"score {what}" if what in (SECONDS, BYTES) else what: f"{what}_after"
+        for what in run.score_names()
+    }
+    shared = {f"shared {what}": f"{what}_shared" for what in run.shared_names()}
+    loss = {} if "loss" in keys else {TRAINING_LOSS: "loss_before"}
+    for what, key in (keys | shared | loss).items():
+        for number, value in run.means(key).items():
+            rounds[number][what] = value
     peers = run.peers.values()
     settings = {**next((peer.settings for peer in peers if peer.joined), {}), **fleet.settings}
     for key in ("swarm.seed", "topology.members"):  # these differ among the runs of a variant
         settings.pop(key, None)
     is_complete = any(peer.stopped and peer.stopped[1] == "finished" for peer in peers)
-    return RunCurve(name, fleet.seed, settings, rounds, is_complete)
+    sites = {
+        peer.label: _site_result(peer, keys | loss)
+        for peer in peers
+        if (last := peer.last_report)
+        # A site that trains alone may stop when it likes.
+        and (
+            fleet.training in (ALONE, POOLED) or max(last.round, last.next_round - 1) >= max(rounds)
+        )
+    }
+    return RunCurve(
+        name, fleet.seed, settings, rounds, is_complete, source, fleet.training, fleet.settings,
+        sites,
+    )  # fmt: skip
+
+
+def _site_result(peer: PeerHistory, keys: Mapping[str, str]) -> SiteResult:
+    *_, last = peer.reports.values()
+    scores = {what: value for what, key in keys.items() if (value := score(last, key)) is not None}
+    return SiteResult(scores, last.num_samples, last.test_samples, last.test_checksum)
 
 
 def _costs(run: RunSummary) -> Iterator[tuple[int, dict[str, float]]]:
@@ -150,19 +204,58 @@ def _costs(run: RunSummary) -> Iterator[tuple[int, dict[str, float]]]:
 
 
 def _group(runs: Sequence[RunCurve]) -> list[Variant]:
-    keys = sorted({key for run in runs for key in run.settings})
-    differing = [key for key in keys if len({run.settings.get(key) for run in runs}) > 1]
-    # The counts of devices say enough about a device that only some fleets have.
-    differing = [key for key in differing if not _is_of_absent_device(key, runs)]
-    are_seeds = len({run.seed for run in runs}) == len(runs)
-    groups: dict[str, list[RunCurve]] = {}
+    # A baseline's peers log the settings for plain training, which are no difference to list.
+    federated = [run for run in runs if not run.is_baseline]
+    runs = [
+        replace(
+            run, settings=next((f.settings for f in federated if f.fleet == run.fleet), run.fleet)
+        )
+        if run.is_baseline
+        else run
+        for run in runs
+    ]
+    differences = _differences(runs)
+    are_seeds = len({(run.seed, run.training) for run in runs}) == len(runs)
+    groups: dict[tuple[str, ...], list[RunCurve]] = {}
     for run in runs:
-        label = ", ".join(f"{key}={run.settings.get(key, 'unset')}" for key in differing)
-        label = label or ("all seeds" if are_seeds else run.name)
-        if not run.is_complete:
-            label += f" ({run.name}, unfinished)"
-        groups.setdefault(label, []).append(run)
-    return [Variant(label, members) for label, members in groups.items()]
+        apart = "" if differences[run.name] or are_seeds else run.source
+        apart = apart if run.is_complete else run.name
+        groups.setdefault((run.training, differences[run.name], apart), []).append(run)
+    return [
+        Variant(_label(members, runs), members, differences[members[0].name])
+        for members in groups.values()
+    ]
+
+
+def _label(members: Sequence[RunCurve], runs: Sequence[RunCurve]) -> str:
+    """Name a variant after its run or sweep, and after settings where that is not enough."""
+    first, name = members[0], ""
+    if all(run.source == first.source for run in members):
+        siblings = [run for run in runs if run.source == first.source]
+        name, runs = first.source if len(siblings) < len(runs) else "", siblings
+    label = ", ".join(filter(None, [name, first.training, _differences(runs)[first.name]]))
+    if first.is_complete:
+        return label or "all seeds"
+    return (
+        f"{label} ({first.name}, unfinished)"
+        if label not in ("", first.name)
+        else f"{first.name} (unfinished)"
+    )
+
+
+def _differences(runs: Sequence[RunCurve]) -> dict[str, str]:
+    """Return the settings in which runs differ, as a text for each run's name."""
+    texts: dict[str, list[str]] = {run.name: [] for run in runs}
+    for key in sorted({key for run in runs for key in run.settings}):
+        values = {run.settings.get(key, "unset") for run in runs}
+        # The counts of devices say enough about a device that only some fleets have.
+        if len(values) > 1 and not _is_of_absent_device(key, runs):
+            folders = [posixpath.dirname(value) for value in values if value.startswith("/")]
+            common = f"{posixpath.commonpath(folders)}/" if folders else ""
+            for run in runs:
+                value = run.settings.get(key, "unset").removeprefix(common)
+                texts[run.name].append(f"{key}={value}")
+    return {name: ", ".join(parts) for name, parts in texts.items()}
 
 
 def _is_of_absent_device(key: str, runs: Sequence[RunCurve]) -> bool:

@@ -9,7 +9,7 @@ from html import escape
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.report.comparison import BYTES, SECONDS, Comparison, Spread
-from p2pfl_torrent.report.comparison_tables import result_table
+from p2pfl_torrent.report.comparison_tables import result_table, tables_by_site
 from p2pfl_torrent.report.html_page import MAX_SCORES, html_figure, html_head, html_table
 from p2pfl_torrent.report.plotting import (
     INK,
@@ -50,7 +50,13 @@ def comparison_plots(comparison: Comparison) -> list[Plot]:
 def comparison_page(name: str, comparison: Comparison, plots: Sequence[Plot]) -> str:
     """Return the page's HTML."""
     runs = [
-        (run.name, "-" if run.seed is None else str(run.seed), str(len(run.rounds)), variant.label)
+        (
+            run.name,
+            "-" if run.seed is None else str(run.seed),
+            str(len(run.rounds)),
+            variant.label,
+            variant.differences or "-",
+        )
         for variant in comparison.variants
         for run in variant.runs
     ]
@@ -58,11 +64,13 @@ def comparison_page(name: str, comparison: Comparison, plots: Sequence[Plot]) ->
         html_head(f"{name}: comparison"),
         f"<header><h1>{escape(name)}</h1><p class=headline>{escape(comparison.headline)}</p><ul>",
         *(f"<li>{escape(note)}</li>" for note in comparison.notes),
-        "</ul></header><main>",
+        "</ul></header>",
+        *(html_table(*table) for table in tables_by_site(comparison)),
+        "<main>",
         *map(html_figure, plots),
         "</main>",
         html_table("After the last round: mean ± standard deviation", *result_table(comparison)),
-        html_table("Runs", ("run", "seed", "rounds", "variant"), runs),
+        html_table("Runs", ("run", "seed", "rounds", "variant", "settings"), runs),
         "</body></html>\n",
     ]
     return "\n".join(parts)
@@ -74,7 +82,8 @@ def _plot(comparison: Comparison, stem: str, name: str, across: str) -> Plot:
 
     def draw(figure: Figure) -> None:
         axes, lines = figure.add_subplot(), []
-        for index, variant in enumerate(variants):
+        for variant in variants:
+            index = comparison.variants.index(variant)  # the same style in every plot
             values, costs = variant.by_round(name), variant.by_round(across)
             places = [costs.get(round) or Spread.of([round]) for round in values]
             x, x_low, x_high = _columns(places)

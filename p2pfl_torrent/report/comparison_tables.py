@@ -5,12 +5,13 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple
 
 from p2pfl_torrent.report.comparison import BYTES, SECONDS, Comparison, Spread
 from p2pfl_torrent.report.plotting import format_bytes
-from p2pfl_torrent.wording import number, printable
+from p2pfl_torrent.report.site_scores import OTHER, SiteScore, describe_test_data, site_tables
+from p2pfl_torrent.wording import number, printable, score_title
 
 MONTHS = "jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec"
 CONVERTED = re.compile(rf"[\W\d].*|true|false|({MONTHS})[a-z]*[-/. ]*\d[-/. \d]*", re.IGNORECASE)
@@ -31,8 +32,24 @@ def result_table(comparison: Comparison) -> tuple[list[str], list[list[str]]]:
     return ["variant", "runs", *map(printable, names)], rows
 
 
+def tables_by_site(comparison: Comparison) -> Iterator[tuple[str, list[str], list[list[str]], str]]:
+    """Yield the title, heads, rows and caption of each score's table."""
+    labels = [variant.label for variant in comparison.variants]
+    for name, table in site_tables(comparison).items():
+        rows = [
+            [printable(site), *(_site_cell(name, row.get(label)) for label in labels)]
+            for site, row in table.items()
+        ]
+        title = f"{score_title(printable(name))} by site"
+        yield title, ["site", *map(printable, labels)], rows, describe_test_data(name, table)
+
+
+def _site_cell(name: str, score: SiteScore | None) -> str:
+    return "-" if score is None else _cell(name, score.spread) + " *" * (score.test_data == OTHER)
+
+
 def csv_files(comparison: Comparison) -> dict[str, bytes]:
-    """Return a file with each round of each run, and a file with the spread over the runs."""
+    """Return files with each round of each run, the spread over the runs, and the sites' scores."""
     names = [SECONDS, BYTES, *comparison.scores]
     rounds = (
         [variant.label, run.name, run.seed, round, *map(values.get, names)]
@@ -46,10 +63,17 @@ def csv_files(comparison: Comparison) -> dict[str, bytes]:
         for name in names
         for round, spread in variant.by_round(name).items()
     )
-    heads = ["variant", "value", "round", "runs", "mean", "std", "min", "max"]
+    sites = (
+        [label, name, site, *astuple(score.spread), score.test_data]
+        for name, table in site_tables(comparison).items()
+        for site, row in table.items()
+        for label, score in row.items()
+    )
+    heads = ["runs", "mean", "std", "min", "max"]
     return {
         "runs.csv": _csv(["variant", "run", "seed", "round", *names], rounds),
-        "spread.csv": _csv(heads, spreads),
+        "spread.csv": _csv(["variant", "value", "round", *heads], spreads),
+        "sites.csv": _csv(["variant", "value", "site", *heads, "test data"], sites),
     }
 
 

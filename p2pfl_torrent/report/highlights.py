@@ -14,12 +14,14 @@ from p2pfl_torrent.report.round_attendance import (
     round_attendance,
 )
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
+from p2pfl_torrent.report.score_direction import direction
 from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links, slowest_uplink
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
     ROUNDED_TO_ZERO,
     VALUES_CUT,
+    change,
     counted,
     describe_depths,
     describe_privacy_loss,
@@ -30,9 +32,12 @@ from p2pfl_torrent.wording import (
     named,
     score_title,
     size,
+    some_of,
 )
 
 MAX_SENTENCES = 5  # most peers with a sentence each; more are summarised
+LAST_MERGES = 3  # over which a site's scores are compared
+FAR_WORSE = {1: 0.2, -1: 1.0}  # by direction: a score loses a fifth, or an error doubles
 ABSENT = ("missing", "dead")
 HEADLINE_STATUSES = ("absent", "left")  # named in the headline instead
 
@@ -165,18 +170,42 @@ def _learning(run: RunSummary) -> Iterator[str]:
         first, last = min(after), max(after)
         text = f"{name} was {after[first]:.3f} after round {first}"
         text += f" and {after[last]:.3f} after round {last}" * (last > first)
-        before = run.means(f"{what}_before").get(last)
+        is_solo = all(report.solo for report in dict(run.reports())[last].values())
+        before = None if is_solo else run.means(f"{what}_before").get(last)
         alone = (
             "" if before is None else f"; the peers' own models had {before:.3f} before that merge"
         )
         yield f"{text}{alone}."
+        yield from _harmed_sites(run, what)
+    if not names and (losses := run.means("loss_before")):
+        yield f"The training loss was {_first_and_last(losses)}."
     for what in run.shared_names():
         means = run.means(f"{what}_shared")
-        first, last = min(means), max(means)
-        text = f"The members' shared {what} was {means[first]:.3f} in round {first}"
-        yield text + f" and {means[last]:.3f} in round {last}" * (last > first) + "."
+        yield f"The members' shared {what} was {_first_and_last(means)}."
     if (final := run.last_report) is not None and final.best_round is not None:
         yield f"The best model is that of round {final.best_round}, by federate.best_metric."
+
+
+def _first_and_last(means: Mapping[int, float]) -> str:
+    return " and ".join(f"{means[n]:.3f} in round {n}" for n in sorted({min(means), max(means)}))
+
+
+def _harmed_sites(run: RunSummary, what: str) -> Iterator[str]:
+    """Name the sites whose score the last merges made far worse, which the mean would hide."""
+    sign, harmed, others = direction(what), list[str](), list[str]()
+    for label, peer in run.peers.items():
+        both = [(r.scores("before"), r.scores("after")) for r in peer.reports.values()]
+        pairs = [(own[what], merged[what]) for own, merged in both if what in own.keys() & merged]
+        if sign and pairs:
+            before, after = map(median, zip(*pairs[-LAST_MERGES:], strict=True))
+            is_harmed = sign * (before - after) > FAR_WORSE[sign] * abs(before)
+            (harmed if is_harmed else others).append(f"{label} ({change(before, after)})")
+    if harmed:
+        rest = f", unlike at {some_of(others)}" if others else ""
+        yield (
+            f"The last merges made {what} far worse at {some_of(harmed)}{rest}. The sites' data "
+            "may simply differ, but check that all code their labels and inputs alike."
+        )
 
 
 def _models(run: RunSummary) -> Iterator[str]:
@@ -229,8 +258,8 @@ def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
     for link in links[:MAX_SENTENCES]:
         why = f"{run.name_of(link.peer)}'s link was slow" if link.peer else "most links were slow"
         rates = [
-            f"{RATES[direction]} {format_bit_rate(8 * median(found))}"
-            for direction, found in sorted(link.rates.items())
+            f"{RATES[way]} {format_bit_rate(8 * median(found))}"
+            for way, found in sorted(link.rates.items())
             if found and link.peer
         ]
         why += f" ({', '.join(rates)})" if rates else ""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import signal
 import sys
 from argparse import Namespace
@@ -16,14 +17,16 @@ from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
-from p2pfl_torrent.fleetlog import runs_root, write_sweep
+from p2pfl_torrent.fleetlog import ALONE, POOLED, runs_root, write_sweep
 from p2pfl_torrent.progress.display import create_console
 from testnet import from_arguments, machine
 from testnet.commands import down, up
 from testnet.entry import interrupt
 from testnet.launcher import FleetJob, LauncherError, run_fleet
+from testnet.plans.baselines import with_baselines
 from testnet.plans.description import Fleet
 from testnet.runs.run_directory import RunDir, lock_holder
+from testnet.runs.run_settings import describe_settings
 from testnet.testnet_errors import DescriptionError
 
 NAME_LENGTH = 31  # of the sweep's name in that of a run, which has up to 40 characters
@@ -67,7 +70,8 @@ def run(arguments: Namespace) -> int:
         except KeyboardInterrupt:
             print(f"The same command continues with run {number}.")
             raise
-        checked_links.add(links)
+        if trial.job.checks_links:
+            checked_links.add(links)
         if problem:
             problems.append(f"{trial.run.name} ({trial.title}): {problem}")
     if len(problems) < len(trials):
@@ -90,9 +94,31 @@ def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:
     for title, own in _variants(arguments):
         fleet = from_arguments.load_fleet(own)
         name = from_arguments.run_name(own, fleet) + ("" if arguments.name else "-sweep")
-        own.name = f"{name[:NAME_LENGTH]}-{_fingerprint(fleet)}"
-        trials[own.name] = Trial(title, up.create_job(own, fleet, here))
+        has_baselines = own.alone or own.pooled is not None
+        for training, each in with_baselines(fleet, own.pooled) if has_baselines else [("", fleet)]:
+            # A baseline belongs to one federated run, also if it has replaced the varied key.
+            origin = training and training + _fingerprint(fleet)
+            own.name = f"{name[:NAME_LENGTH]}-{_fingerprint(each, origin)}"
+            job = replace(up.create_job(own, each, here), training=training)
+            job = replace(job, settings=describe_settings(fleet, job.plan))
+            if training in (ALONE, POOLED):
+                job = _as_baseline(job)
+            trials[own.name] = Trial(", ".join(filter(None, [training, title])), job)
     return name, list(trials.values())
+
+
+def _as_baseline(job: FleetJob) -> FleetJob:
+    """Leave out the check of links, and peers that would repeat the first one's pooled training."""
+    plan, workload = job.plan, job.workload
+    if job.training == POOLED:
+        folders = {workload.data(peer.number) for peer in plan.peers}
+        if missing := sorted(folder for folder in folders if not os.path.exists(folder)):
+            raise DescriptionError(
+                f"{missing[0] or 'The path'} does not exist: give --pooled the data of all sites, "
+                "laid out as one site's."
+            )
+        plan = replace(plan, peers=plan.peers[: len(folders)])
+    return replace(job, plan=plan, checks_links=False)
 
 
 def _variants(arguments: Namespace) -> Iterator[tuple[str, Namespace]]:
@@ -112,10 +138,10 @@ def _variants(arguments: Namespace) -> Iterator[tuple[str, Namespace]]:
             yield ", ".join([*map("=".join, chosen), f"seed {seed}"]), Namespace(**own)
 
 
-def _fingerprint(fleet: Fleet) -> str:
+def _fingerprint(fleet: Fleet, origin: str = "") -> str:
     program = Path(fleet.workload.program).read_bytes() if fleet.workload.program else b""
     defining = replace(fleet, start_timeout=0.0, tolerance=0.0)  # these do not change a result
-    return hashlib.sha256(repr(defining).encode() + program).hexdigest()[:8]
+    return hashlib.sha256(f"{defining!r}{origin}".encode() + program).hexdigest()[:8]
 
 
 def _run_trial(trial: Trial, arguments: Namespace, *, are_links_checked: bool) -> str:

@@ -65,6 +65,7 @@ def peer_file(
             own = {**without_replaced(workload.given_keys(peer.number)), **own}
         return (SITE_FILE, yaml.safe_dump(own)) if own else None
     own.pop(DATA_KEY, None)  # the environment's folder must not replace the program's own
+    parts = {"task.parts": len(plan.peers)}
     device = {"task.device": "auto"} if peer.gpu else {}
     copy = ProgramCopy(
         command=inputs.program_command(workload, peer.number),
@@ -72,7 +73,12 @@ def peer_file(
         data=workload.data(peer.number),
         room=work_directory.COPIED_BYTES // len(plan.peers),
         defaults={**device, **without_replaced(workload.file_keys(peer.number))},
-        overrides={**workload.overrides(peer.number), **own, **member_keys(workload, sites)},
+        overrides={
+            **workload.overrides(peer.number),
+            **own,
+            **member_keys(workload, sites),
+            **parts,
+        },
         environment={DATA_VARIABLE: data, **_environment(plan, peer, folder)},
         runs=os.path.realpath(runs_root()),
     )

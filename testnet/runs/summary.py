@@ -11,11 +11,12 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from p2pfl_torrent.fleetlog.run_history import score
 from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.statistics import RoundReport
-from p2pfl_torrent.wording import mean, number
+from p2pfl_torrent.wording import mean, number, printable
 from testnet.faults.fleet_faults import FaultRecord
 from testnet.plans.plan import Plan
 from testnet.processes.resource_limits import LimitCheck
@@ -203,8 +204,9 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("device", no_wrap=True)
     table.add_column("peer", no_wrap=True)
-    for name in ("rounds", "complete", "accuracy"):
-        table.add_column(name, justify="right", no_wrap=True)
+    shown = result_tables.main_score([p.last_report for p in state.peers.values() if p.last_report])
+    for name in ("rounds", "complete", *shown):
+        table.add_column(Text(printable(name)), justify="right", no_wrap=True)
     table.add_column("end", overflow="fold")
     many, unlimited = len(state.peers) > MANY, outcome.wrong_limits()
     for label, seat in state.seats.items():
@@ -219,13 +221,18 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table:
             label,
             str(len(reports)),
             "-" if complete is None else f"{complete:.0%}",
-            number(peer.last_report.accuracy_after if peer.last_report is not None else None),
+            *(_final_score(reports[-1], name) if reports else "-" for name in shown),
             _finished_text(label in unlimited) if well else _end_text(peer, outcome),
         )
     if many:
         done = sum(outcome.finished(p, state.total_rounds) for p in state.peers.values())
-        table.add_row("", f"{done} peers", "", "", "", Text("finished", "green"))
+        table.add_row("", f"{done} peers", "", "", *("" for _ in shown), Text("finished", "green"))
     return table
+
+
+def _final_score(report: RoundReport, name: str) -> str:
+    after = score(report, f"{name}_after")
+    return number(score(report, f"{name}_before") if after is None else after)
 
 
 def _finished_text(unlimited: bool) -> Text:

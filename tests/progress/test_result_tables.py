@@ -31,6 +31,14 @@ def test_the_table_of_rounds_counts_merged_updates_if_some_are_missing() -> None
     assert "counted" not in drawn(result_tables.rounds_table([(1, [whole])]), 100)[0]
 
 
+def test_without_scores_a_round_shows_the_training_loss() -> None:
+    unscored = dict.fromkeys(("accuracy_before", "accuracy_after", "loss_before", "loss_after"))
+    rows = [(1, [report(1, metrics={"loss": 0.25}, **unscored)])]
+    header, line = drawn(result_tables.rounds_table(rows), 100)[:2]
+    assert header.index("loss") == line.index("0.250")
+    assert "->" not in line
+
+
 def test_the_comparison_ends_with_the_means_and_the_accuracy_on_all_data() -> None:
     peers = [
         result_tables.AccuracyComparison("peer 1", 0.6, 0.9, 0.95),

@@ -8,10 +8,12 @@ from dataclasses import replace
 from statistics import fmean
 
 import pytest
+from matplotlib.figure import Figure
 
 from p2pfl_torrent import RoundFinished, fleetlog
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.report.comparison import Spread, compare_runs
+from p2pfl_torrent.report.comparison_page import comparison_plots
 from p2pfl_torrent.report.comparison_tables import csv_files
 from p2pfl_torrent.runlog import read_events
 from tests.report.written_runs import ROUND, Written, write_demo, write_run
@@ -52,8 +54,26 @@ def test_unfinished_and_missing_runs_are_in_no_mean(tmp_path):
         a_run(tmp_path / "b", 2, "none", killed={1: 2, 2: 2}),
     )
     found = compare_runs([whole, cut, tmp_path / "c"])
-    assert [each.label for each in found.variants] == ["all seeds", "all seeds (b, unfinished)"]
+    assert [each.label for each in found.variants] == ["a", "b (unfinished)"]
     assert found.notes == ["c is left out: it has not finished a round."]
+
+
+def test_a_variant_has_the_name_of_its_run_or_sweep_and_short_paths(tmp_path):
+    runs = [a_run(tmp_path / name, 1, f"/home/me/{name}", rounds=1) for name in "abc"]
+    found = compare_runs(runs, dict.fromkeys(runs[:2], "s")).variants
+    labels = ["s, chunk.compression=a", "s, chunk.compression=b", "c"]
+    assert [each.label for each in found] == labels
+    assert found[2].differences == "chunk.compression=c"
+
+
+def test_a_variant_keeps_its_colour_in_a_plot_that_lacks_another(tmp_path):
+    runs = [a_run(tmp_path / "a", 1, "none", scored=False), a_run(tmp_path / "b", 1, "int8")]
+    plots = {plot.name: plot for plot in comparison_plots(compare_runs(runs))}
+    lines = []
+    for name in ("accuracy-by-round", "bytes-by-round"):
+        plots[name].draw(figure := Figure())
+        lines.append([line.get_color() for line in figure.axes[0].lines])
+    assert lines[0] == lines[1][1:]
 
 
 def test_the_spread_of_values():

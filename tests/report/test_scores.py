@@ -53,6 +53,15 @@ def test_scores_shared_metrics_and_names(tmp_path):
     }
 
 
+def test_a_site_is_named_only_for_scores_that_merging_makes_far_worse(tmp_path):
+    before = {"dice": 0.9, "auc": 0.9, "mse": 0.1, "mae": 0.9, "mine": 0.9}
+    after = {"dice": 0.5, "auc": 0.8, "mse": 0.5, "mae": 0.1, "mine": 0.1}
+    page = html_page(
+        run_of_north(tmp_path, report(1, scores_before=before, scores_after=after)), []
+    )
+    assert [name for name in before if f"made {name} far worse at north" in page] == ["dice", "mse"]
+
+
 def test_the_choice_of_auto_is_no_changed_setting(tmp_path):
     assert changed_settings(AUTO) == {"federate.client_num": "3", "federate.mode": "auto"}
     assert "auto chose reduce, with topology.type: full" in html_page(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import webbrowser
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
@@ -9,7 +10,7 @@ from pathlib import Path
 
 from rich.console import Console
 from rich.markup import escape
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
@@ -19,18 +20,18 @@ from p2pfl_torrent.progress.display import create_console
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from p2pfl_torrent.report.comparison import compare_runs
 from p2pfl_torrent.report.comparison_page import comparison_page, comparison_plots
-from p2pfl_torrent.report.comparison_tables import csv_files, result_table
+from p2pfl_torrent.report.comparison_tables import csv_files, result_table, tables_by_site
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.plotting import plot_style, to_png, to_svg_file
 from p2pfl_torrent.report.round_attendance import (
     HEADS,
-    MemberRounds,
     attendance_rows,
     round_attendance,
     rounds_by_member,
 )
+from p2pfl_torrent.report.site_scores import site_findings
 from p2pfl_torrent.system.files import replace
 
 PAGE = "report.html"
@@ -50,17 +51,24 @@ def run(arguments: Namespace) -> int:
     else:
         found = (runs or [find_run(name)] for name, runs in zip(names, sweeps, strict=True))
         directories = dict.fromkeys(path.resolve() for runs in found for path in runs)
-        page = _compare(arguments, list(directories))
+        sweep_of = {
+            path.resolve(): name
+            for name, runs in zip(names, sweeps, strict=True)
+            for path in runs or ()
+        }
+        page = _compare(arguments, list(directories), sweep_of)
     if arguments.open:
         webbrowser.open(page.absolute().as_uri())
     return 0
 
 
-def _compare(arguments: Namespace, directories: Sequence[Path]) -> Path:
+def _compare(arguments: Namespace, directories: Sequence[Path], sweeps: Mapping[Path, str]) -> Path:
     """Write the comparison of several runs, print its results, and return its page."""
     out = Path(arguments.out or "comparison")
     with plot_style():
-        comparison = compare_runs(directories)
+        comparison = compare_runs(directories, sweeps)
+        notes = [*dict.fromkeys(site_findings(comparison)), *comparison.notes]
+        comparison = dataclasses.replace(comparison, notes=notes)
         drawn, tables = comparison_plots(comparison), csv_files(comparison)
         plots = {f"{plot.name}.svg": to_svg_file(plot) for plot in drawn}
         page = comparison_page("Runs" if arguments.others else arguments.run, comparison, drawn)
@@ -74,7 +82,12 @@ def _compare(arguments: Namespace, directories: Sequence[Path]) -> Path:
         shown.add_column(escape(head), no_wrap=head != heads[0], overflow="fold")
     for row in rows:
         shown.add_row(*map(Text, row))
-    create_console(view).print(shown)
+    console = create_console(view)
+    console.print(shown)
+    for title, heads, rows, caption in tables_by_site(comparison):
+        _print_table([title, *heads[1:]], rows, console)
+        print(caption, file=view)
+    console.print()
     print(f"The report is in {out / PAGE}, beside its SVG and CSV files", file=view)
     written = {"page": str(out / PAGE), "plots": list(plots), "tables": list(tables)}
     write_json(
@@ -96,7 +109,8 @@ def _report(arguments: Namespace, directory: Path) -> Path:
     print(first, *(f"- {sentence}" for sentence in more), sep="\n", file=view)
     updates = rounds_by_member(summary, round_attendance(summary))
     if updates:
-        _print_attendance(updates, create_console(view))
+        _print_table(HEADS, attendance_rows(updates), create_console(view))
+        print(file=view)
     print(f"The report is in {out / PAGE}", file=view)
     written = {"page": str(out / PAGE), "plots": list(plots)}
     write_json(
@@ -105,14 +119,13 @@ def _report(arguments: Namespace, directory: Path) -> Path:
     return out / PAGE
 
 
-def _print_attendance(updates: Sequence[MemberRounds], console: Console) -> None:
-    """Print in which rounds each member's update was merged."""
-    shown = Table(*HEADS, box=None, padding=(0, 2, 0, 0))
-    for row in attendance_rows(updates):
+def _print_table(heads: Sequence[str], rows: Sequence[Sequence[str]], console: Console) -> None:
+    columns = (Column(Text(head), overflow="fold") for head in heads)
+    shown = Table(*columns, box=None, padding=(0, 2, 0, 0))
+    for row in rows:
         shown.add_row(*map(Text, row))
     console.print()
     console.print(shown)
-    console.print()
 
 
 def _write_all(out: Path, files: Mapping[str, bytes]) -> None:

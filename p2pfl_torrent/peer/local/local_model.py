@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.class_labels import class_labels
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
+from p2pfl_torrent.learning.input_checksum import InputChecksum
 from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
 from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
@@ -132,6 +133,7 @@ class LocalModel:
         self._state_dir = config.storage.state_dir
         self._emit = emit
         self._evaluate = evaluate
+        self._test_data, self._needs_checksum = InputChecksum(), config.metrics.test_checksum
         self._optimizer = optimizer
         self._resets_optimizer = config.federate.on_merge == "reset"
         self._calibration = calibration if config.chunk.norm_policy == "recalibrate" else None
@@ -332,7 +334,9 @@ class LocalModel:
 
     def score(self) -> dict[str, float]:
         """Return the results of the user's ``evaluate``."""
-        return {} if self._evaluate is None else scores(measure(self._evaluate, self.model))
+        with self._test_data.watching(self.model) if self._needs_checksum else nullcontext():
+            self._needs_checksum = False
+            return {} if self._evaluate is None else scores(measure(self._evaluate, self.model))
 
     def apply_result(
         self,
@@ -352,6 +356,8 @@ class LocalModel:
             loss_before=before.get("loss"),
             accuracy_before=before.get("accuracy"),
             scores_before=before,
+            test_samples=self._test_data.samples,
+            test_checksum=self._test_data.value,
         )
         try:
             if result.weights is None:

@@ -73,6 +73,48 @@ def test_a_sweep_runs_only_what_is_missing_and_its_results_can_be_read(capsys):
     assert not any(trial.has_finished() for trial in plan_sweep(wider)[1])
 
 
+ADDS_ITS_DATA = """\
+import pathlib, torch, p2pfl_torrent
+x = torch.tensor([[float(word)] for word in pathlib.Path("data/value").read_text().split()])
+model = torch.nn.Linear(1, 1, bias=False)
+model.weight.data.zero_()
+site = p2pfl_torrent.attach(
+    model, num_samples=len(x), total_steps=2, federate__aggregator="nesterov",
+    evaluate=lambda model: {"error": model(x).mean().item()},
+)
+for step in range(2):
+    model.weight.data += x.mean()
+    site.step()
+"""
+
+
+@pytest.mark.usefixtures("_two_sites")
+@pytest.mark.slow
+def test_alone_and_pooled_have_no_outer_step_and_the_same_test_data(capsys):
+    Path("mine.py").write_text(ADDS_ITS_DATA)
+    Path("all").mkdir()
+    Path("all/value").write_text("2 1")
+    exact = ["--set", "chunk.compression=none"]
+    assert main(["sweep", *WITH_DATA, *exact, "--seeds", "1", "--pooled", "all"]) == 0
+    assert cli.main(["report", "two-sweep"]) == 0
+    shown = capsys.readouterr().out
+    assert "peer-1 (4.875 against 2.000) and peer-2 (9.750 against 8.000) lose" in shown
+    assert "num_samples=" not in shown
+    assert "was alone" not in shown
+    rows = list(csv.DictReader(Path("comparison/sites.csv").read_text().splitlines()))
+    overall = {row["variant"]: float(row["mean"]) for row in rows if row["site"] == "all sites"}
+    assert overall == {"alone": 5.0, "federated": 7.3125, "pooled": 4.5}
+    assert {row["test data"] for row in rows} == {"same"}
+
+
+def test_each_value_has_baselines_without_noise():
+    words = "--set privacy.clip_norm=1 --vary privacy.noise_multiplier=1,2 --seeds 1 --pooled ."
+    jobs = [t.job for t in plan_sweep(parse(["sweep", "two.toml", "mine.py", *words.split()]))[1]]
+    assert [job.config.privacy.noise_multiplier for job in jobs] == [0, 1, 0, 0, 2, 0]
+    assert [len(job.plan.peers) for job in jobs] == [2, 2, 1] * 2
+    assert jobs[0].settings == jobs[1].settings == jobs[2].settings != jobs[3].settings
+
+
 @pytest.mark.parametrize(
     ("ending", "patience", "sentence"),
     [

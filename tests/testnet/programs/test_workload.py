@@ -144,6 +144,7 @@ def test_containers_mount_linked_data_and_downloaded_data_sets(tmp_path, monkeyp
         ("up two.toml --set profiles.plane.up=1Mbit", "did you mean plain?"),
         ("plan two.toml mine.py --backend docker --data /usr", "cannot mount /usr"),
         ("sweep two.toml --vary chunk.compression=none,zip", "may not be 'zip'"),
+        ("sweep two.toml mine.py --pooled nowhere", "give --pooled the data of all sites"),
         ("sweep two.toml --vary seed=1,2", "give --seeds"),
     ],
 )

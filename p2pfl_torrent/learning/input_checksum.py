@@ -1,0 +1,56 @@
+"""Counts and hashes the samples that a model gets, to tell whether two scores are comparable."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+
+import torch
+from torch import nn
+
+from p2pfl_torrent.core.round_report import CHECKSUM_MODULUS
+
+
+class InputChecksum:
+    """Adds up the hashes of the rows of a model's first input tensor.
+
+    So the order and the batches do not matter, and the checksums of parts add up to the whole's.
+
+    Attributes:
+        samples: the number of rows; 0 if no input could be read, as in compiled code.
+    """
+
+    def __init__(self) -> None:
+        self.samples = self.value = 0
+        self._entry: nn.Module | None = None
+
+    @contextmanager
+    def watching(self, model: nn.Module) -> Iterator[None]:
+        """Add the inputs during the block: the model's, or those of the first part to be called."""
+        with ExitStack() as hooks:
+            for module in (model, *model.children()):
+                if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+                    hook = module.register_forward_pre_hook(self._add, with_kwargs=True)
+                    hooks.callback(hook.remove)
+            yield
+
+    def _add(self, module: nn.Module, *arguments: object) -> None:
+        if torch.compiler.is_compiling() or self._entry not in (None, module):
+            return
+        if (batch := next(_tensors(arguments), None)) is None:
+            return
+        self._entry = module
+        with suppress(RuntimeError, TypeError):  # such as a sparse tensor
+            for row in batch.detach().cpu().to(torch.promote_types(batch.dtype, torch.float32)):
+                digest = hashlib.sha256(row.numpy().tobytes()).digest()
+                self.value = (self.value + int.from_bytes(digest, "big")) % CHECKSUM_MODULUS
+                self.samples += 1
+
+
+def _tensors(value: object) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor) and value.dim():
+        yield value
+    elif isinstance(value, (list, tuple, Mapping)):
+        for each in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors(each)

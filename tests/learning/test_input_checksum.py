@@ -1,0 +1,32 @@
+"""The checksum of test data depends on the samples alone."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from p2pfl_torrent.learning.input_checksum import InputChecksum
+
+X = torch.arange(12.0).reshape(6, 2)
+
+
+def checksum(model, call, batches):
+    with (found := InputChecksum()).watching(model):
+        for batch in batches:
+            call(batch)
+    call(X)  # does not count
+    return found.samples, found.value
+
+
+def test_order_batches_and_the_way_of_calling_do_not_matter():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+    whole = checksum(model, model, [X])
+    assert whole[0] == 6
+    assert checksum(model, lambda x: model(input=x), X.flip(0).split(4)) == whole
+    assert checksum(model, model.forward, [X]) == whole
+    assert checksum(model, model, [X + 1]) != whole
+
+
+def test_inputs_that_cannot_be_read_are_not_counted():
+    model = nn.Identity()
+    assert checksum(model, model, ["text", torch.tensor(1), X.to("meta")]) == (0, 0)
