@@ -380,7 +380,9 @@ class FleetLauncher:
         from p2pfl_torrent.peer.peer_identity import identity_of
 
         plan, workload = self.job.plan, self.job.workload
-        sites = {peer.name: identity_of(self.run.state(peer.name)) for peer in plan.peers}
+        sites: dict[str, str] = {
+            peer.name: identity_of(self.run.state(peer.name)) for peer in plan.peers
+        }
         # Pooled training may start a single peer, whose settings are valid only for the full swarm.
         for number in range(len(sites), self.job.config.federate.client_num):
             sites[f"peer-{number + 1}"] = Identity.ephemeral().peer_id

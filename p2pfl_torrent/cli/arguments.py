@@ -177,6 +177,8 @@ def _next(commands: Any) -> None:
         help="a new site, or a site's new address, as in `init --site`; repeatable")  # fmt: skip
     add("--drop", action="append", metavar="NAME", help="a site that leaves, repeatable")
     add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds (as in this run)")
+    add("--before-round", type=_whole_number(1), metavar="N",
+        help="start from the model before round N, which was far out of line")  # fmt: skip
     add("--authority", metavar="DIR", help="directory of the key that invites, if there is one")
     _add_consortium_options(command)
 

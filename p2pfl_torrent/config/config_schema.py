@@ -897,6 +897,12 @@ class StorageSection:
         "a run starts from the program's weights; `p2pfl-torrent next` sets it",
         normalize=absolute_path,
     )
+    before_round: int = local_key(
+        0,
+        "for `previous_dir`: start with the model from before this round; 0: with the last one",
+        "no training is lost; `p2pfl-torrent next --before-round` sets it",
+        Bounds(0, MAX_COUNT),
+    )
     run_dir: str = local_key(
         "", "directory for logs; empty: none", "writes nothing unasked", normalize=absolute_path
     )

@@ -65,8 +65,8 @@ def is_running(config: PeerConfig) -> bool:
 
 
 def previous_round(config: PeerConfig) -> int:
-    """Return the last round in ``storage.previous_dir``; StoreError if it has no usable model."""
-    return next(previous_models(Path(config.storage.previous_dir)))[0]
+    """Return the round to take from ``storage.previous_dir``; StoreError if it is unusable."""
+    return next(previous_models(Path(config.storage.previous_dir), config.storage.before_round))[0]
 
 
 def differences_from_stored_run(config: PeerConfig) -> str:

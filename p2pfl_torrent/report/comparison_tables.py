@@ -45,7 +45,8 @@ def tables_by_site(comparison: Comparison) -> Iterator[tuple[str, list[str], lis
 
 
 def _site_cell(name: str, score: SiteScore | None) -> str:
-    return "-" if score is None else _cell(name, score.spread) + " *" * (score.test_data == OTHER)
+    text = _cell(name, score.spread if score else None)
+    return f"{text} *" if score and score.test_data == OTHER else text
 
 
 def csv_files(comparison: Comparison) -> dict[str, bytes]:

@@ -19,8 +19,25 @@ from p2pfl_torrent.store.stored_genesis import load_genesis
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
 
 
-def previous_models(previous: Path) -> Iterator[tuple[int, ModelSpec, dict[str, Array]]]:
+def saved_before(state_dir: Path, round: int | str) -> Path:
+    """Return the file for the model from before a round whose change was far out of line."""
+    return state_dir / f"before-round-{round}.safetensors"
+
+
+def doubtful_round(state_dir: Path) -> int | None:
+    """Return the first round for which ``saved_before`` exists."""
+    files = state_dir.glob(saved_before(state_dir, "*").name)
+    numbers = (path.stem.rpartition("-")[2] for path in files)
+    return min((int(each) for each in numbers if each.isdecimal()), default=None)
+
+
+def previous_models(
+    previous: Path, before: int = 0
+) -> Iterator[tuple[int, ModelSpec, dict[str, Array]]]:
     """Yield the round, the tensors and the values of each model that is kept, the last one first.
+
+    Args:
+        before: yield only the model from before this round; 0 for all.
 
     Raises:
         StoreError: there is none, or one is damaged.
@@ -33,6 +50,16 @@ def previous_models(previous: Path) -> Iterator[tuple[int, ModelSpec, dict[str, 
         )
     check_format(previous)
     stored = load_spec(previous)
+    if before and before - 1 in files:
+        files = {before - 1: files[before - 1]}
+    elif before:
+        files, stored = {before - 1: saved_before(previous, before)}, None
+        if not files[before - 1].exists():
+            raise StoreError(
+                f"{previous} holds no model from before round {before}: correct "
+                "storage.before_round. If only other sites have saved that model, set "
+                "swarm.newcomer: true in this site's own file, and it downloads the model."
+            )
     for round in sorted(files, reverse=True):
         spec = stored or spec_of_file(files[round])
         expected = recorded_hash(previous, round) if stored and round else None
@@ -52,8 +79,8 @@ def inherit_account(previous: Path, state_dir: Path) -> None:
             save_account(state_dir, account)
 
 
-def inherit_records(previous: Path, state_dir: Path) -> PreviousRun | None:
-    """Copy the records that led to the previous run's last model, and return the link to them.
+def inherit_records(previous: Path, state_dir: Path, before: int = 0) -> PreviousRun | None:
+    """Copy the records that led to the first of ``previous_models``, and return their link.
 
     Returns None if no round has led to that model, or if the run's genesis is lost.
 
@@ -69,7 +96,7 @@ def inherit_records(previous: Path, state_dir: Path) -> PreviousRun | None:
     records = EarlierRecords(state_dir)
     for record in follow_chain(genesis.previous, EarlierRecords(previous).read):
         records.save(record.data)
-    round = max(checkpoint_files(previous), default=0)
+    round = before - 1 if before else max(checkpoint_files(previous), default=0)
     if not round:
         return genesis.previous
     entries = RecordLog(previous, genesis.swarm_id).load()

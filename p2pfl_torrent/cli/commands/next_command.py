@@ -48,6 +48,7 @@ def run(arguments: Namespace) -> int:
         raise ConfigError("No site of this run would be left to bring its model: keep one.")
     own = _own_keys(sites, old, path, number)
     nodes = [each for each in config.network.bootstrap if each.rpartition("/")[2] not in before]
+    common.pop("storage.before_round", None)
     common |= _changed_keys(arguments, config, number, len(old), len(sites))
     common |= member_keys(sites, common, [*nodes, *(arguments.bootstrap or ())])
     target = path.with_stem(_renumbered(path.stem, number, number + 1))
@@ -60,7 +61,9 @@ def run(arguments: Namespace) -> int:
     files.write({}, arguments.authority and Path(arguments.authority), arguments.days)
     print(*files.instructions("train.py", arguments.days), sep="\n")
     print("If the current run is not over, all sites stop it first.")
-    print("The sites that stay keep its last model, their keys and their privacy accounts.")
+    back = arguments.before_round
+    model = f"model from before round {back}" if back else "last model"
+    print(f"The sites that stay keep its {model}, their keys and their privacy accounts.")
     if added := [site.name for site in sites if site.peer not in before]:
         print(f"The others send that model to {joined(added)}.")
     if arguments.drop and common.get("security.admission", "open") == "open":
@@ -206,6 +209,8 @@ def _changed_keys(
             2, wanted // 2 + 1 if is_majority else min(federate.min_members, wanted)
         ),
     }
+    if arguments.before_round:
+        keys["storage.before_round"] = arguments.before_round
     if arguments.rounds:
         keys["federate.total_round_num"] = arguments.rounds
     if arguments.secure_sums:
@@ -254,7 +259,8 @@ def _continued(
     site: NamedSite, before: Keys, last_run: int, next_run: int, *, has_moved: bool
 ) -> Keys:
     """Return the own keys of a site for the next run, from those of its last run."""
-    keys = {key: value for key, value in before.items() if key != "swarm.newcomer"}
+    for_one_run = ("swarm.newcomer", "storage.before_round")
+    keys = {key: value for key, value in before.items() if key not in for_one_run}
     if has_moved:
         keys.pop("network.announce", None)
         keys |= site.network_keys()

@@ -38,6 +38,23 @@ class Outlier:
     is_own: bool
 
 
+@dataclass(frozen=True, slots=True)
+class Mixture:
+    """How the sites' changes have made that of a round.
+
+    Attributes:
+        share: this site's weight in the average, 0-1; 0 if the result is no weighted mean.
+        own_excess, others_excess: the factor by which amounts of data explain that this site's
+            change is larger than the others', and the reverse.
+        gain: the factor that an outer step has applied to the mean change.
+    """
+
+    share: float
+    own_excess: float
+    others_excess: float
+    gain: float = 1.0
+
+
 class ChangeWatch:
     """Compares each round's change of some tensors with earlier rounds, or between the sites.
 
@@ -66,22 +83,20 @@ class ChangeWatch:
         self._usual *= factor
 
     def check(
-        self, start: Sample, end: Sample, own: Sample | None, share: float, imbalance: float
+        self, start: Sample, end: Sample, own: Sample | None, mixture: Mixture
     ) -> Outlier | None:
         """Record a round, and return its outlier if it has one.
 
         Args:
             own: this site's change; None if it has not trained.
-            share: this site's weight in the average, 0-1; 0 if ``end`` is no weighted mean.
-            imbalance: the factor between the sites' changes that their amounts of data explain.
         """
         size, own_size = _norm(end - start), 0.0 if own is None else _norm(own)
         outlier = None
         if size > self._harmless * _norm(start):
             if self._usual > ROUNDING * _norm(start):
                 outlier = self._compare_rounds(size, own_size)
-            elif own is not None and 0 < share < 1:
-                outlier = _compare_sites(end - start, own, share, OUT_OF_LINE * imbalance)
+            elif own is not None and 0 < mixture.share < 1:
+                outlier = _compare_sites((end - start) / mixture.gain, own, mixture)
         self._usual, self._usual_own = max(self._usual, size), max(self._usual_own, own_size)
         return outlier
 
@@ -93,14 +108,16 @@ class ChangeWatch:
         return Outlier(max(growth, own_growth), is_own=own_growth > growth / IN_STEP)
 
 
-def _compare_sites(change: Sample, own: Sample, share: float, limit: float) -> Outlier | None:
+def _compare_sites(change: Sample, own: Sample, mixture: Mixture) -> Outlier | None:
+    share = mixture.share
     ours, others = _norm(own), _norm(change - share * own) / (1 - share)
     if min(ours, others) < ROUNDING * _norm(change):
         return None
     # The changes of many sites may cancel, so this site's must also dominate the average.
-    if ours > limit * others and share * ours > (1 - share) * others:
+    if ours > OUT_OF_LINE * mixture.own_excess * others and share * ours > (1 - share) * others:
         return Outlier(ours / others, is_own=True)
-    return Outlier(others / ours, is_own=False) if others > limit * ours else None
+    is_far = others > OUT_OF_LINE * mixture.others_excess * ours
+    return Outlier(others / ours, is_own=False) if is_far else None
 
 
 def _norm(values: Sample) -> float:

@@ -17,7 +17,7 @@ from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.site_key import existing_key
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.checkpoints import checkpoint_files
-from p2pfl_torrent.store.previous_run import inherit_records, previous_models
+from p2pfl_torrent.store.previous_run import doubtful_round, inherit_records, previous_models
 from p2pfl_torrent.wording import some_of
 
 SENT_IN_CLEAR = (
@@ -35,11 +35,17 @@ def continue_previous_run(
     Raises:
         P2PFLError: there is no such model, or it is not this program's.
     """
-    previous = config.storage.previous_dir
+    previous, before = config.storage.previous_dir, config.storage.before_round
     if not _brings_previous_model(config):
         return weights
     existing_key(config)  # its error explains a wrong working directory
-    _, stored, arrays = next(previous_models(Path(previous)))
+    _, stored, arrays = next(previous_models(Path(previous), before))
+    if not before and (round := doubtful_round(Path(previous))):
+        warn_user(
+            f"This run starts from the previous run's last model, which round {round} may have "
+            "ruined, and not from the program's weights. To go back, set this run's files and "
+            f"state directories aside, and use `p2pfl-torrent next --before-round {round}`."
+        )
     kept = {tensor.name: tensor for tensor in stored.tensors}
     ours = [tensor for tensor in spec.tensors if tensor.name in weights]
     changed = [tensor.name for tensor in ours if kept.get(tensor.name, tensor) != tensor]
@@ -60,7 +66,10 @@ def link_previous_run(config: PeerConfig) -> PreviousRun | None:
     """Take over the records behind ``continue_previous_run``, and return ``Genesis.previous``."""
     if not _brings_previous_model(config):
         return None
-    return inherit_records(Path(config.storage.previous_dir), Path(config.storage.state_dir))
+    storage = config.storage
+    return inherit_records(
+        Path(storage.previous_dir), Path(storage.state_dir), storage.before_round
+    )
 
 
 def _brings_previous_model(config: PeerConfig) -> bool:
@@ -92,7 +101,9 @@ def start_weights_error(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -
         [],
         {tensor.name for tensor in setup.model.tensors} - {MEANS, BEST_VALUE, BEST_ROUND},
     )
-    for round, _, arrays in previous_models(Path(config.storage.previous_dir)):
+    for round, _, arrays in previous_models(
+        Path(config.storage.previous_dir), config.storage.before_round
+    ):
         rounds.append(round)
         state = {
             name: arrays.get(name, array) if name in brought else array

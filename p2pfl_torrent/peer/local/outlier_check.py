@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import trio
 
-from p2pfl_torrent.core.model.change_watch import ChangeWatch, Outlier, Sample
+from p2pfl_torrent.core.model.change_watch import ChangeWatch, Mixture, Outlier, Sample
 from p2pfl_torrent.core.model.chunking import checkpoint_layout, write_tensors
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.round.plan import Plan
@@ -16,6 +16,7 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.store import Checkpoints, StoreError
 from p2pfl_torrent.store.atomic_files import atomic_file
 from p2pfl_torrent.store.checkpoints import CheckpointWriter
+from p2pfl_torrent.store.previous_run import saved_before
 
 HARMLESS_FOR_WEIGHTS, HARMLESS_FOR_VARIANCES = 0.5, 10.0  # changes, as multiples of the norm
 HIDDEN_IMBALANCE = 10.0  # assumed ratio of the sites' samples where the report lacks them
@@ -70,28 +71,37 @@ class OutlierCheck:
         for index, watch in enumerate(self._watches):
             watch.expect_growth(self._largest / before)  # a larger site has joined, or was drawn
             change = None if own is None else own[index]
-            if outlier := watch.check(starts[index], ends[index], change, *self._shares(report)):
+            mixture = self._mixture(report, is_trained=index == 0)
+            if outlier := watch.check(starts[index], ends[index], change, mixture):
                 self._is_on = False
                 way_back = await trio.to_thread.run_sync(self._save_start, report.round)
                 message = f"In round {report.round}, {_describe(outlier)} {way_back}"
                 self._local.feed.emit(WarningIssued("outlier", message))
                 return
 
-    def _shares(self, report: RoundReport) -> tuple[float, float]:
-        """Return the arguments ``share`` and ``imbalance`` of ``ChangeWatch.check``."""
+    def _mixture(self, report: RoundReport, *, is_trained: bool) -> Mixture:
+        """Describe a round for the weights, or for the variances, which take no outer step."""
         plan = self._plan
         weights = {each.owner: each.weight or 1.0 for each in report.owners if each.merged}
-        is_mean = plan.aggregator.is_weighted and plan.aggregator.optimizer is None
+        is_mean, gain = plan.aggregator.is_weighted, 1.0
+        if is_trained and (step := plan.aggregator.optimizer) is not None:
+            is_mean = is_mean and report.round == 1 and not step.is_adaptive  # no momentum yet
+            gain = step.learning_rate * (1 + step.beta1)
         share = weights.get(self._local.id, 0.0) / sum(weights.values()) if is_mean else 0.0
-        if plan.hides_updates or report.group is not None:
-            return share, HIDDEN_IMBALANCE
-        return share, max(weights.values()) / min(weights.values())
+        if report.group is not None:
+            return Mixture(share, HIDDEN_IMBALANCE, HIDDEN_IMBALANCE, gain)
+        if plan.hides_updates:
+            # All shares look equal, so most of a large site's change is taken for the others'.
+            # Such a site does not stand out, and needs no allowance.
+            return Mixture(share, 1.0, HIDDEN_IMBALANCE, gain)
+        imbalance = max(weights.values()) / min(weights.values())
+        return Mixture(share, imbalance, imbalance, gain)
 
     def _save_start(self, round: int) -> str:
         """Copy a round's start weights, whose checkpoint is deleted soon; return how to go back."""
         if not self._local.config.storage.state_dir:
             return "To go back, correct the cause and start the run again."
-        path, spec = self._local.state_dir / f"before-round-{round}.safetensors", self._plan.model
+        path, spec = saved_before(self._local.state_dir, round), self._plan.model
         try:
             with atomic_file(path) as file:
                 writer = CheckpointWriter(checkpoint_layout(spec), file)
@@ -99,8 +109,9 @@ class OutlierCheck:
         except StoreError:
             return "The model from before could not be saved: correct the cause in a new run."
         return (
-            f"To go back, correct the cause, load {path} into the model, and start a new run with "
-            "another storage.state_dir."
+            f"To go back, correct the cause, and start a new run with `p2pfl-torrent next "
+            f"--before-round {round}`. Without files for each site, load {path} into the model "
+            "instead, and take another storage.state_dir."
         )
 
 

@@ -7,12 +7,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pfl_torrent import JoinError, P2PFLWarning, WaitingForMembers
+from p2pfl_torrent import JoinError, P2PFLError, P2PFLWarning, WaitingForMembers
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.core.model.chunking import checkpoint_layout, write_tensors
 from p2pfl_torrent.peer.joining import record_download
 from p2pfl_torrent.peer.model_export import export_model
 from p2pfl_torrent.peer.model_record import verify_files
-from tests.peer.consortium import init, on_free_ports, running, site
+from p2pfl_torrent.store.checkpoints import CheckpointWriter
+from p2pfl_torrent.store.previous_run import previous_models, saved_before
+from tests.peer.consortium import config_of, init, on_free_ports, running, site
 from tests.peer.swarms import all_done, at_once, until
 
 pytestmark = pytest.mark.slow
@@ -43,6 +46,27 @@ async def first_run(names, *, behind):
 def verified_at(state_dir):
     model = Path(f"{state_dir}.safetensors")
     return verify_files(model, export_model(Path(state_dir), model).record)
+
+
+async def test_the_next_run_goes_back_to_a_saved_model_or_warns_that_it_does_not():
+    init("a", "b", options="--rounds 2")
+    good = (await finished("ab"))[0].reports[0].model_hash
+    for name in "ab":
+        _, spec, arrays = list(previous_models(Path(f"state-{name}")))[1]
+        with saved_before(Path(f"state-{name}"), 2).open("wb") as file:
+            write_tensors(spec, arrays, CheckpointWriter(checkpoint_layout(spec), file).write_slice)
+        await trio.Path(f"state-{name}/checkpoints/round-1.safetensors").unlink()
+    assert main(["next", "swarm.yaml", "--rounds=1", "--before-round=2"]) == 0
+    with pytest.warns(P2PFLWarning, match="next --before-round 2"):
+        site("a", {"storage.before_round": 0}, "-2")
+    with pytest.raises(P2PFLError, match="no model from before round 7"):
+        site("a", {"storage.before_round": 7}, "-2")
+    await finished("ab", run="-2")
+    verified = verified_at("state-a-2")
+    assert verified.earlier_runs[0].round == 1
+    assert verified.genesis.previous.model_hash == good
+    assert main(["next", "swarm-2.yaml"]) == 0
+    assert not config_of("a", run="-3").storage.before_round
 
 
 async def test_sites_with_an_older_model_move_to_the_latest():

@@ -10,6 +10,7 @@ from torch import nn
 from tests.peer.sites import OVERLAP, SECURE, Sites, are_equal
 
 AUTO = {"federate": {"mode": "auto"}}
+NESTEROV = {"federate": {"aggregator": "nesterov"}}
 FOUR_ROUNDS = {"federate": {"total_round_num": 4}}
 
 
@@ -52,14 +53,26 @@ async def test_a_round_on_unscaled_data_warns_every_site(tmp_path, settings, bad
         assert are_equal(first.starts[bad_round], load_file(sites.state_dir(0) / name))
 
 
+@pytest.mark.parametrize("settings", [(SECURE, NESTEROV), (SECURE,), (AUTO, NESTEROV)])
+async def test_round_1_warns_its_outlier_despite_masks_and_an_outer_step(tmp_path, settings):
+    async def train(site, round):
+        site.model[0].weight.data[site.number] += 2.0 if site.number == 1 else 0.1
+
+    sites = Sites(tmp_path, 3, *settings, {"federate": {"total_round_num": 1}})
+    await sites.run(network(), train)
+    [own] = sites.warned("In round 1, this site's change was far out of line")
+    assert str(sites.state_dir(1)) in own
+
+
 @pytest.mark.thorough
-async def test_unequal_sites_and_a_rising_learning_rate_are_in_line(tmp_path):
+@pytest.mark.parametrize("settings", [(AUTO,), (SECURE,), (SECURE, NESTEROV)])
+async def test_unequal_sites_and_a_rising_learning_rate_are_in_line(tmp_path, settings):
     model, steps = nn.Linear(16, 4, bias=False), [1, 20, 60]
     nn.init.zeros_(model.weight)
 
     async def train(site, round):
         fit(site, steps=steps[site.number], rate=0.001 if round == 1 else 0.01)
 
-    sites = Sites(tmp_path, 3, AUTO, FOUR_ROUNDS)
+    sites = Sites(tmp_path, 3, *settings, FOUR_ROUNDS)
     await sites.run(model, train, samples=lambda number, _: 16 * steps[number])
-    assert not sites.warnings
+    assert not (sites.warned("out of line") if SECURE in settings else sites.warnings)
