@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from pathlib import Path
 
+from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.fleetlog import FLEET, NoRunError, find_run
 from p2pfl_torrent.report.load_run import load_run
 
@@ -40,7 +40,7 @@ def find_state(name: str) -> tuple[Path, str]:
             "limit and were removed with the fleet, which `up --keep` prevents."
         )
     last = max(round for round, _ in models.values())
-    counts = Counter(model for model in models.values() if model[0] == last)
-    label, state = max(models, key=lambda peer: counts[models[peer]])
-    note = f"The peers have {len(counts)} different models; this is that of {label}."
-    return state, note if len(counts) > 1 else ""
+    poll = Poll((peer, model) for peer, (round, model) in models.items() if round == last)
+    label, state = poll.voters[poll.leaders[0]][0]
+    note = f"The peers have {len(poll.voters)} different models; this is that of {label}."
+    return state, note if len(poll.voters) > 1 else ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass
 from typing import Protocol
@@ -13,6 +12,7 @@ from p2pfl_torrent.core.exchange.round_clock import quorum
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.transfer.manifest import ManifestHeader, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
@@ -262,8 +262,8 @@ def common_start(headers: Iterable[ManifestHeader]) -> bytes | None:
     Of two that are equally common, the lower one. After a partition, each half has its own. Where
     the start weights go into the aggregate, all peers must use the same ones to get equal models.
     """
-    counts = Counter(header.base_hash for header in headers)
-    return min(counts, key=lambda start: (-counts[start], start), default=None)
+    poll = Poll((header.owner, header.base_hash) for header in headers)
+    return poll.winner if poll.voters else None
 
 
 def _is_merged_now(known: KnownUpdate, staleness: int, max_staleness: int) -> bool:

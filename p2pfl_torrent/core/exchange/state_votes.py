@@ -7,11 +7,11 @@ wrong or lie, so only a round that a quorum has reached is accepted.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.poll import Poll
 
 MAX_EXTENSIONS = 100  # how many times its time-out a download of weights may take, if it progresses
 ASK_PATIENCE = 10.0  # seconds to wait for a claim
@@ -60,19 +60,14 @@ def rank_states(
         at_least: the lowest round to consider.
         asked: the members that were asked, including those that did not answer.
     """
-    votes = Counter(claims.values())
     need = max(1, math.ceil(quorum * min(len(asked), MAX_ASKED)))
-    first: dict[Claim, int] = {}
-    for position, peer in enumerate(asked):
-        if peer in claims:
-            first.setdefault(claims[peer], -position)
+    positions = {peer: position for position, peer in enumerate(asked)}
     furthest = quorum_round(claims, quorum)
-    best = sorted(
-        (
-            (count >= need, claim[0], count, first.get(claim, -len(asked)), claim[1])
-            for claim, count in votes.items()
-            if claim[0] >= at_least and (count >= need or claim[0] <= furthest)
-        ),
-        reverse=True,
-    )
-    return [(round, base_hash, attested) for attested, round, _, _, base_hash in best]
+    states = []
+    for (round, base_hash), holders in Poll(claims.items()).voters.items():
+        attested = len(holders) >= need
+        if round >= at_least and (attested or round <= furthest):
+            first = min(positions.get(peer, len(asked)) for peer in holders)
+            states.append((attested, round, len(holders), -first, base_hash))
+    states.sort(reverse=True)
+    return [(round, base_hash, attested) for attested, round, _, _, base_hash in states]

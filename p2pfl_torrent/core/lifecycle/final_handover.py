@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED
 from p2pfl_torrent.core.exchange.waiting import Goal, Reason
@@ -12,16 +11,11 @@ from p2pfl_torrent.core.lifecycle.runtime import TakenState
 from p2pfl_torrent.core.membership.activity import read_activity
 from p2pfl_torrent.core.membership.statements import result_entry
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.user_events import WarningIssued
 
 FIRST_PAUSE, MAX_PAUSE = 0.1, 2.0  # seconds between two checks; the pause doubles each time
 FINAL_MODEL = "final model"  # the topic of the warning that others may have left with another
-
-
-def most_common(final_hashes: Iterable[bytes]) -> bytes:
-    """The most common hash; of several, the lowest, so that all members choose the same."""
-    counts = Counter(final_hashes)
-    return min(counts, key=lambda final: (-counts[final], final))
 
 
 class FinalHandover:
@@ -150,7 +144,7 @@ class FinalHandover:
         own = self._life.base_hash
         # Members that have left with this model may be starting again, too.
         absent = dict.fromkeys(self._served() if is_restart else (), own)
-        final = most_common([own, *(absent | self._final).values()])
+        final = Poll([(self._life.membership.local, own), *(absent | self._final).items()]).winner
         if not self._is_shared or final == own:
             return None
         holders = [peer for peer, theirs in self._final.items() if theirs == final]

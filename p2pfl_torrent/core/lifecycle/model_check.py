@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import ModelMismatchError
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED, Derivation
-from p2pfl_torrent.core.lifecycle.final_handover import most_common
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.user_events import WarningIssued
 
 PATIENCE = 2.0  # seconds for an answer; the round waits meanwhile
@@ -59,16 +59,17 @@ class ModelCheck:
         if life.round == 1 or not life.machine.route.has_common_model:
             return None
         owners, signers = self._votes()
-        if _has_majority(own, owners) and _has_majority(own, signers):
+        if Poll(owners.items()).has_majority(own) and Poll(signers.items()).has_majority(own):
             return None
         votes, last = {**signers, **owners}, life.round - 1
         asked = sorted(self._runtime.others(), key=lambda peer: votes.get(peer) == own)[:MAX_ASKED]
         answers = await self._ask(asked, last)
         votes |= {peer: answer.model_hash for peer, answer in answers.items()}
-        if _has_majority(own, votes):
+        poll = Poll(votes.items())
+        if poll.has_majority(own):
             return None
-        theirs = most_common(base for base in votes.values() if base != own)
-        holders = [peer for peer, base in votes.items() if base == theirs]
+        theirs = Poll((peer, base) for peer, base in votes.items() if base != own).winner
+        holders = poll.voters[theirs]
         ours, share = life.derivations.get(last), f"{len(holders)} of {len(votes)} members"
         alike = [
             answer
@@ -87,10 +88,10 @@ class ModelCheck:
             )
             return None
         if witnesses := _count_witnesses(ours, alike):
-            is_outvoted = _has_majority(theirs, votes) and 2 * witnesses > len(asked) + 1
+            is_outvoted = poll.has_majority(theirs) and 2 * witnesses > len(asked) + 1
             self._report_fault(share, is_outvoted=is_outvoted)
         is_half = 2 * len(holders) >= max(len(votes), len(asked) + 1)
-        is_chosen = is_half and most_common(votes.values()) == theirs
+        is_chosen = is_half and poll.winner == theirs
         return CommonStart(theirs, holders) if is_chosen else None
 
     async def _ask(self, members: Sequence[PeerId], round: int) -> Mapping[PeerId, Derivation]:
@@ -145,10 +146,6 @@ class ModelCheck:
 
     def _warn(self, topic: str, problem: str) -> None:
         self._runtime.emit(WarningIssued(topic, f"In round {self._life.round - 1}, {problem}"))
-
-
-def _has_majority(base_hash: bytes, votes: Votes) -> bool:
-    return 2 * sum(base == base_hash for base in votes.values()) > len(votes)
 
 
 def _count_witnesses(ours: Derivation, alike: Collection[Derivation]) -> int:

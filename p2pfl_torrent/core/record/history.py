@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -10,6 +10,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.aggregators import AVERAGING
 from p2pfl_torrent.core.peers import PeerId, Verify
+from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.record.entries import SignedEntry, signed_bytes
 from p2pfl_torrent.core.record.record import check_entry
 
@@ -137,10 +138,11 @@ def _rounds_up_to(
 
 
 def _most_signed(entries: Iterable[SignedEntry], field: str) -> bytes:
-    counts: Counter[bytes] = Counter()
+    hashes: list[tuple[PeerId, bytes]] = []
     for signed in entries:
-        counts[getattr(signed.entry, field)] += len(signed.signatures)
-    return min(filter(None, counts), key=lambda value: (-counts[value], value), default=b"")
+        if value := getattr(signed.entry, field):
+            hashes += [(each.signer, value) for each in signed.signatures]
+    return Poll(hashes).winner if hashes else b""
 
 
 def _owners(entries: Iterable[SignedEntry]) -> tuple[PeerId, ...]:

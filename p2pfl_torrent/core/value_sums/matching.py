@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from collections import Counter
 from collections.abc import Mapping
 
 import msgspec
 
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.origins import HASH_BYTES, Fingerprint, Origin
@@ -30,12 +30,13 @@ def earliest_call(offers: Mapping[PeerId, m.Offer]) -> dict[PeerId, m.Offer]:
 def split_by_fields(offers: Mapping[PeerId, m.Offer]) -> tuple[list[PeerId], list[PeerId]]:
     """Return the members with the most common names, shapes and labels, and those with others."""
     fields = {peer: offers[peer].fields for peer in sorted(offers) if offers[peer].fields}
-    shapes = Counter(map(m.shapes_of, fields.values()))
-    common = max(sorted(shapes), key=shapes.__getitem__, default=())
-    usual = [peer for peer in fields if m.shapes_of(fields[peer]) == common]
-    for index in range(len(common)):
-        labels = Counter(filter(None, (fields[peer][index].labels for peer in usual)))
-        accepted = b"", max(labels, key=labels.__getitem__, default=b"")
+    if not fields:
+        return [], []
+    shapes = Poll((peer, m.shapes_of(fields[peer])) for peer in fields)
+    usual = shapes.voters[shapes.winner]
+    for index in range(len(shapes.winner)):
+        poll = Poll((peer, labels) for peer in usual if (labels := fields[peer][index].labels))
+        accepted = b"", *poll.leaders[:1]
         usual = [peer for peer in usual if fields[peer][index].labels in accepted]
     return usual, sorted(fields.keys() - usual)
 

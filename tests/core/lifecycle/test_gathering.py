@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from p2pfl_torrent.core.genesis import RoundTerms
-from p2pfl_torrent.core.lifecycle.final_handover import most_common
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, Step, members_needed, next_step
 from tests.drivers.member_drivers import genesis
 
@@ -70,11 +69,6 @@ def test_members_that_start_again_wait_for_each_other() -> None:
 def test_a_peer_that_is_behind_waits_for_the_others_to_begin() -> None:
     assert step(own=3, waiting=(4,) * 7) is Step.WAIT
     assert step(own=5, waiting=(4,) * 7) is Step.BEGIN
-
-
-def test_all_choose_the_same_final_model() -> None:
-    assert most_common([b"a", b"b", b"b"]) == b"b"
-    assert most_common([b"b", b"a"]) == most_common([b"a", b"b"]) == b"a"
 
 
 def test_the_last_round_waits_for_the_result_of_a_peer_that_has_finished_it() -> None:

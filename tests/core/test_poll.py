@@ -1,0 +1,27 @@
+"""Counting votes: ties and majorities."""
+
+from __future__ import annotations
+
+from itertools import permutations
+
+from p2pfl_torrent.core.poll import Poll
+
+
+def test_the_most_common_value_wins():
+    poll = Poll(enumerate("abb"))
+    assert poll.winner == "b"
+    assert poll.voters == {"a": [0], "b": [1, 2]}
+
+
+def test_a_tie_has_the_same_winner_in_any_order():
+    assert {Poll(enumerate(values)).winner for values in permutations("abbcc")} == {"b"}
+
+
+def test_leaders_keep_the_order_of_their_first_votes():
+    assert Poll(enumerate("acbbc")).leaders == ["c", "b"]
+
+
+def test_a_majority_is_more_than_half():
+    assert Poll(enumerate("aab")).has_majority("a")
+    assert not Poll(enumerate("aabc")).has_majority("a")
+    assert not Poll([]).has_majority("a")
