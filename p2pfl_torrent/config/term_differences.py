@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl_torrent.config.open_keys import TIMING_KEYS
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
 from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms, difference
 from p2pfl_torrent.core.meanings import adopt_meanings, is_meaning
@@ -374,6 +374,6 @@ def _decode_outline(term: str) -> ModelOutline | None:
     """Decode another peer's term; None if it is not an outline."""
     try:
         outline = msgspec.json.decode(term, type=prepared(ModelOutline))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except MALFORMED:
         return None
     return outline if outline.first_tensors else None

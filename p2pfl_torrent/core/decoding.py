@@ -1,13 +1,17 @@
-"""Makes decoding with msgspec safe in several threads."""
+"""Makes decoding with msgspec safe, in several threads and for data from other peers."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from threading import RLock
 from typing import TypeVar
 
 import msgspec
 
+from p2pfl_torrent.core.errors import RemoteProtocolError
+
 T = TypeVar("T")
+_Data = TypeVar("_Data")
 
 MALFORMED = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """What decoding raises for damaged data."""
@@ -25,3 +29,11 @@ def prepared(kind: T) -> T:
     with _PREPARING:
         msgspec.msgpack.Decoder(kind)
     return kind
+
+
+def decode_remote(decode: Callable[[_Data], T], data: _Data, what: str) -> T:
+    """Decode data from another peer; RemoteProtocolError, naming ``what``, if it is malformed."""
+    try:
+        return decode(data)
+    except MALFORMED as error:
+        raise RemoteProtocolError(f"malformed {what} ({error})") from error

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionTerms
 from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms, make_aggregator
@@ -342,7 +342,7 @@ def _decode(data: bytes, kind: type[_T]) -> _T:
         raise RemoteProtocolError(f"{kind.__name__} of {len(data)} bytes is too long")
     try:
         return msgspec.json.decode(data, type=prepared(kind))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except MALFORMED as error:
         raise RemoteProtocolError(f"malformed {kind.__name__} ({error})") from error
 
 

@@ -23,7 +23,7 @@ from typing import TypeVar
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.user_events import Joined
 from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.runlog import (
@@ -316,5 +316,5 @@ def decode_fleet_event(line: bytes, kind: type[N]) -> N | None:
     """Decode a line as an event of class ``kind``; None if it is not one."""
     try:
         return msgspec.json.decode(line, type=prepared(kind))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except MALFORMED:
         return None

@@ -9,7 +9,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import (
@@ -97,7 +97,7 @@ def decode_event(line: bytes) -> LoggedEvent | None:
         kind = _KINDS.get(head.event)
         if kind is not None:
             return LoggedEvent(head.t, kind.decode(line))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except MALFORMED as error:
         raise RunLogError(
             f"This is not an event ({error}): delete the line to read the others."
         ) from error

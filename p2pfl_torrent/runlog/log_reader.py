@@ -52,7 +52,7 @@ def read_samples(run_dir: Path, on_unreadable: OnUnreadable | None = None) -> It
     def decode(line: bytes) -> Sample:
         try:
             return _SAMPLE.decode(line)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        except MALFORMED as error:
             raise RunLogError(
                 f"This is not a sample ({error}): delete the line to read the others."
             ) from error

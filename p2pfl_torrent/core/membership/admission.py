@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import (
     MAX_CREDENTIAL_BYTES,
@@ -245,10 +245,7 @@ def _issue_order(revoked: SignedRevocation) -> tuple[int, str, bytes]:
 
 
 def _decode_revocations(data: bytes) -> tuple[bytes, ...]:
-    try:
-        wires: tuple[bytes, ...] = _decode_batch(data)
-    except (msgspec.MsgspecError, RecursionError) as error:
-        raise RemoteProtocolError(f"malformed revocations ({error})") from error
+    wires: tuple[bytes, ...] = decode_remote(_decode_batch, data, "revocations")
     return wires
 
 

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import MALFORMED, prepared
+from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
     MAX_GENESIS_BYTES,
@@ -131,19 +131,13 @@ def encode_member_message(message: MemberRequest | MemberResponse) -> bytes:
 
 def decode_member_request(data: bytes | bytearray) -> MemberRequest:
     """Decode a request; RemoteProtocolError for anything else."""
-    try:
-        request: MemberRequest = _decode_request(data)
-    except MALFORMED as error:
-        raise RemoteProtocolError(f"malformed request about members ({error})") from error
+    request: MemberRequest = decode_remote(_decode_request, data, "request about members")
     return request
 
 
 def decode_member_response(data: bytes | bytearray) -> MemberResponse:
     """Decode a response; RemoteProtocolError for anything else."""
-    try:
-        response: MemberResponse = _decode_response(data)
-    except MALFORMED as error:
-        raise RemoteProtocolError(f"malformed response about members ({error})") from error
+    response: MemberResponse = decode_remote(_decode_response, data, "response about members")
     return response
 
 

@@ -15,8 +15,7 @@ from typing import Annotated
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import MALFORMED, prepared
-from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.record.entries import SignedEntry
 from p2pfl_torrent.core.record.record import DIGEST_BYTES, Record
 
@@ -56,10 +55,7 @@ _decoder = msgspec.msgpack.Decoder(prepared(Sync))
 
 def decode_sync(data: bytes) -> Sync:
     """Decode a message; RemoteProtocolError if it is malformed."""
-    try:
-        return _decoder.decode(data)
-    except MALFORMED as error:
-        raise RemoteProtocolError(f"malformed message about the record ({error})") from error
+    return decode_remote(_decoder.decode, data, "message about the record")
 
 
 class _Digests:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
-from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.secure_sums.secret_sharing import SECRET_BYTES
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS
 
@@ -17,7 +16,6 @@ SIGNATURE_BYTES = 64
 MAX_BASE_BYTES = 65536  # the longest OpenRequest has 53 kB
 MAX_BYTES_PER_CHUNK = 144  # a Deal has 137
 
-_T = TypeVar("_T")
 Round = Annotated[int, msgspec.Meta(ge=1, lt=1 << 32)]
 Chunk = Annotated[int, msgspec.Meta(ge=0, lt=1 << 16)]
 Number = Annotated[int, msgspec.Meta(ge=0, lt=MAX_SUM_MEMBERS)]
@@ -151,16 +149,9 @@ def encode_sum_message(message: SumRequest | SumResponse) -> bytes:
 
 def decode_sum_request(data: bytes | bytearray) -> SumRequest:
     """Decode a request; RemoteProtocolError if it is malformed."""
-    return _decode(_request_decoder, data)
+    return decode_remote(_request_decoder.decode, data, "message about secure sums")
 
 
 def decode_sum_response(data: bytes | bytearray) -> SumResponse:
     """Decode a response; RemoteProtocolError if it is malformed."""
-    return _decode(_response_decoder, data)
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[_T], data: bytes | bytearray) -> _T:
-    try:
-        return decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"malformed message about secure sums ({error})") from error
+    return decode_remote(_response_decoder.decode, data, "message about secure sums")

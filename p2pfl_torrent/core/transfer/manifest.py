@@ -20,7 +20,7 @@ from typing import Annotated, NamedTuple, NewType, Protocol, TypeVar
 import msgspec
 from blake3 import blake3
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import MALFORMED, decode_remote, prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice
 from p2pfl_torrent.core.model.depths import EXACT
@@ -449,10 +449,7 @@ def decode_canonical(
     encode: Callable[[_T], bytes] = msgspec.msgpack.encode,
 ) -> _T:
     """Decode a value; raises RemoteProtocolError unless the data is its canonical encoding."""
-    try:
-        value = decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"malformed {what} ({error})") from error
+    value = decode_remote(decoder.decode, data, what)
     if encode(value) != data:
         raise RemoteProtocolError(f"{what} is not in canonical form")
     return value
@@ -518,7 +515,7 @@ def claimed_update(data: bytes) -> UpdateId | None:
     """
     try:
         return UpdateId(hashlib.sha256(_wire_decoder.decode(data).header).digest())
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except MALFORMED:
         return None
 
 

@@ -13,7 +13,7 @@ from typing import Annotated
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import prepared
+from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliases
@@ -362,10 +362,7 @@ def decode_body(
             raise RemoteProtocolError("piece without a payload")
         (number,) = PIECE_HEADER.unpack_from(view)
         return Piece(number, view[PIECE_HEADER.size :])
-    try:
-        message: ControlMessage = _decode_control(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"malformed message ({error})") from error
+    message: ControlMessage = decode_remote(_decode_control, body, "message")
     return _map_updates(message, aliases.decode if aliases is not None else _decode_without_aliases)
 
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import MALFORMED, prepared
-from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS
 from p2pfl_torrent.core.secure_sums.sum_messages import Signature, Value
@@ -25,7 +24,6 @@ MAX_SHOWN = 32  # numbers that one member shows openly
 MAX_OWNERS = 1024  # as many as a swarm can have members
 MAX_MESSAGE = 10 << 20  # bytes; masked values have 7.2 MB
 
-_T = TypeVar("_T")
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME)]
 _Peer = Annotated[PeerId, msgspec.Meta(max_length=MAX_PEER_ID)]
 _Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_VALUES)]
@@ -198,16 +196,9 @@ def encode(message: Request | Response) -> bytes:
 
 def decode_request(data: bytes) -> Request:
     """Decode a request; RemoteProtocolError if it is malformed."""
-    return _decode(_requests, data)
+    return decode_remote(_requests.decode, data, "message about a sum")
 
 
 def decode_response(data: bytes) -> Response:
     """Decode a response; RemoteProtocolError if it is malformed."""
-    return _decode(_responses, data)
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[_T], data: bytes) -> _T:
-    try:
-        return decoder.decode(data)
-    except MALFORMED as error:
-        raise RemoteProtocolError(f"malformed message about a sum ({error})") from error
+    return decode_remote(_responses.decode, data, "message about a sum")
