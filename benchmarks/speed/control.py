@@ -35,6 +35,7 @@ from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.protocols import member_protocol as members_protocol
 from p2pfl_torrent.protocols.chunk_protocol import ChunkChannel
+from p2pfl_torrent.protocols.framing import Framing
 
 SAMPLE_SECONDS = 0.005
 
@@ -126,7 +127,7 @@ def count_bytes() -> Iterator[ByteCounter]:
     """Count what all peers of this process send while the block runs."""
     tally = ByteCounter()
     send, together = ChunkChannel.send, ChunkChannel.send_batch
-    receive, write_members = _BoundedPubsub._receive, members_protocol._write
+    receive, write = _BoundedPubsub._receive, Framing.write
 
     async def one(self: ChunkChannel, message: Message) -> int:
         size = await send(self, message)
@@ -143,15 +144,16 @@ def count_bytes() -> Iterator[ByteCounter]:
         tally.packet(packet)
         await receive(self, peer, packet)
 
-    async def members(stream: Any, body: bytes) -> None:
-        tally.bytes["membership"] += len(body)
-        await write_members(stream, body)
+    async def members(self: Framing, stream: Any, body: bytes) -> None:
+        if self is members_protocol.FRAMING:
+            tally.bytes["membership"] += len(body)
+        await write(self, stream, body)
 
     with (
         patch.object(ChunkChannel, "send", one),
         patch.object(ChunkChannel, "send_batch", several),
         patch.object(_BoundedPubsub, "_receive", gossip),
-        patch.object(members_protocol, "_write", members),
+        patch.object(Framing, "write", members),
     ):
         yield tally
 

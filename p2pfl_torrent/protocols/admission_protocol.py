@@ -6,7 +6,6 @@ stream carries one request and its response.
 
 from __future__ import annotations
 
-import struct
 from typing import Annotated, Protocol
 
 import msgspec
@@ -19,13 +18,15 @@ from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES, Swar
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.protocols.framing import Framing
 
 PROTOCOL_ID = "/p2pfl-torrent/admission/1.0.0"
 MAX_REASON = 1024  # characters: a sentence with two peer ids and the swarm's name
 MAX_NON_MEMBER_BYTES = MAX_CREDENTIAL_BYTES + 1024  # bytes of a message from a non-member
 MAX_MESSAGE = MAX_REVOCATION_BYTES + 1024  # bytes of any message
 TIMEOUT = 20.0  # seconds for one message, which may have to wait for other data
-_LENGTH = struct.Struct("!I")
+_FRAMING = Framing("admission", MAX_MESSAGE, TIMEOUT)
+_NON_MEMBER_FRAMING = Framing("admission", MAX_NON_MEMBER_BYTES, TIMEOUT)
 
 Credential = Annotated[bytes, msgspec.Meta(max_length=MAX_CREDENTIAL_BYTES)]
 Revocations = Annotated[bytes, msgspec.Meta(max_length=MAX_REVOCATION_BYTES)]
@@ -73,7 +74,6 @@ AdmissionResponse = Admitted | NotAdmitted | Revoked
 
 _decode_request = msgspec.msgpack.Decoder(prepared(AdmissionRequest)).decode
 _decode_response = msgspec.msgpack.Decoder(prepared(AdmissionResponse)).decode
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class AdmissionHandler(Protocol):
@@ -99,14 +99,10 @@ async def serve_admission(stream: ByteStream, handler: AdmissionHandler) -> None
         RemoteProtocolError: the request is malformed or breaks the protocol.
         EdgeClosedError: the other peer closed the stream.
     """
-    max_bytes = MAX_MESSAGE if handler.is_allowed(stream.remote) else MAX_NON_MEMBER_BYTES
-    body = await _read(stream, max_bytes)
+    framing = _FRAMING if handler.is_allowed(stream.remote) else _NON_MEMBER_FRAMING
+    request: AdmissionRequest = await framing.receive(stream, _decode_request)
     try:
-        request: AdmissionRequest = _decode_request(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise _malformed(stream, error) from error
-    try:
-        await _write(stream, handler.answer(request, stream.remote))
+        await framing.send(stream, handler.answer(request, stream.remote))
     except RemoteProtocolError as error:
         raise error.with_peer(stream.remote) from error
     await stream.close()
@@ -120,27 +116,7 @@ async def request_admission(stream: ByteStream, request: AdmissionRequest) -> Ad
         EdgeClosedError: the other peer closed the stream, or did not respond in time.
     """
     with trio.move_on_after(TIMEOUT):
-        await _write(stream, request)
-        body = await _read(stream, MAX_MESSAGE)
-        try:
-            response: AdmissionResponse = _decode_response(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise _malformed(stream, error) from error
+        await _FRAMING.send(stream, request)
+        response: AdmissionResponse = await _FRAMING.receive(stream, _decode_response)
         return response
     raise EdgeClosedError(f"no response about admission within {TIMEOUT:g} s")
-
-
-def _malformed(stream: ByteStream, error: Exception) -> RemoteProtocolError:
-    return RemoteProtocolError(f"malformed message about admission ({error})", stream.remote)
-
-
-async def _write(stream: ByteStream, message: AdmissionRequest | AdmissionResponse) -> None:
-    body = _encode(message)
-    await stream.write(_LENGTH.pack(len(body)) + body, TIMEOUT)
-
-
-async def _read(stream: ByteStream, max_bytes: int) -> bytearray:
-    (size,) = _LENGTH.unpack(await stream.read_exactly(_LENGTH.size, TIMEOUT))
-    if not 0 < size <= max_bytes:
-        raise RemoteProtocolError(f"message of {size} bytes about admission", stream.remote)
-    return await stream.read_exactly(size, TIMEOUT)

@@ -7,7 +7,6 @@ its length.
 from __future__ import annotations
 
 import math
-import struct
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -26,6 +25,7 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.protocols.framing import Framing
 
 __all__ = [
     "PROTOCOL_ID",
@@ -36,12 +36,12 @@ __all__ = [
     "serve_members",
 ]
 
-LENGTH = struct.Struct("!I")
 READ_SECONDS = 20.0  # for the rest of a message after its length: 1 MiB at about 60 kB/s
 IDLE_SECONDS = 60.0  # a stream without requests is closed then; the other peer can open another
 REST_FACTOR = 9.0  # pause after a request of a peer, as a multiple of the CPU time that it took
 MAX_LIMITED_PEERS = 4096  # peers whose pause a bootstrap node remembers
 MAX_PER_SECOND = 20  # requests on one stream; a correct peer sends a few in several seconds
+FRAMING = Framing("members", MAX_MESSAGE, READ_SECONDS)
 
 MemberRequestHandler = Callable[[MemberRequest, PeerId], MemberResponse]
 """``answer(request, sender)``: returns without delay; RemoteProtocolError to blame the sender."""
@@ -57,8 +57,8 @@ async def request_members(
         RemoteProtocolError: the response is malformed. The stream can no longer be used.
     """
     with trio.move_on_after(timeout):
-        await _write(stream, encode_member_message(request))
-        return decode_member_response(await _read(stream, timeout))
+        await FRAMING.write(stream, encode_member_message(request))
+        return decode_member_response(await FRAMING.read(stream, timeout))
     raise EdgeClosedError(f"no response about members within {timeout:g} s")
 
 
@@ -127,13 +127,13 @@ async def serve_members(
     try:
         while True:
             started_at = trio.current_time()
-            request = await _read(stream, IDLE_SECONDS)
+            request = await FRAMING.read(stream, IDLE_SECONDS)
             await limit.wait()
             with limit.measure():
                 response = encode_member_message(
                     answer(decode_member_request(request), stream.remote)
                 )
-            await _write(stream, response)
+            await FRAMING.write(stream, response)
             # Reading the next request later slows down a peer that sends too many.
             await trio.sleep_until(started_at + 1 / MAX_PER_SECOND)
     except EdgeClosedError:
@@ -142,14 +142,3 @@ async def serve_members(
         raise error.with_peer(stream.remote) from error
     finally:
         await stream.reset()
-
-
-async def _read(stream: ByteStream, timeout: float) -> bytearray:
-    (size,) = LENGTH.unpack(await stream.read_exactly(LENGTH.size, timeout))
-    if not 0 < size <= MAX_MESSAGE:
-        raise RemoteProtocolError(f"message of {size} bytes about members")
-    return await stream.read_exactly(size, READ_SECONDS)
-
-
-async def _write(stream: ByteStream, body: bytes) -> None:
-    await stream.write(LENGTH.pack(len(body)) + body, READ_SECONDS)

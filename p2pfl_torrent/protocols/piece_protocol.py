@@ -31,13 +31,13 @@ from p2pfl_torrent.core.transfer.checkpoint_pieces import (
 )
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.drivers.interfaces import ByteStream
+from p2pfl_torrent.protocols.framing import read_in_parts
 from p2pfl_torrent.protocols.state_protocol import (
+    FRAMING,
     PART_BYTES,
     PART_TIMEOUT,
     READ_BYTES,
     RateLimit,
-    read_message,
-    write_message,
 )
 
 PROTOCOL_ID = "/p2pfl-torrent/pieces/1.0.0"
@@ -159,21 +159,21 @@ async def serve_pieces(
     async def wait_for_turn(size: int) -> None:
         await rate_limit.wait(max(size, PIECE_UNIT), stream.remote, source.checkpoint_size)
 
-    request = await read_message(stream, decode_message)
+    request = await FRAMING.receive(stream, decode_message)
     if not isinstance(request, OpenFile | GetChain):
         raise _unexpected(request, stream)
     if request.swarm != swarm:
-        await write_message(stream, NoFile())
+        await FRAMING.send(stream, NoFile())
     elif isinstance(request, GetChain):
         chain = source.chain(request.start, request.result)
-        await write_message(stream, Chain(tuple((each.result, each.size) for each in chain)))
+        await FRAMING.send(stream, Chain(tuple((each.result, each.size) for each in chain)))
     else:
         async with source.open(request.file_id, stream.remote) as file:
             if file is None:
-                await write_message(stream, NoFile())
+                await FRAMING.send(stream, NoFile())
             else:
                 pieces = file.pieces
-                await write_message(stream, FileInfo(pieces.size, pieces.digest, file.is_complete))
+                await FRAMING.send(stream, FileInfo(pieces.size, pieces.digest, file.is_complete))
                 if request.with_hashes:
                     await wait_for_turn(len(pieces.hashes))
                     await stream.write(pieces.hashes, PART_TIMEOUT)
@@ -190,7 +190,7 @@ async def _serve_batches(
     """Answer ``GetPieces`` until the file can no longer be read."""
     count = file.pieces.count
     while True:
-        request = await read_message(stream, decode_message, MAX_IDLE)
+        request = await FRAMING.receive(stream, decode_message, MAX_IDLE)
         if not isinstance(request, GetPieces):
             raise _unexpected(request, stream)
         if len(request.wanted) != (count + 7) // 8:
@@ -198,7 +198,7 @@ async def _serve_batches(
         if not all(index < count and file.held[index] for index in request.indices):
             raise RemoteProtocolError("a request for a piece that was not offered", stream.remote)
         wanted = np.unpackbits(np.frombuffer(request.wanted, np.uint8), count=count).view(np.bool_)
-        await write_message(stream, Offered(file.offers.choose(wanted & file.held, request.count)))
+        await FRAMING.send(stream, Offered(file.offers.choose(wanted & file.held, request.count)))
         for spans in _parts(file.pieces, request.indices):
             await wait_for_turn(sum(size for _, size in spans))
             try:
@@ -231,8 +231,8 @@ async def request_chain(
     stream: ByteStream, swarm: bytes, start: bytes, result: bytes
 ) -> tuple[Patch, ...] | None:
     """Request the patches that lead from one model to another; None if the member lacks any."""
-    await write_message(stream, GetChain(swarm, start, result))
-    response = await read_message(stream, decode_message)
+    await FRAMING.send(stream, GetChain(swarm, start, result))
+    response = await FRAMING.receive(stream, decode_message)
     if not isinstance(response, Chain):
         return None
     hashes = [start, *(each for each, _ in response.patches)]
@@ -245,8 +245,8 @@ async def request_file(
     stream: ByteStream, request: OpenFile, size: int
 ) -> tuple[FileInfo, PieceList | None] | None:
     """Open a file, with its piece list if requested; None if the peer has no file of this size."""
-    await write_message(stream, request)
-    info = await read_message(stream, decode_message, PART_TIMEOUT)  # the file is hashed first
+    await FRAMING.send(stream, request)
+    info = await FRAMING.receive(stream, decode_message, PART_TIMEOUT)  # the file is hashed first
     if not isinstance(info, FileInfo) or info.size != size:
         return None
     if not request.with_hashes:
@@ -261,12 +261,12 @@ async def request_pieces(
     stream: ByteStream, indices: Sequence[int], wanted: Mask, count: int
 ) -> None:
     """Send ``GetPieces``. Then call ``read_offer``, and ``read_bytes`` for each piece."""
-    await write_message(stream, GetPieces(tuple(indices), np.packbits(wanted).tobytes(), count))
+    await FRAMING.send(stream, GetPieces(tuple(indices), np.packbits(wanted).tobytes(), count))
 
 
 async def read_offer(stream: ByteStream, pieces: PieceList) -> Sequence[int]:
     """Return the offered pieces at the beginning of a response."""
-    response = await read_message(stream, decode_message, PART_TIMEOUT)
+    response = await FRAMING.receive(stream, decode_message, PART_TIMEOUT)
     if not isinstance(response, Offered) or max(response.indices, default=0) >= pieces.count:
         raise _unexpected(response, stream)
     return response.indices
@@ -274,8 +274,7 @@ async def read_offer(stream: ByteStream, pieces: PieceList) -> Sequence[int]:
 
 async def read_bytes(stream: ByteStream, size: int) -> bytes:
     """Read bytes that follow a message, with a time-out for each ``READ_BYTES``."""
-    sizes = (min(READ_BYTES, size - offset) for offset in range(0, size, READ_BYTES))
-    return b"".join([await stream.read_exactly(each, PART_TIMEOUT) for each in sizes])
+    return await read_in_parts(stream, size, READ_BYTES, PART_TIMEOUT)
 
 
 def _unexpected(message: Message, stream: ByteStream) -> RemoteProtocolError:

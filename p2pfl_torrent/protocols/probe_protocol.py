@@ -14,7 +14,7 @@ import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
-from p2pfl_torrent.protocols.member_protocol import LENGTH
+from p2pfl_torrent.protocols.framing import LENGTH
 
 PROTOCOL_ID = "/p2pfl-torrent/probe/1.0.0"
 

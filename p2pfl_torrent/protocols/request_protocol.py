@@ -9,14 +9,15 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
-from p2pfl_torrent.protocols.member_protocol import IDLE_SECONDS, LENGTH
+from p2pfl_torrent.protocols.framing import Framing, read_in_parts
+from p2pfl_torrent.protocols.member_protocol import IDLE_SECONDS
 
 PART_BYTES = 64 << 10  # read and written at a time
 PART_SECONDS = 60.0  # for one part, which shares a slow link with chunks
 MAX_PER_SECOND = 200  # requests of one member; a correct one sends four for a sum
 MAX_BYTES_PER_SECOND = 32 << 20  # of one member's requests and the responses to them
+_SUBJECT = "a sum or the record"
 
 
 async def send_request(stream: ByteStream, request: bytes, max_bytes: int) -> bytes:
@@ -26,8 +27,9 @@ async def send_request(stream: ByteStream, request: bytes, max_bytes: int) -> by
         EdgeClosedError: the stream broke or stalled.
         RemoteProtocolError: the response is too long. The stream can no longer be used.
     """
-    await _write(stream, request)
-    return await _read(stream, await _read_size(stream, None, max_bytes))
+    framing = Framing(_SUBJECT, max_bytes, PART_SECONDS, PART_BYTES)
+    await framing.write(stream, request)
+    return await framing.read(stream, None)
 
 
 async def serve_requests(
@@ -44,35 +46,19 @@ async def serve_requests(
     Raises:
         RemoteProtocolError: the other member broke the protocol. The stream was reset.
     """
+    framing = Framing(_SUBJECT, max_bytes, PART_SECONDS, PART_BYTES)
     try:
         while True:
-            size = await _read_size(stream, IDLE_SECONDS, max_bytes)
+            size = await framing.read_size(stream, IDLE_SECONDS)
             async with turn:
-                request, began = await _read(stream, size), trio.current_time()
+                request = await read_in_parts(stream, size, PART_BYTES, PART_SECONDS)
+                began = trio.current_time()
                 response = await answer(request)
                 busy = trio.current_time() - began
-                await _write(stream, response)
+                await framing.write(stream, response)
                 carried = (size + len(response)) / MAX_BYTES_PER_SECOND
                 await trio.sleep_until(began + max(1 / MAX_PER_SECOND, carried, 2 * busy))
     except EdgeClosedError:
         pass  # the other member opens a new stream when it needs one
     finally:
         await stream.reset()
-
-
-async def _read_size(stream: ByteStream, timeout: float | None, max_bytes: int) -> int:
-    size: int = LENGTH.unpack(await stream.read_exactly(LENGTH.size, timeout))[0]
-    if not 0 < size <= max_bytes:
-        raise RemoteProtocolError(f"message of {size} bytes")
-    return size
-
-
-async def _read(stream: ByteStream, size: int) -> bytes:
-    sizes = (min(PART_BYTES, size - offset) for offset in range(0, size, PART_BYTES))
-    return b"".join([await stream.read_exactly(each, PART_SECONDS) for each in sizes])
-
-
-async def _write(stream: ByteStream, body: bytes) -> None:
-    message = LENGTH.pack(len(body)) + body
-    for offset in range(0, len(message), PART_BYTES):
-        await stream.write(message[offset : offset + PART_BYTES], PART_SECONDS)

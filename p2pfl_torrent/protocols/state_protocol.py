@@ -8,9 +8,8 @@ protocol. Only between this and an earlier version does a part of the checkpoint
 from __future__ import annotations
 
 import math
-import struct
 from collections.abc import AsyncGenerator, Callable
-from typing import Annotated, Protocol, TypeVar
+from typing import Annotated, Protocol
 
 import msgspec
 import trio
@@ -22,6 +21,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_registry import MAX_CONTAINED, SHORT_ID_BYTES
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
+from p2pfl_torrent.protocols.framing import Framing
 
 PROTOCOL_ID = "/p2pfl-torrent/state/1.0.0"
 MAX_FRAME = 4096
@@ -33,9 +33,7 @@ SLOWDOWN = 10.0  # factor by which further checkpoints are sent more slowly to t
 MAX_TAKERS = 4096  # downloading peers that are remembered for this
 TIMEOUT = 20.0  # seconds for a small message
 PART_TIMEOUT = 60.0  # seconds for one part: 256 KiB at 64 kbit/s take 33
-_LENGTH = struct.Struct("!I")
-_T = TypeVar("_T")
-
+FRAMING = Framing("weights", MAX_FRAME, TIMEOUT)
 
 Offset = Annotated[int, msgspec.Meta(ge=0)]
 """A position in a checkpoint file, in bytes."""
@@ -100,7 +98,6 @@ class Merged(msgspec.Struct, frozen=True, array_like=True, tag=4):
 _Response = State | NoState | Merged
 _decode_request = msgspec.msgpack.Decoder(prepared(GetState)).decode
 _decode_response = msgspec.msgpack.Decoder(prepared(_Response)).decode
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class RangeNotSupportedError(EdgeClosedError):
@@ -171,11 +168,11 @@ async def serve_state(
         RemoteProtocolError: the request is malformed.
         EdgeClosedError: the other peer closed the stream.
     """
-    request = await read_message(stream, _decode_request)
+    request = await FRAMING.receive(stream, _decode_request)
     response = _choose_response(request, swarm, source)
     if isinstance(response, State) and not request.send:
         response = msgspec.structs.replace(response, contained=contained())
-    await write_message(stream, response)
+    await FRAMING.send(stream, response)
     if isinstance(response, State) and response.follows:
         stop = min(request.stop or response.size, response.size)
         if not await _send(stream, source, response, stop, rate_limit or RateLimit()):
@@ -224,15 +221,15 @@ async def _send(
 
 async def request_state(stream: ByteStream, swarm: bytes) -> State | None:
     """Request a member's claim; None if it has none."""
-    await write_message(stream, GetState(swarm, send=False))
-    response = await read_message(stream, _decode_response)
+    await FRAMING.send(stream, GetState(swarm, send=False))
+    response = await FRAMING.receive(stream, _decode_response)
     return response if isinstance(response, State) else None
 
 
 async def request_derivation(stream: ByteStream, swarm: bytes, round: int) -> Derivation | None:
     """Request how a member got the model of a round; None if it does not say."""
-    await write_message(stream, GetState(swarm, send=False, merged=round))
-    response = await read_message(stream, _decode_response)
+    await FRAMING.send(stream, GetState(swarm, send=False, merged=round))
+    response = await FRAMING.receive(stream, _decode_response)
     if not isinstance(response, Merged):
         return None
     return Derivation(response.sources, response.start_hash, response.model_hash)
@@ -260,8 +257,8 @@ async def fetch_state(
         RangeNotSupportedError: the member can only send whole checkpoints.
         EdgeClosedError: the member closed the stream, or has deleted the checkpoint.
     """
-    await write_message(stream, GetState(swarm, True, expected, start, stop))
-    response = await read_message(stream, _decode_response)
+    await FRAMING.send(stream, GetState(swarm, True, expected, start, stop))
+    response = await FRAMING.receive(stream, _decode_response)
     if not isinstance(response, State) or not response.follows or response.base_hash != expected:
         return
     if response.size > max_bytes:
@@ -273,23 +270,3 @@ async def fetch_state(
         part = await stream.read_exactly(min(READ_BYTES, bytes_left), PART_TIMEOUT)
         bytes_left -= len(part)
         yield part
-
-
-async def write_message(stream: ByteStream, message: msgspec.Struct) -> None:
-    """Send a message, preceded by its length."""
-    body = _encode(message)
-    await stream.write(_LENGTH.pack(len(body)) + body, TIMEOUT)
-
-
-async def read_message(
-    stream: ByteStream, decode: Callable[[bytes | bytearray], _T], timeout: float = TIMEOUT
-) -> _T:
-    """Receive a message that begins within ``timeout`` seconds."""
-    (size,) = _LENGTH.unpack(await stream.read_exactly(_LENGTH.size, timeout))
-    if not 0 < size <= MAX_FRAME:
-        raise RemoteProtocolError(f"state frame of {size} bytes", stream.remote)
-    body = await stream.read_exactly(size, TIMEOUT)
-    try:
-        return decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"malformed state message ({error})", stream.remote) from error

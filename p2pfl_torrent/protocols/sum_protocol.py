@@ -10,7 +10,6 @@ from collections.abc import Callable
 
 import trio
 
-from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.secure_sums.sum_messages import (
     SumRequest,
     SumResponse,
@@ -19,7 +18,8 @@ from p2pfl_torrent.core.secure_sums.sum_messages import (
     encode_sum_message,
 )
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
-from p2pfl_torrent.protocols.member_protocol import IDLE_SECONDS, LENGTH, RequestLimit
+from p2pfl_torrent.protocols.framing import Framing
+from p2pfl_torrent.protocols.member_protocol import IDLE_SECONDS, RequestLimit
 
 MESSAGE_SECONDS = 60.0  # for one message, which shares a slow link with chunks
 MAX_PER_SECOND = 200  # requests on one stream; a correct member sends some ten in a round
@@ -32,8 +32,9 @@ async def request_sums(stream: ByteStream, request: SumRequest, max_bytes: int) 
         EdgeClosedError: the stream broke, or the response did not arrive in time.
         RemoteProtocolError: the response is malformed. The stream can no longer be used.
     """
-    await _write(stream, request)
-    return decode_sum_response(await _read(stream, MESSAGE_SECONDS, max_bytes))
+    framing = Framing("secure sums", max_bytes, MESSAGE_SECONDS)
+    await framing.write(stream, encode_sum_message(request))
+    return decode_sum_response(await framing.read(stream, MESSAGE_SECONDS))
 
 
 async def serve_sums(
@@ -50,28 +51,17 @@ async def serve_sums(
     Raises:
         RemoteProtocolError: the other member broke the protocol. The stream was reset.
     """
+    framing = Framing("secure sums", max_bytes, MESSAGE_SECONDS)
     try:
         while True:
             started_at = trio.current_time()
-            request = await _read(stream, IDLE_SECONDS, max_bytes)
+            request = await framing.read(stream, IDLE_SECONDS)
             await limit.wait()
             with limit.measure():
                 response = answer(decode_sum_request(request))
-            await _write(stream, response)
+            await framing.write(stream, encode_sum_message(response))
             await trio.sleep_until(started_at + 1 / MAX_PER_SECOND)
     except EdgeClosedError:
         pass  # the other member opens a new stream when it needs one
     finally:
         await stream.reset()
-
-
-async def _read(stream: ByteStream, timeout: float, max_bytes: int) -> bytearray:
-    (size,) = LENGTH.unpack(await stream.read_exactly(LENGTH.size, timeout))
-    if not 0 < size <= max_bytes:
-        raise RemoteProtocolError(f"message of {size} bytes about secure sums")
-    return await stream.read_exactly(size, MESSAGE_SECONDS)
-
-
-async def _write(stream: ByteStream, message: SumRequest | SumResponse) -> None:
-    body = encode_sum_message(message)
-    await stream.write(LENGTH.pack(len(body)) + body, MESSAGE_SECONDS)

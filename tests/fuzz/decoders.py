@@ -275,24 +275,24 @@ def run_without_waiting(reading: Coroutine[Any, Any, object]) -> None:
 
 
 def framed_members(data: bytes) -> None:
-    run_without_waiting(member_protocol._read(cast(Any, Pipe(data)), 1.0))
+    run_without_waiting(member_protocol.FRAMING.read(cast(Any, Pipe(data)), 1.0))
 
 
 def state_question(data: bytes) -> None:
     run_without_waiting(
-        state_protocol.read_message(cast(Any, Pipe(data)), state_protocol._decode_request)
+        state_protocol.FRAMING.receive(cast(Any, Pipe(data)), state_protocol._decode_request)
     )
 
 
 def state_answer(data: bytes) -> None:
     run_without_waiting(
-        state_protocol.read_message(cast(Any, Pipe(data)), state_protocol._decode_response)
+        state_protocol.FRAMING.receive(cast(Any, Pipe(data)), state_protocol._decode_response)
     )
 
 
 def piece_message(data: bytes) -> None:
     run_without_waiting(
-        state_protocol.read_message(cast(Any, Pipe(data)), piece_protocol.decode_message)
+        state_protocol.FRAMING.receive(cast(Any, Pipe(data)), piece_protocol.decode_message)
     )
 
 

@@ -16,7 +16,7 @@ from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.protocols import piece_protocol as protocol
 from p2pfl_torrent.protocols.piece_protocol import Chain, FileInfo, GetPieces, Offered, OpenFile
-from p2pfl_torrent.protocols.state_protocol import RateLimit, write_message
+from p2pfl_torrent.protocols.state_protocol import FRAMING, RateLimit
 from p2pfl_torrent.store.patch_files import PatchFiles
 from tests.protocols.test_state_protocol import HASH, KEPT, OTHER, SWARM, pair
 
@@ -38,7 +38,7 @@ async def receiving(*messages):
     """Return a stream on which these messages or bytes have arrived."""
     ours, theirs = pair()
     for each in messages:
-        await (theirs.write(each) if isinstance(each, bytes) else write_message(theirs, each))
+        await (theirs.write(each) if isinstance(each, bytes) else FRAMING.send(theirs, each))
     return ours
 
 

@@ -5,7 +5,7 @@ import trio
 import trio.testing
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.protocols.member_protocol import LENGTH
+from p2pfl_torrent.protocols.framing import LENGTH
 from p2pfl_torrent.protocols.probe_protocol import (
     FAST_SECONDS,
     MAX_BLOCK,
