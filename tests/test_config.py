@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from p2pfl_torrent.config import PeerConfig, explain_differences, list_keys, yaml_file
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import Terms, decode_terms, difference, encode_terms
+from p2pfl_torrent.core.genesis import Terms, decode_terms, differences, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
 ROOT = Path(__file__).parent.parent
@@ -324,7 +324,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         theirs = config.terms(spec, config.plan_layout(spec))
         assert (theirs != ours) == (scopes[path] == "genesis"), path
         if theirs != ours:
-            assert difference(ours, theirs)
+            assert differences(ours, theirs)
     # Not tried: keys that only matter with another setting, that change the model's spec, or that
     # only `join` reads.
     untried = set(scopes) - set(other)

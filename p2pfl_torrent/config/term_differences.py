@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.config.open_keys import TIMING_KEYS
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
-from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms, difference
+from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms, differences
 from p2pfl_torrent.core.meanings import adopt_meanings, is_meaning
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
@@ -51,7 +51,7 @@ _KEYS = {
     "rounds.fill_max_age": "bittorrent.fill_max_age",
     "rounds.fill": "bittorrent.fill",
     "rounds.fill_decay": "bittorrent.fill_decay",
-}  # all other terms of `rounds`, `aggregation` and `metrics` are named as their key in `federate`
+}
 
 
 class ModelOutline(msgspec.Struct, frozen=True, array_like=True):
@@ -132,11 +132,8 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
         compression=_as_configured(theirs.compression),
     )
     configured = _as_configured(ours.compression)
-    text = difference(replace(ours, compression=configured), alike)
-    for path, key in _KEYS.items():
-        text = re.sub(rf"(^|; ){re.escape(path)} is ", rf"\g<1>{key} is ", text)
-    text = re.sub(r"(^|; )(?:rounds|aggregation|metrics)\.", r"\g<1>federate.", text)
-    found += [text] if text else []
+    for path, values in differences(replace(ours, compression=configured), alike).items():
+        found.append(f"{_key_of(path)} is {values}")
     found += _frozen_differences(dict(ours.compared), dict(theirs.compared))
     if ours.model != theirs.model:
         found.append(_model_difference(ours.model, theirs.model))
@@ -145,7 +142,15 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     elif is_even and replace(ours, compression=theirs.compression) != theirs and not found:
         found.append(_layout_difference(EVEN_CUT))
     has_other_label = ours.compression != theirs.compression and configured == alike.compression
-    return "; ".join(found) or OTHER_VERSION * has_other_label
+    return OTHER_VERSION if has_other_label and not found else "; ".join(found)
+
+
+def _key_of(path: str) -> str:
+    """Return the configuration key that sets a term."""
+    if path in _KEYS:
+        return _KEYS[path]
+    section, _, name = path.partition(".")
+    return f"federate.{name}" if section in ("rounds", "aggregation", "metrics") else path
 
 
 def _switched_features(ours: Terms, theirs: Terms) -> list[str]:
@@ -182,7 +187,7 @@ def _have_other_lists(ours: Terms, theirs: Terms) -> bool:
 
 
 def _without_consequences(ours: Terms, theirs: Terms) -> Terms:
-    """Return their terms with our values for ``_switched_features``, and for what nobody wrote."""
+    """Return their terms with our values for ``_switched_features``, and for what nobody set."""
     same: set[str] = set()
     if (ours.secure_sums is None) != (theirs.secure_sums is None):
         same |= {"secure_sums", "privacy.noise_shares", "start_weights"}
@@ -264,8 +269,9 @@ def compare_versions(ours: Terms, theirs: Terms) -> int:
     here, there = ours.compression, theirs.compression
     if here != there and _as_configured(here) == _as_configured(there):
         return 1 if (len(here), here) > (len(there), there) else -1
-    has_same_route = ours.mode == theirs.mode and ours.topology.type == theirs.topology.type
-    return has_same_route * ((ours.architecture == EVEN_CUT) - (theirs.architecture == EVEN_CUT))
+    if ours.mode != theirs.mode or ours.topology.type != theirs.topology.type:
+        return 0
+    return (ours.architecture == EVEN_CUT) - (theirs.architecture == EVEN_CUT)
 
 
 def advise(ours: Terms, theirs: Terms, other: str) -> str:

@@ -346,9 +346,9 @@ def _decode(data: bytes, kind: type[_T]) -> _T:
         raise RemoteProtocolError(f"malformed {kind.__name__} ({error})") from error
 
 
-def difference(ours: Terms, theirs: Terms) -> str:
-    """List the keys in which two terms differ, as in ``rounds.total is 8 here and 10 there``."""
-    lines: list[str] = []
+def differences(ours: Terms, theirs: Terms) -> dict[str, str]:
+    """Describe each term that differs, as in ``{"rounds.total": "8 here and 10 there"}``."""
+    found: dict[str, str] = {}
 
     def compare(path: str, a: Any, b: Any) -> None:
         if isinstance(a, dict) or isinstance(b, dict):
@@ -356,10 +356,10 @@ def difference(ours: Terms, theirs: Terms) -> str:
             for key in sorted(a.keys() | b.keys(), key=str):
                 compare(f"{path}.{key}" if path else str(key), a.get(key), b.get(key))
         elif a != b:
-            lines.append(f"{path} is {_abbreviate(a)} here and {_abbreviate(b)} there")
+            found[path] = f"{_abbreviate(a)} here and {_abbreviate(b)} there"
 
     compare("", _to_mapping(ours), _to_mapping(theirs))
-    return "; ".join(lines)
+    return found
 
 
 def _to_mapping(value: object) -> Any:

@@ -19,7 +19,7 @@ from p2pfl_torrent.core.genesis import (
     TopologyTerms,
     decode_genesis,
     decode_terms,
-    difference,
+    differences,
     encode_terms,
 )
 from p2pfl_torrent.core.model.aggregators import AggregationTerms
@@ -144,11 +144,9 @@ def test_every_difference_is_named_by_its_key(path: tuple[str, ...]) -> None:
     else:
         mapping[path[-1]] = old + 1 if isinstance(old, int) else old / 2
     theirs = msgspec.convert(raw, Terms)
-    text = difference(TERMS, theirs)
-    assert text.startswith(f"{'.'.join(path)} is ")
-    assert ";" not in text
+    assert list(differences(TERMS, theirs)) == [".".join(path)]
     assert encode_terms(theirs) != encode_terms(TERMS)
 
 
 def test_equal_terms_have_no_difference() -> None:
-    assert difference(TERMS, decode_terms(encode_terms(TERMS))) == ""
+    assert differences(TERMS, decode_terms(encode_terms(TERMS))) == {}
