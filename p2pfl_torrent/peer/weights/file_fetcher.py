@@ -80,27 +80,21 @@ class FileFetcher:
         Raises:
             StoreError: the disk is full or fails.
         """
-        refuted: set[PeerId] = set()
-        postponed: set[PeerId] = set()  # their list has made no progress, or was outvoted
-        is_first = True  # only the first list can be outvoted, since a majority may be wrong too
-        can_resume = False  # whether the holders of a postponed list were still connected
-        patience = min(FIRST_PATIENCE, progress.patience / 4)
+        attempts = _Attempts(min(FIRST_PATIENCE, progress.patience / 4))
 
         def holders() -> list[PeerId]:
             found = wanted.holders()
-            return [p for p in self.honest(found) or found if p not in refuted | postponed]
+            return attempts.candidates(self.honest(found) or found)
 
-        attempt = replace(wanted, holders=holders, helpers=lambda: self.honest(wanted.helpers()))
+        narrowed = replace(wanted, holders=holders, helpers=lambda: self.honest(wanted.helpers()))
         progress.begin_file()
         while True:
             with _Destination(self._directory, wanted, self._shared if is_kept else None) as target:
                 download = PieceDownload(
-                    attempt, self._swarm, self._open_stream, target.open, progress
+                    narrowed, self._swarm, self._open_stream, target.open, progress
                 )
                 try:
-                    file = await download.run(
-                        patience, has_rivals=bool(postponed), can_be_outvoted=is_first
-                    )
+                    file = await attempts.run(download)
                 finally:
                     self._blame(download.corrupt)
                 if file is not None:
@@ -110,21 +104,15 @@ class FileFetcher:
                         target.confirm()
                         self.last_senders = download.senders | download.vouchers
                         return result
-            refuted |= download.corrupt
-            is_first = False
             if file is not None:
-                refuted |= download.vouchers
-                self._blame(() if wanted.is_patch else download.vouchers)
-                postponed.clear()
-            elif download.rivals or download.has_stalled:
-                postponed = (postponed if download.rivals else set()) | download.vouchers
-                patience *= 2
-                can_resume |= download.has_stalled
-            elif postponed and can_resume:
-                postponed, can_resume = set(), False
-            else:
+                attempts.refute(download)
+                if not wanted.is_patch:
+                    self._blame(download.vouchers)
+            elif not attempts.plan_retry(download):
                 break
-        for peer in () if wanted.is_patch else holders():
+        if wanted.is_patch:
+            return None  # earlier versions serve no patches
+        for peer in holders():
             if peer in download.unreached - download.vouchers:
                 result = await self._fetch_whole(peer, wanted, check, progress, is_kept=is_kept)
                 if result is not None:
@@ -195,6 +183,50 @@ class FileFetcher:
                 await stream.reset()
             if start < stop:
                 raise EdgeClosedError(f"{peer} does not have the checkpoint")
+
+
+class _Attempts:
+    """Decides whose piece list is tried next, when the holders of a file have different ones."""
+
+    def __init__(self, patience: float) -> None:
+        self._patience = patience
+        self._refuted: set[PeerId] = set()
+        self._postponed: set[PeerId] = set()  # their list has made no progress, or was outvoted
+        self._is_first = True  # only the first list can be outvoted: a majority may be wrong too
+        self._can_resume = False  # whether the holders of a postponed list were still connected
+
+    def candidates(self, holders: Sequence[PeerId]) -> list[PeerId]:
+        """Return the holders that may be asked now."""
+        return [peer for peer in holders if peer not in self._refuted | self._postponed]
+
+    async def run(self, download: PieceDownload) -> PartialDownload | None:
+        """Make one attempt, and return the file if it is complete."""
+        file = await download.run(
+            self._patience, has_rivals=bool(self._postponed), can_be_outvoted=self._is_first
+        )
+        self._is_first = False
+        self._refuted |= download.corrupt
+        return file
+
+    def refute(self, download: PieceDownload) -> None:
+        """Exclude the holders of a list that gave a wrong file, and try all others again."""
+        self._refuted |= download.vouchers
+        self._postponed.clear()
+
+    def plan_retry(self, download: PieceDownload) -> bool:
+        """Choose the holders to ask after an incomplete download; False if none are left."""
+        if download.rivals or download.has_stalled:
+            if not download.rivals:  # every list has had its turn
+                self._postponed.clear()
+            self._postponed |= download.vouchers
+            self._patience *= 2
+            self._can_resume |= download.has_stalled
+            return True
+        if self._postponed and self._can_resume:
+            self._postponed.clear()
+            self._can_resume = False
+            return True
+        return False
 
 
 class _Destination(ExitStack):
