@@ -78,7 +78,8 @@ def draw_report(run: Path) -> None:
     """Write the report of a finished run, and save the top of its page as ``report.png``."""
     subprocess.run([sys.executable, "-m", "p2pfl_torrent", "report", str(run)], check=True)
     browser = ["chromium", "--headless", "--hide-scrollbars", f"--user-data-dir={run / 'browser'}"]
-    browser += ["--no-sandbox"] * (os.geteuid() == 0)  # chromium refuses root otherwise
+    if os.geteuid() == 0:
+        browser.append("--no-sandbox")  # chromium refuses root otherwise
     picture = PICTURES / "report.png"
     options = [f"--window-size={REPORT_PIXELS}", f"--screenshot={picture}"]
     page = (run / "report" / "report.html").as_uri()

@@ -61,13 +61,13 @@ class Recipe:
     def tag(self) -> str:
         """Return the image's name. An older image of the same version loses it."""
         version = current_version().replace("+", "-")  # a tag cannot contain +
-        return f"{NAME}:{version}{'-cuda' * self.cuda}{_suffix(self.packages)}"
+        return f"{NAME}:{version}{'-cuda' if self.cuda else ''}{_suffix(self.packages)}"
 
     @property
     def command(self) -> str:
         """Return the command that builds such an image."""
         added = "".join(f" --package {shlex.quote(package)}" for package in self.packages)
-        return f"python -m testnet image build{' --cuda' * self.cuda}{added}"
+        return f"python -m testnet image build{' --cuda' if self.cuda else ''}{added}"
 
 
 def find(client: Any, *, cuda: bool = False, packages: Sequence[str] = ()) -> str | None:

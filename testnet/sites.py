@@ -174,6 +174,7 @@ class Site:
     def _rules(self) -> str:
         """Return the firewall and the NAT in the language of nftables."""
         kind = self.kind
+        ports = "fully-random" if kind.random_ports else ""
         unrequested = "meta l4proto tcp reject with tcp reset" if kind.resets else "drop"
         outbound = f"meta l4proto {{ tcp, udp }} th dport {{ 53, {HTTPS_PORT} }}"
         inspection = f"""
@@ -206,6 +207,6 @@ class Site:
             }}
             chain outbound {{
                 type nat hook postrouting priority srcnat;
-                iifname {LAN} oifname {DEVICE} masquerade {"fully-random" * kind.random_ports}
+                iifname {LAN} oifname {DEVICE} masquerade {ports}
             }}
         }}\n"""

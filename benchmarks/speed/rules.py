@@ -94,7 +94,7 @@ def exchange_seconds(swarm: Swarm, seed: int) -> list[float]:
     for round, close in sorted(run.world.nodes[min(scaled.links)].closed.items()):
         end = max(each.at for each in run.outcomes if each.round == round)
         is_coded = any(each.manifest.deepest_layer(0) != EXACT for each in close.contributions)
-        own_work = (COSTS.step + COSTS.update * is_coded) * MODEL_BYTES
+        own_work = (COSTS.step + (COSTS.update if is_coded else 0)) * MODEL_BYTES
         seconds.append(end - before - TRAINING - swarm.late + own_work)
         before = end
     return seconds

@@ -148,8 +148,10 @@ class RunFiles:
         yield "The site puts them beside its state directory, and runs the command there:"
         for site in self.sites:
             files = shlex.join([program, self.path.name, self._site_file(site).name])
-            invitation = f", which also needs {self._invitation(site).name}" * self._invites
-            yield f"  python {files}    # {site.name}{invitation}"
+            line = f"  python {files}    # {site.name}"
+            if self._invites:
+                line += f", which also needs {self._invitation(site).name}"
+            yield line
         yield "With the same two files, `p2pfl-torrent doctor` checks a site before it starts."
 
 

@@ -21,7 +21,7 @@ def check_site(config: PeerConfig) -> Iterator[CheckResult]:
     names, step = SiteNames(config), "key"
     try:
         if peer := site_check.check_admission(config):
-            admitted = ", and admitted" * (config.security.admission != "open")
+            admitted = ", and admitted" if config.security.admission != "open" else ""
             yield CheckResult(
                 step, "works", names.in_text(f"this site is {peer}{admitted}", keep_ids=True)
             )

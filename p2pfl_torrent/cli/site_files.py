@@ -77,7 +77,9 @@ def next_steps(common: Path, count: int, listen: str, authority: str | None) -> 
         yield f"All listen on {listen}: for sites on one machine, change the ports in their files."
     yield "Next, do this for each site (the names are those of site 1):"
     yield "  p2pfl-torrent id state-1    # prints its PeerId"
-    some = f" (for at most {MAX_BOOTSTRAP} sites; a few are enough)" * (count > MAX_BOOTSTRAP)
+    some = (
+        f" (for at most {MAX_BOOTSTRAP} sites; a few are enough)" if count > MAX_BOOTSTRAP else ""
+    )
     yield f"  add /ip4/HOST/tcp/PORT/p2p/PEERID to network.bootstrap in {common}{some}"
     if authority is not None:
         yield (

@@ -89,7 +89,7 @@ def _check_num_updates(config: Sections, aggregator: Aggregator) -> None:
         raise ConfigError(
             f"federate.aggregator: {aggregator.name} needs {needed} versions of a chunk, and "
             f"with federate.mode: {federate.mode} a peer with {near} "
-            f"neighbour{'s' * (near != 1)} gets {versions:g}, its own included: give "
+            f"neighbour{'s' if near != 1 else ''} gets {versions:g}, its own included: give "
             f"each more neighbours ({keys}), or choose another aggregator."
         )
 

@@ -552,7 +552,8 @@ class ExchangeDriver:
 
     def _disconnect(self, peer: PeerId, reason: str) -> None:
         edge = self.edges.get(peer)
-        for stream in (edge.download, edge.upload) if edge is not None else ():
-            if stream is not None:
-                stream.scope.cancel()
+        if edge is not None:
+            for stream in (edge.download, edge.upload):
+                if stream is not None:
+                    stream.scope.cancel()
         self._callbacks.disconnect(peer, reason)

@@ -213,8 +213,9 @@ class RunHistory(Generic[P]):
         same = [fault for fault in lasting if fault.name == event.fault]
         if event.what == "heal":
             same, is_over = [fault for fault in lasting if fault.what == "partition"], True
-        for fault in same if is_over else ():
-            fault.ended = event.t
+        if is_over:
+            for fault in same:
+                fault.ended = event.t
         if event.what in ("kill", "start"):
             self.faults.append(Fault(event.fault, event.what, event.peers, event.t, event.t))
             change = self.down.update if event.what == "kill" else self.down.difference_update

@@ -159,10 +159,11 @@ def adapter_settings(model: nn.Module) -> dict[str, str]:
     found = {}
     for module in model.modules():
         configs = vars(module).get("peft_config")
-        for adapter, config in configs.items() if isinstance(configs, dict) else ():
-            for key, value in getattr(config, "__dict__", {}).items():
-                if value and ("alpha" in key or "scaling" in key or key == "use_rslora"):
-                    found[f"{key} of the adapter {adapter!r}"[:MAX_SETTING]] = _as_text(value)
+        if isinstance(configs, dict):
+            for adapter, config in configs.items():
+                for key, value in getattr(config, "__dict__", {}).items():
+                    if value and ("alpha" in key or "scaling" in key or key == "use_rslora"):
+                        found[f"{key} of the adapter {adapter!r}"[:MAX_SETTING]] = _as_text(value)
     return dict(sorted(found.items())[:MAX_SETTINGS])
 
 

@@ -25,8 +25,9 @@ def all_optimizers(given: object) -> list[Any]:
                 for inner in filter(_is_optimizer, _members(value)):
                     visit(inner)
 
-    for each in () if given is None else _members(given):
-        visit(each)
+    if given is not None:
+        for each in _members(given):
+            visit(each)
     return list(found.values())
 
 

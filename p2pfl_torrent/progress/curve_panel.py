@@ -44,8 +44,9 @@ def curve_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) ->
     span = f"{what} in rounds {rounds[0]}-{rounds[-1]}" if width >= 45 else what
     title = Line(
         (f"{span}: ", "dim"),
-        ("merged" * bool(after), "cyan"),
-        (", " * bool(after and before) + "own (dotted)" * bool(before), "dim"),
+        ("merged" if after else "", "cyan"),
+        (", " if after and before else "", "dim"),
+        ("own (dotted)" if before else "", "dim"),
     )
     rows = zip(labels, lines, strict=True)
     return [title, *(Line((label.rjust(indent), "dim"), *line.cells) for label, line in rows)]

@@ -61,10 +61,11 @@ def _edges(swarm: SwarmState) -> dict[Edge, bool]:
             other = swarm.label_of(neighbour)
             if other is not None:
                 edges.setdefault(_edge(peer.label, other), False)
-        for each in peer.snapshot.neighbours if peer.snapshot is not None else ():
-            other = swarm.label_of(each.peer)
-            if other is not None and each.rate_down >= BUSY_RATE and not peer.has_ended:
-                edges[_edge(peer.label, other)] = True
+        if peer.snapshot is not None:
+            for each in peer.snapshot.neighbours:
+                other = swarm.label_of(each.peer)
+                if other is not None and each.rate_down >= BUSY_RATE and not peer.has_ended:
+                    edges[_edge(peer.label, other)] = True
     return edges
 
 

@@ -115,7 +115,7 @@ def _mode(run: RunSummary) -> Iterator[str]:
         yield run.choice
     if run.mode in MODE_TEXTS:
         groups = " Each group averaged first, and delegates combined the groups' averages."
-        yield f"Mode {run.mode}: {MODE_TEXTS[run.mode]}.{groups * run.has_groups}"
+        yield f"Mode {run.mode}: {MODE_TEXTS[run.mode]}.{groups if run.has_groups else ''}"
     if any(peer.is_sampled for peer in run.peers.values()):
         yield "Only the members that were drawn for a round have counted in it (federate.sample)."
     unconfirmed = {
@@ -169,7 +169,8 @@ def _learning(run: RunSummary) -> Iterator[str]:
             continue
         first, last = min(after), max(after)
         text = f"{name} was {after[first]:.3f} after round {first}"
-        text += f" and {after[last]:.3f} after round {last}" * (last > first)
+        if last > first:
+            text += f" and {after[last]:.3f} after round {last}"
         is_solo = all(report.solo for report in dict(run.reports())[last].values())
         before = None if is_solo else run.means(f"{what}_before").get(last)
         alone = (

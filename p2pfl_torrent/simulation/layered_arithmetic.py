@@ -102,7 +102,7 @@ class LayeredArithmetic(Arithmetic):
             ends = np.cumsum([each.size for each in self._layout.slices(start, chunk)])[:-1]
             slices = np.split(found - before, ends), np.split(expected - before, ends)
             return all(map(_is_stretched, *slices))
-        tolerance = FLOAT32_ERROR * norm(expected - before) * bool(manifest.depths[chunk])
+        tolerance = FLOAT32_ERROR * norm(expected - before) if manifest.depths[chunk] else 0.0
         return norm(found - expected) <= EXACT + tolerance
 
     def _merged(

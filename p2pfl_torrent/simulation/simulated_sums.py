@@ -88,7 +88,7 @@ class SimulatedSums:
             return
         self._busy.add(member)
         peer = self.machine.group.members[member]
-        latency = network.links.latency(process.name, peer) * (peer != process.name)
+        latency = network.links.latency(process.name, peer) if peer != process.name else 0.0
 
         def arrive() -> None:
             is_answering = network.is_answering(process.name, peer)

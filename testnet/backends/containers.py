@@ -62,7 +62,7 @@ def network(plan: Plan) -> tuple[str, str, str]:
 
 def container_name(run: str, node: str) -> str:
     """Return the name of a node's container, or with the node "" that of the run's network."""
-    return f"p2pfl-{run}{'-' * bool(node)}{node}"
+    return f"p2pfl-{run}-{node}" if node else f"p2pfl-{run}"
 
 
 def docker_labels(run: str, node: str = "") -> dict[str, str]:

@@ -70,7 +70,8 @@ class FleetTable:
 
     def error(self, key: str, why: str) -> DescriptionError:
         """Return an error that names one of the keys."""
-        return DescriptionError(f"{self.name(key)} {why}" + "." * (why[-1] not in ".?"))
+        end = "" if why.endswith((".", "?")) else "."
+        return DescriptionError(f"{self.name(key)} {why}{end}")
 
     def quantity(
         self, key: str, kind: QuantityKind, least: float, most: float, default: T

@@ -100,7 +100,9 @@ def _describe_workload(fleet: Fleet, config: PeerConfig) -> str:
     """Say what the peers run, and how they average."""
     program = Path(fleet.workload.program).name
     parts = [f"mode {config.federate.mode}", f"compression {config.chunk.compression}"]
-    parts += ["secure sums"] * config.federate.secure_sums
-    parts += ["noise"] * bool(config.privacy.noise_multiplier)
+    if config.federate.secure_sums:
+        parts.append("secure sums")
+    if config.privacy.noise_multiplier:
+        parts.append("noise")
     unless = ", unless the program chooses otherwise" if program else ""
     return f"Peers run {program or f'the recipe {config.task.recipe}'}: {', '.join(parts)}{unless}."

@@ -17,7 +17,8 @@ def train(model, optimizer, way):
         optimizer.zero_grad()
         scaler.scale(factor * (model.weight - 1).square().sum()).backward()
 
-    for factor in [1e38] * 2 * scaler.is_enabled() + [1.0] * 9:
+    overflows = [1e38] * 2 if scaler.is_enabled() else []
+    for factor in overflows + [1.0] * 9:
         if way == "closure":
             optimizer.step(backward)
         else:

@@ -88,7 +88,7 @@ def distances(sites, settings, monkeypatch, rounds=ROUNDS):
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.parametrize(
     "sites",
-    [pytest.param(k, marks=[pytest.mark.slow] * (len(v[0]) > 3)) for k, v in SITES.items()],
+    [pytest.param(k, marks=[pytest.mark.slow] if len(v[0]) > 3 else []) for k, v in SITES.items()],
 )
 def test_the_model_comes_closer_and_is_never_further_than_at_first(sites, settings, monkeypatch):
     found = distances(SITES[sites], SETTINGS[settings], monkeypatch)

@@ -173,7 +173,7 @@ def test_endless_work_is_believed_for_a_day_once(is_honest, monkeypatch):
 def test_with_a_deadline_each_training_of_a_slow_site_counts_once(settings):
     run = swarm([10, 10, 10, 72], {**settings, **DEADLINE}, rounds=16)
     published = []
-    run.on_published = lambda peer, round: published.extend([round] * (peer == "3"))
+    run.on_published = lambda peer, round: published.extend([round] if peer == "3" else [])
     run.run()
     counted, trainings = rounds_with("3", run.world.nodes["0"]), run.learners["3"].trainings
     assert 2 <= len(counted) <= len(published) <= trainings <= len(counted) + 1

@@ -59,7 +59,8 @@ def test_too_few_members_wait_for_the_others_instead_of_training_alone() -> None
     model_trained = run.checker.model_trained
 
     def count_training(process, model):
-        trainings.extend([process.round] * (process is peer))
+        if process is peer:
+            trainings.append(process.round)
         model_trained(process, model)
 
     run.checker.model_trained = count_training

@@ -47,7 +47,9 @@ def hosts() -> Iterator[dict[str, Bare]]:
         for name, process in processes.items():
             kind = sites.KINDS[SITES.get(name, "dual")]
             port = FORWARDED_PORT if name in SITES else sites.HTTPS_PORT
-            ips = ["/ip4/0.0.0.0"] * kind.ipv4 + ["/ip6/::"] * kind.ipv6
+            ips = ["/ip4/0.0.0.0"] if kind.ipv4 else []
+            if kind.ipv6:
+                ips.append("/ip6/::")
             hosts[name] = Bare(
                 process, call(process, "listen", *(f"{ip}/tcp/{port}" for ip in ips))
             )

@@ -69,7 +69,8 @@ class Swarm:
         case, first = self._case, self._sites[0]
         if case.uses_init:
             options = [f"--site={s.name}={s.id}@{s.machine.ip}:{PORT}" for s in self._sites]
-            write_files(*options, f"--rounds={case.rounds}", *["--secure-sums"] * case.is_secure)
+            protection = ["--secure-sums"] if case.is_secure else []
+            write_files(*options, f"--rounds={case.rounds}", *protection)
         for site in self._sites:
             sources: list[Any] = ["swarm.yaml", f"site-{site.name}.yaml", {"storage.run_dir": ""}]
             if not case.uses_init:
@@ -93,7 +94,9 @@ class Swarm:
         is_transfer = all(site.phase != "training" for site in self._sites)
         for fault, due in self._due.items():
             site = self._sites[fault.site]
-            phases = [site.phase, *["transfer"] * (site.phase == "waiting" and is_transfer)]
+            phases = [site.phase]
+            if site.phase == "waiting" and is_transfer:
+                phases.append("transfer")
             if site.round > fault.round or (site.round == fault.round and fault.phase in phases):
                 due.set()
 

@@ -47,11 +47,14 @@ def run(arguments: Namespace) -> int:
         failed_cases.append(result.case)
 
     summary = run_seeds(cases, arguments.jobs or usable_cores(), on_failure)
-    for case in failed_cases[:MAX_REDUCED] if faults is None else ():
-        found = smallest(case)
-        print(f"smallest run of seed {case.seed} that fails: {repeat_command(found)}", file=output)
-        for fault in found.all_faults():
-            print(f"  {fault.describe()}", file=output, flush=True)
+    if faults is None:
+        for case in failed_cases[:MAX_REDUCED]:
+            found = smallest(case)
+            print(
+                f"smallest run of seed {case.seed} that fails: {repeat_command(found)}", file=output
+            )
+            for fault in found.all_faults():
+                print(f"  {fault.describe()}", file=output, flush=True)
     if summary.skipped:
         share = f"{summary.skipped} of {summary.faults} faults"
         print(f"{share} were not injected: too few peers would have been left", file=output)

@@ -114,8 +114,9 @@ def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Itera
         f"{overlay.models_received:.3g} times the size of an update to receive, and on average as "
         "much to send."
     )
-    for peer, others in overlay.neighbours.items() if overlay.peers <= MAX_DRAWN else ():
-        yield f"{peer:>4}: {', '.join(map(str, others))}"
+    if overlay.peers <= MAX_DRAWN:
+        for peer, others in overlay.neighbours.items():
+            yield f"{peer:>4}: {', '.join(map(str, others))}"
 
 
 def _edges(overlay: OverlayGraph) -> list[Edge]:
@@ -181,8 +182,9 @@ def save_png(overlay: OverlayGraph, file: Path) -> None:
         axes.plot((x, to_x), (-y, -to_y), color="#8a97a3", linewidth=0.4 if small else 1, zorder=1)
     across, down = zip(*points.values(), strict=True)
     axes.scatter(across, [-y for y in down], s=12 if small else 260, color="#1b6aa8", zorder=2)
-    for peer, (x, y) in () if small else points.items():
-        axes.text(x, -y, peer, color="white", ha="center", va="center_baseline", zorder=3)
+    if not small:
+        for peer, (x, y) in points.items():
+            axes.text(x, -y, peer, color="white", ha="center", va="center_baseline", zorder=3)
     try:
         figure.savefig(file, format="png", dpi=DPI)
     except OSError as error:

@@ -13,7 +13,7 @@ Subject = Literal["update", "averages", "leads", "uplink"]
 
 def describe_depth(depth: int) -> str:
     """Return a depth in words."""
-    return "exact values" if depth == EXACT else f"{depth} layer{'s' * (depth > 1)}"
+    return "exact values" if depth == EXACT else f"{depth} layer{'s' if depth > 1 else ''}"
 
 
 class ChoiceLog:

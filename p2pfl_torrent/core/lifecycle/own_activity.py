@@ -141,7 +141,8 @@ class OwnActivity:
             if was_away and not is_usual:  # a hang or a sleep must not become the usual training
                 seconds = self.usual_seconds
             yield  # a call that fails may be repeated
-            self._recent.extend([seconds] * has_trained)
+            if has_trained:
+                self._recent.append(seconds)
             self._spent, self._exchanged_at = 0.0, self._runtime.now()
 
     @contextmanager

@@ -101,7 +101,8 @@ class Activity:
     @property
     def entry(self) -> str:
         """The first of the ``entries``."""
-        flags = "p" * self.has_published + "t" * self.is_transferring + "e" * self.has_late_weights
+        letters = {"p": self.has_published, "t": self.is_transferring, "e": self.has_late_weights}
+        flags = "".join(letter for letter, applies in letters.items() if applies)
         return f"{ACTIVITY}{self.round}/{self.task.value}/{self.usual_seconds}/{flags}"
 
 

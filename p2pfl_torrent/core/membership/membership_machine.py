@@ -266,7 +266,7 @@ class Membership:
             if self.result is not None:
                 self._addrs = (result_entry(*self.result), *self._addrs)
             elif self.farewell is not None:
-                last = [Activity(self._round, Task.LEAVING).entry] * (self._round > 0)
+                last = [Activity(self._round, Task.LEAVING).entry] if self._round > 0 else []
                 self._addrs = (self.farewell.entry, *last, *self._addrs)
             self._publish_record(status=LEFT)
             self._send_to_random(self.record())

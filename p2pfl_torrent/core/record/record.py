@@ -97,7 +97,8 @@ class Record:
             message = signed_bytes(self._swarm, digest, signature.name)
             if not verify(signer, message, signature.signature):
                 raise RemoteProtocolError("a false signature in the record")
-            strangers.update([signer] * is_stranger)
+            if is_stranger:
+                strangers.add(signer)
             accepted.append(signature)
         if not accepted:
             return None

@@ -223,7 +223,7 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
 
 
 def _depths(layout: Layout, row: _Row, sources: tuple[UpdateId, ...], level: Level) -> Depths:
-    most = max(layout.num_layers, MIN_AVERAGE_DEPTH * (level is Level.TOTAL))
+    most = max(layout.num_layers, MIN_AVERAGE_DEPTH if level is Level.TOTAL else 0)
     pairs = zip(sources, row.depths, strict=False)
     depths = {update: depth for update, depth in pairs if depth != EXACT}
     has_all = len(row.depths) == len(sources) * _depth_bytes(layout)

@@ -27,7 +27,7 @@ def one(dtype: str, *values: float) -> Array:
 
 
 def carried(dtype: str, a: Array, x: Array, y: Array, *, is_buffer: bool = False) -> Array:
-    spec = ModelSpec((TensorSpec("w", dtype, a.shape),), (), frozenset("w" * is_buffer))
+    spec = ModelSpec((TensorSpec("w", dtype, a.shape),), (), frozenset(["w"] if is_buffer else []))
     return apply_delayed_average(spec, {"w": a}, {"w": x}, {"w": y})["w"]
 
 

@@ -215,9 +215,8 @@ async def test_an_additional_manifest(name: str) -> None:
         counted = {owner.owner for owner in member.reports[0].owners if owner.chunks}
         assert (hostile.id in counted) != equivocates
         dropped = [event.reason for event in member.events_of(PeerDropped)]
-        assert [" two manifests for round 1" in reason for reason in dropped] == [
-            True
-        ] * equivocates
+        assert len(dropped) == (1 if equivocates else 0)
+        assert all(" two manifests for round 1" in reason for reason in dropped)
 
 
 BOUNDED = {"values without measure": poison(1e30)}

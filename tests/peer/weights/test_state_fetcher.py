@@ -273,7 +273,8 @@ async def test_a_download_waits_while_the_disk_is_full(
     has_start, sites, monkeypatch, autojump_clock
 ):
     sites.start("a").finish(1, 2, 3)
-    site = sites.start("z").finish(*[1] * has_start)
+    finished = [1] if has_start else []
+    site = sites.start("z").finish(*finished)
     disk = Disk(site.directory, monkeypatch)
 
     async def fill_the_disk():
@@ -354,7 +355,8 @@ async def test_deleted_checkpoints_are_pinned_within_bounds(sites, autojump_cloc
         found = []
         for round in (1, 2, 3):
             async with holder.files.open(hash_after(round), "x") as file:
-                found += [round] * (file is not None)
+                if file is not None:
+                    found.append(round)
         return found
 
     holder = sites.start("a").finish(1)
