@@ -24,7 +24,7 @@ import numpy as np
 from benchmarks.harness.results_output import MEGABYTES, REPEATS, create_parser, format_table, write
 from benchmarks.swarm_member import MemberSpec, noise_model, noise_weights, peak_memory
 from benchmarks.systems.child import anonymous_bytes
-from p2pfl_torrent.core.model.aggregation import aggregate
+from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.aggregators import FEDAVG, Aggregator, make_aggregator
 from p2pfl_torrent.core.model.chunking import (
     Layout,
@@ -101,9 +101,8 @@ def average_as_peer(
     start = checkpoints.load(0) if aggregator.optimizer is not None else {}
     with checkpoints.open_writer(1) as draft:
         sources = files.sources()
-        aggregate(
-            files.layout, sources, files.read, start, draft.write_slice, aggregator=aggregator
-        )
+        plan = AggregationPlan(files.layout, sources, aggregator=aggregator)
+        plan.merge(files.read, start, draft.write_slice)
         return draft.model_hash()
 
 
@@ -120,7 +119,8 @@ def summed(files: ChunkFiles, chunks: Mapping[tuple[UpdateId, int], bytes]) -> N
     def read(update: UpdateId, chunk: int) -> bytes:
         return chunks[update, chunk]
 
-    aggregate(files.layout, files.sources(), read, {}, lambda part, rows: None)
+    plan = AggregationPlan(files.layout, files.sources())
+    plan.merge(read, {}, lambda part, rows: None)
 
 
 def sum_by_numpy(loaded: Sequence[tuple[float, Arrays]]) -> dict[str, Array]:

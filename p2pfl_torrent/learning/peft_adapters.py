@@ -45,21 +45,22 @@ class _UnfitError(Exception):
 
 def adapter_files(model: nn.Module) -> Iterator[AdapterFile]:
     """Yield a file for each module that has adapters of PEFT."""
+    if "peft" not in sys.modules:
+        return
     unwrapped = name_unwrapper(model)
     outer: list[str] = []
-    if "peft" in sys.modules:
-        for path, module in model.named_modules():
-            prefix = f"{path}." if path else ""
-            if not _has_adapters(module) or any(map(prefix.startswith, outer)):
-                continue
-            outer.append(prefix)
-            try:
-                yield _adapter_file(module, unwrapped(prefix))
-            except _UnfitError as error:
-                yield AdapterFile(unwrapped(prefix), problem=str(error))
-            except Exception as error:  # noqa: BLE001 - this must not keep a site from training
-                problem = f"PEFT could not list its tensors ({type(error).__name__}: {error})"
-                yield AdapterFile(unwrapped(prefix), problem=problem)
+    for path, module in model.named_modules():
+        prefix = f"{path}." if path else ""
+        if not _has_adapters(module) or any(map(prefix.startswith, outer)):
+            continue
+        outer.append(prefix)
+        try:
+            yield _adapter_file(module, unwrapped(prefix))
+        except _UnfitError as error:
+            yield AdapterFile(unwrapped(prefix), problem=str(error))
+        except Exception as error:  # noqa: BLE001 - this must not keep a site from training
+            problem = f"PEFT could not list its tensors ({type(error).__name__}: {error})"
+            yield AdapterFile(unwrapped(prefix), problem=problem)
 
 
 def _has_adapters(module: nn.Module) -> bool:

@@ -79,16 +79,5 @@ RECIPES: Mapping[str, Recipe] = {
     # MNIST's settings, not tuned on CIFAR-10 itself. On images in its form, made from digits in
     # random colours, a learning rate of 0.05 learned more slowly (68 instead of 76% after three
     # epochs of 20,000 images), and a model with group norm did not learn.
-    "cifar10": Recipe(
-        dataset="torchvision:CIFAR10",
-        model="small_cnn",
-        partition="dirichlet(0.5)",
-        rounds=10,
-        epochs=1,
-        batch_size=32,
-        lr=0.1,
-        momentum=0.5,
-        on_merge="keep",
-        epoch_seconds=60,
-    ),
+    "cifar10": replace(MNIST, dataset="torchvision:CIFAR10", rounds=10, epoch_seconds=60),
 }

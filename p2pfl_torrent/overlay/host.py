@@ -121,10 +121,6 @@ class Host:
         """The relays that carry connections of this host."""
         return {path_of(conn).relay for conn in self.network.get_connections()} - {""}
 
-    def on_connect(self, callback: PeerCallback) -> None:
-        """Call ``callback(peer_id)`` when the first connection to a peer opens."""
-        self._connection_listener.connect_callbacks.append(callback)
-
     def on_disconnect(self, callback: PeerCallback) -> None:
         """Call ``callback(peer_id)`` some 0.2 s after the last connection to a peer closed."""
         self._connection_listener.disconnect_callbacks.append(callback)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from itertools import islice
 from typing import TypeVar
@@ -37,19 +37,25 @@ def decode_message(data: bytes, kind: type[M]) -> M:
         raise MalformedMessageError(f"a malformed {kind.__name__} was received") from error
 
 
+async def read_length(read: Callable[[int], Awaitable[bytes | bytearray]], most: int) -> int | None:
+    """Read a varint; None if it exceeds ``most``, or has more bytes than ``most`` needs."""
+    size = 0
+    for shift in range(0, most.bit_length(), 7):
+        byte = (await read(1))[0]
+        size |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return size if size <= most else None
+    return None
+
+
 async def read_message(stream: Stream, kind: type[M], max_size: int = MAX_MESSAGE) -> M:
     """Read one message, and no byte beyond it.
 
     Raises:
         StreamBroken: it is malformed, too long or too late, or the stream ended.
     """
-    size = 0
-    for shift in (0, 7):  # two bytes of varint reach 16 KiB
-        byte = (await stream.read_exactly(1, MESSAGE_TIMEOUT))[0]
-        size |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            break
-    if byte >= 0x80 or size > max_size:
+    size = await read_length(lambda count: stream.read_exactly(count, MESSAGE_TIMEOUT), max_size)
+    if size is None:
         raise MalformedMessageError(f"a {kind.__name__} of more than {max_size} bytes was received")
     return decode_message(bytes(await stream.read_exactly(size, MESSAGE_TIMEOUT)), kind)
 

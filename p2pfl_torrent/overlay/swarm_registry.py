@@ -61,14 +61,12 @@ class SwarmRegistry:
         *,
         wall_clock: Callable[[], float] = time.time,
         max_swarms: int = MAX_SWARMS,
-        contact_timeout: float = CONTACT_TIMEOUT,
     ) -> None:
         self._verify = verify
         self._clock = clock
         self._wall_clock = wall_clock
         self._credentials: dict[PeerId, bytes] = {}
         self._max_swarms = max_swarms
-        self._contact_timeout = contact_timeout
         self._swarms: dict[str, _Swarm] = {}
         self._by_id: dict[bytes, _Swarm] = {}
 
@@ -230,4 +228,4 @@ class SwarmRegistry:
         all_left = len(swarm.member_table) > 0 and all(
             record.status == LEFT for record in swarm.member_table
         )
-        return all_left or self._clock() - swarm.last_contact > self._contact_timeout
+        return all_left or self._clock() - swarm.last_contact > CONTACT_TIMEOUT

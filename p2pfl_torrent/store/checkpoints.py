@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
@@ -202,17 +202,11 @@ class Checkpoints:
         """
         return _read(self.path(round), self._layout, expected)
 
-    def prune(self, keep: int, *, keep_if: Callable[[int], bool] = lambda _: False) -> None:
-        """Delete old checkpoints.
-
-        Args:
-            keep: number of the newest ones to keep.
-            keep_if: returns True for the rounds whose checkpoint is kept as well.
-        """
+    def prune(self, keep: int) -> None:
+        """Delete all checkpoints but the ``keep`` newest, and that of the best round."""
         rounds = self.rounds()
         for round in rounds[: max(0, len(rounds) - keep)]:
-            if not keep_if(round):
-                self._delete(round)
+            self._delete(round)
 
     def _delete(self, round: int) -> None:
         if round != self.best_round:

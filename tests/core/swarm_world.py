@@ -18,7 +18,7 @@ from p2pfl_torrent.core.exchange.chunk_sources import chunk_sources
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
-from p2pfl_torrent.core.model.aggregation import aggregate
+from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.chunking import Layout, cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import Array, ModelHasher, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
@@ -194,13 +194,8 @@ class World(simulation.SimulatedNetwork):
         sources = chunk_sources(self.layout, node.closed[round], self.genesis.terms)
         start = weights(self.layout.spec, f"start {round}")
         merged = ModelHasher(self.layout.spec)
-        aggregate(
-            self.layout,
-            sources,
-            node.read,
-            start,
-            lambda part, rows: merged.add(rows),
-        )
+        plan = AggregationPlan(self.layout, sources)
+        plan.merge(node.read, start, lambda part, rows: merged.add(rows))
         return merged.digest()
 
     # --- time --------------------------------------------------------------------------------

@@ -132,7 +132,7 @@ async def test_cancelling_closes_connections_and_port() -> None:
             pass
 
 
-async def test_both_sides_are_notified_of_connection_and_disconnection() -> None:
+async def test_both_sides_are_notified_of_a_disconnection() -> None:
     events: list[tuple[str, str]] = []
 
     def record(what: str) -> Callable[[str], None]:
@@ -142,18 +142,15 @@ async def test_both_sides_are_notified_of_connection_and_disconnection() -> None
         raise ZeroDivisionError("a bug in one callback must not cost the next one its call")
 
     async with a_host() as ours, a_host() as theirs:
-        ours.on_connect(raises)
-        ours.on_connect(record("ours +"))
+        ours.on_disconnect(raises)
         ours.on_disconnect(record("ours -"))
-        theirs.on_connect(record("theirs +"))
         theirs.on_disconnect(record("theirs -"))
         await ours.connect(theirs.peer_id, theirs.addrs(), PATIENCE)
-        await until(lambda: len(events) == 2)
+        await until(lambda: all(host._connection_listener._peers for host in (ours, theirs)))
         await ours.disconnect(theirs.peer_id)
         assert ours.connected_peers() == set()
-        await until(lambda: len(events) == 4)
-    assert set(events[:2]) == {("ours +", theirs.peer_id), ("theirs +", ours.peer_id)}
-    assert set(events[2:]) == {("ours -", theirs.peer_id), ("theirs -", ours.peer_id)}
+        await until(lambda: len(events) == 2)
+    assert set(events) == {("ours -", theirs.peer_id), ("theirs -", ours.peer_id)}
 
 
 async def test_failed_dial_prints_nothing(capfd: pytest.CaptureFixture[str]) -> None:

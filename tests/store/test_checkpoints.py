@@ -56,8 +56,10 @@ def test_checkpoints_are_listed_and_pruned(tmp_path: Path) -> None:
     assert checkpoints.rounds() == [0, 2, 9, 10]
     checkpoints.prune(9)
     assert checkpoints.rounds() == [0, 2, 9, 10]
-    checkpoints.prune(2, keep_if=lambda round: round == 0)
+    checkpoints.best_round = 0
+    checkpoints.prune(2)
     assert checkpoints.rounds() == [0, 9, 10]
+    checkpoints.best_round = None
     checkpoints.prune(0)
     assert checkpoints.rounds() == []
     assert (tmp_path / "checkpoints" / "notes.txt").exists()

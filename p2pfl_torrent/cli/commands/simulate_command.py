@@ -50,9 +50,8 @@ def run(arguments: Namespace) -> int:
     if faults is None:
         for case in failed_cases[:MAX_REDUCED]:
             found = smallest(case)
-            print(
-                f"smallest run of seed {case.seed} that fails: {repeat_command(found)}", file=output
-            )
+            command = repeat_command(found)
+            print(f"smallest run of seed {case.seed} that fails: {command}", file=output)
             for fault in found.all_faults():
                 print(f"  {fault.describe()}", file=output, flush=True)
     if summary.skipped:

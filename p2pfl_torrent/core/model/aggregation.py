@@ -140,23 +140,6 @@ class AggregationPlan:
         return AggregateResult(tuple(combiner.refused()), unmerged, combiner.below_guarantee)
 
 
-def aggregate(
-    layout: Layout,
-    sources: Mapping[int, Sequence[ChunkSource]],
-    read: ChunkReader,
-    start: Arrays,
-    write_slice: SliceWriter,
-    bases: BaseLookup = lambda _: None,
-    aggregator: Aggregator = FEDAVG,
-    recycled: Collection[UpdateId] = (),
-    own: ChunkSource | None = None,
-    clip_norm: float = 0.0,
-) -> AggregateResult:
-    """Do the same as ``AggregationPlan.merge``, with the plan's attributes as arguments."""
-    plan = AggregationPlan(layout, sources, aggregator, recycled, own, clip_norm)
-    return plan.merge(read, start, write_slice, bases)
-
-
 class Combiner:
     """Combines the sources of a plan, one chunk at a time, without a server optimizer's step.
 

@@ -26,6 +26,7 @@ from libp2p.protocol_muxer.multiselect import (
 )
 from libp2p.utils import encode_delim
 
+from p2pfl_torrent.overlay.libp2p_messages import read_length
 from p2pfl_torrent.overlay.limits import MAX_NEGOTIATION_MESSAGES, MAX_PROTOCOL_NAME
 
 T = TypeVar("T")
@@ -66,15 +67,8 @@ class BoundedCommunicator(IMultiselectCommunicator):
         self._messages += 1
         if self._messages > MAX_NEGOTIATION_MESSAGES:
             raise MultiselectCommunicatorError("too many messages while negotiating")
-        size = 0
-        for shift in (0, 7):  # two bytes of varint reach 16 KiB, far above the limit
-            byte = (await self._read_exactly(1))[0]
-            size |= (byte & 0x7F) << shift
-            if byte < 0x80:
-                break
-        else:
-            size = MAX_PROTOCOL_NAME + 1
-        if not 1 <= size <= MAX_PROTOCOL_NAME:
+        size = await read_length(self._read_exactly, MAX_PROTOCOL_NAME)
+        if not size:
             raise MultiselectCommunicatorError("a message of a forbidden length while negotiating")
         line = await self._read_exactly(size)
         try:

@@ -30,6 +30,7 @@ from libp2p.tools.anyio_service import background_trio_service
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
 from p2pfl_torrent.overlay.identity import peer_id_from_bytes
+from p2pfl_torrent.overlay.libp2p_messages import read_length
 from p2pfl_torrent.overlay.limits import TokenBuckets
 from p2pfl_torrent.overlay.pubsub.gossip_packets import (
     MAX_MESSAGES,
@@ -487,14 +488,7 @@ def _join_packets(first: rpc_pb2.RPC, queue: RpcQueue) -> rpc_pb2.RPC:
 
 
 async def _read_rpc(reader: Stream) -> bytes:
-    size = 0
-    for shift in (0, 7, 14):
-        byte = (await reader.read_exactly(1))[0]
-        size |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            break
-    else:
-        size = MAX_RPC + 1
-    if size > MAX_RPC:
+    size = await read_length(reader.read_exactly, MAX_RPC)
+    if size is None:
         raise GossipPacketError(f"a gossip packet of more than {MAX_RPC} bytes")
     return bytes(await reader.read_exactly(size))
