@@ -125,10 +125,11 @@ def is_valid(*settings):
 
 
 def test_it_accepts_whatever_a_mode_with_a_common_model_accepts():
-    for pair in itertools.combinations(SETTINGS, 2):
-        if not is_valid(*pair):
-            modes = ({"federate": {"mode": mode}} for mode in ("swarm", "reduce"))
-            assert not any(is_valid(*pair, mode) for mode in modes), pair
+    refused = [pair for pair in itertools.combinations(SETTINGS, 2) if not is_valid(*pair)]
+    assert refused
+    for pair in refused:
+        modes = ({"federate": {"mode": mode}} for mode in ("swarm", "reduce"))
+        assert not any(is_valid(*pair, mode) for mode in modes), pair
 
 
 def test_a_refusal_has_the_reason_of_each_mode():

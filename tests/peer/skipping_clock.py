@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 import trio
 
@@ -15,10 +16,14 @@ class SkippingClock(trio.abc.Clock, trio.abc.Instrument):
 
     Unlike ``MockClock`` with autojump, it lets no deadline pass because a thread is slow. It does
     not know of other processes, so all peers must run in the test's own trio program.
+
+    Args:
+        real_time: measures the time in which tasks work.
     """
 
-    def __init__(self) -> None:
-        self._offset = -time.monotonic()
+    def __init__(self, real_time: Callable[[], float] = time.monotonic) -> None:
+        self._real_time = real_time
+        self._offset = -real_time()
         self._is_idle = False  # whether nothing has happened since the last wait began
 
     def start_clock(self) -> None:
@@ -28,7 +33,7 @@ class SkippingClock(trio.abc.Clock, trio.abc.Instrument):
         self._is_idle = False
 
     def current_time(self) -> float:
-        return time.monotonic() + self._offset
+        return self._real_time() + self._offset
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         wait = deadline - self.current_time()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
@@ -24,7 +25,9 @@ from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.gathering import Gatherer
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.membership.membership_effects import ProbeMember, SyncWith
 from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.membership.reconnect_schedule import ReconnectSchedule
 from p2pfl_torrent.core.model import aggregation, averaging, layered_mean
 from p2pfl_torrent.core.model.codecs.int8 import Int8
 from p2pfl_torrent.core.model.codecs.progressive import Progressive
@@ -38,7 +41,6 @@ from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.transfer.uploader import Uploader
-from p2pfl_torrent.simulation.membership_rpc import MembershipRpc
 from p2pfl_torrent.simulation.seed_runner import run
 from p2pfl_torrent.simulation.simulated_run import Case, Result
 
@@ -57,6 +59,7 @@ class Bug:
         where: class or module, and name, of the function that is replaced.
         mistake: given the right function, returns the wrong one.
         settings: with which the stage runs.
+        disabled: functions that would make up for the mistake, and now return None.
     """
 
     name: str
@@ -65,15 +68,17 @@ class Bug:
     where: tuple[Any, str]
     mistake: Callable[[Any], Any]
     settings: Mapping[str, Any] = field(default_factory=dict)
+    disabled: tuple[tuple[Any, str], ...] = ()
 
     def run(self, seed: int) -> Result:
         """Run a seed with the bug."""
         owner, name = self.where
-        with patch.object(owner, name, self.mistake(getattr(owner, name))):
-            with patch.object(
-                aggregation, "_check_sources"
-            ):  # it would find one of the bugs itself
-                return run(Case(self.scenario, PEERS, ROUNDS, seed, changes=self.settings))
+        with ExitStack() as patches:
+            patches.enter_context(patch.object(owner, name, self.mistake(getattr(owner, name))))
+            # The check of sources would find one of the bugs itself.
+            for function in ((aggregation, "_check_sources"), *self.disabled):
+                patches.enter_context(patch.object(*function, return_value=None))
+            return run(Case(self.scenario, PEERS, ROUNDS, seed, changes=self.settings))
 
 
 def _keep_dead_members(right: Any) -> Any:
@@ -82,6 +87,17 @@ def _keep_dead_members(right: Any) -> Any:
         return right(self, ev.RosterUpdated(live, event.dead), now)
 
     return members_now
+
+
+def _skip_dead_members(right: Any) -> Any:
+    def take_effects(self: Membership) -> Any:
+        return [
+            effect
+            for effect in right(self)
+            if not (isinstance(effect, ProbeMember | SyncWith) and effect.peer in self.dead())
+        ]
+
+    return take_effects
 
 
 def _ignore_cancel(right: Any) -> Any:
@@ -157,9 +173,8 @@ BUGS = (
         lambda right: lambda self, round, max_staleness: right(self, round + 1, max_staleness + 1)),
     Bug("a suspected member does not refute", "partition", 0, (Membership, "_refute"),
         lambda right: lambda self, now: None),
-    Bug("dead members are never contacted again", "partition", 2, (MembershipRpc, "request"),
-        lambda right: lambda self, process, effect:
-            None if effect.peer in process.membership.dead() else right(self, process, effect)),
+    Bug("dead members are never contacted again", "partition", 2, (Membership, "_take_effects"),
+        _skip_dead_members, disabled=((ReconnectSchedule, "begin_attempt"),)),
     Bug("joining: a peer continues its own round while others are further", "churn", 0,
         (JoinProcedure, "_take_over"),
         lambda right: lambda self, furthest, *, is_expected: _resume_own_round(self)),

@@ -74,16 +74,29 @@ def test_finished_peers_that_start_again_do_not_swap_their_models() -> None:
     assert not run(Case("farewell", 5, 4, 286, draws_settings=True)).violation
 
 
+def finished_processes(case: Case):
+    """Run a case, and return the peers that have finished, before any is started again."""
+    simulated = SimulatedRun(case)
+    simulated._run_rounds()
+    processes = map(simulated.network.process, simulated.network.nodes)
+    finished = [process for process in processes if process.has_finished]
+    return sorted(finished, key=lambda process: process.closed_at.get(case.rounds, math.inf))
+
+
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", [2, 18, 21])
-def test_peers_that_come_back_at_the_end_get_the_final_model_or_a_warning(seed: int) -> None:
-    simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=seed))
-    simulated._run_rounds()
-    processes = [simulated.network.process(peer) for peer in simulated.network.nodes]
-    first = min(processes, key=lambda process: process.closed_at.get(6, math.inf))
-    for process in processes:
-        if process.has_finished and process.life.base_hash != first.life.base_hash:
-            assert any("final model may not be" in str(event) for event in process.events)
+def test_peers_that_come_back_at_the_end_get_the_final_model(seed: int) -> None:
+    first, *others = finished_processes(Case("farewell", peers=6, rounds=6, seed=seed))
+    assert {process.life.base_hash for process in others} == {first.life.base_hash}
+
+
+@pytest.mark.thorough
+def test_a_peer_that_ends_with_another_model_is_warned() -> None:
+    first, *others = finished_processes(Case("farewell", peers=5, rounds=3, seed=14))
+    differing = [process for process in others if process.life.base_hash != first.life.base_hash]
+    assert differing, "this test needs a seed in which a peer misses the final model"
+    for process in differing:
+        assert any("final model may not be" in str(event) for event in process.events)
 
 
 @pytest.mark.thorough

@@ -265,11 +265,13 @@ def test_every_chunk_is_announced_to_every_neighbour() -> None:
     world.play()
     world.run(1.0)
     for node, other in permutations(world.peers, 2):
-        for known in node.machine.registry:
-            if known.manifest.owner != other.name:
-                announced = node.machine.downloader.announced_by(other.name, known.manifest.update)
-                assert announced is not None
-                assert announced.complete
+        manifests = [known.manifest for known in node.machine.registry]
+        updates = [each.update for each in manifests if each.owner != other.name]
+        assert len(updates) == 3
+        for update in updates:
+            announced = node.machine.downloader.announced_by(other.name, update)
+            assert announced is not None
+            assert announced.complete
 
 
 def test_in_a_full_topology_manifests_are_not_forwarded() -> None:

@@ -140,8 +140,8 @@ async def test_a_whole_group_with_another_result_is_warned():
     }
     async with swarm(7, before_exchange=before_exchange, **sections, **GROUPS) as members:
         await all_done(members)
-    if len(faulty) < len(members):  # groups are drawn at random
-        assert {member for member in members if "other result" in topics(member)} == set(faulty)
+    assert 0 < len(faulty) < len(members)
+    assert {member for member in members if "other result" in topics(member)} == set(faulty)
     assert have_one_model(members)
 
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 import trio
 
-from p2pfl_torrent.core.lifecycle import lifecycle
+from p2pfl_torrent.core.lifecycle.lifecycle import QUICK_DOWNLOAD
 from p2pfl_torrent.core.user_events import RoundStarted
 from p2pfl_torrent.protocols import piece_protocol
-from tests.peer.swarms import LAYERS, TEST_TIMEOUT, Member, all_done, at_once, config, swarm, until
+from tests.peer.skipping_clock import SkippingClock
+from tests.peer.swarms import LAYERS, Member, all_done, at_once, config, swarm, until
 
 BEGINS, ENDS, TOTAL = 2, 6, 9  # the rounds in which the download begins and ends, and the last
 WITH_PATCHES = {
@@ -22,9 +25,15 @@ WITH_PATCHES = {
 WITHOUT_PATCHES = {"exact": {"federate": {"mode": "reduce"}}, "swarm": {"federate": {}}}
 
 
+@pytest.fixture
+def clock():
+    """Counts only the time in which trio's thread runs, so no answer is late on a busy machine."""
+    return SkippingClock(time.thread_time)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_PATCHES | WITHOUT_PATCHES)
-async def test_a_newcomer_catches_up_after_a_download_of_several_rounds(name, monkeypatch):
+async def test_a_newcomer_catches_up_after_a_download_of_several_rounds(name, clock, monkeypatch):
     sections = dict((WITH_PATCHES | WITHOUT_PATCHES)[name])
     sections["federate"] = sections["federate"] | {"total_round_num": TOTAL}
     request_pieces, has_begun = piece_protocol.request_pieces, trio.Event()
@@ -33,6 +42,8 @@ async def test_a_newcomer_catches_up_after_a_download_of_several_rounds(name, mo
         return all(len(member.reports) >= round - 1 for member in members)
 
     async def request_slowly(*args):
+        if not has_begun.is_set():
+            await trio.sleep(QUICK_DOWNLOAD)
         has_begun.set()
         await until(lambda: have_reached(ENDS))
         await request_pieces(*args)
@@ -46,8 +57,6 @@ async def test_a_newcomer_catches_up_after_a_download_of_several_rounds(name, mo
     async with swarm(2, before_exchange=hold, **sections) as members, trio.open_nursery() as tasks:
         await until(lambda: have_reached(BEGINS))
         monkeypatch.setattr(piece_protocol, "request_pieces", request_slowly)
-        monkeypatch.setattr(lifecycle, "QUICK_DOWNLOAD", 0.0)
-        monkeypatch.setattr(lifecycle, "CATCH_UP_PATIENCE", TEST_TIMEOUT)  # for a busy machine
         newcomer = Member(config(2, list(members[0].peer.addrs), "", sections), 3)
         tasks.start_soon(newcomer.take_part, at_once)
         await all_done([*members, newcomer])

@@ -91,16 +91,16 @@ async def test_training_continues_from_the_aggregate_plus_own_progress() -> None
 @pytest.mark.thorough
 async def test_a_slow_trainer_does_not_delay_the_exchange() -> None:
     """All members close round 1 while the slow one still trains round 2."""
+    finished = []
 
     async def before_exchange(member: Member, round: int) -> None:
         if (member.number, round) == (1, 2):
             await until(lambda: all(has_begun(each, 2) for each in members))
-            assert not member.events_of(
-                RoundFinished
-            )  # its model does not contain the aggregate yet
+            finished.append(member.events_of(RoundFinished))
 
     async with swarm(3, before_exchange=before_exchange, federate=OVERLAP) as members:
         await all_done(members)
+    assert finished == [[]]  # its model did not contain the aggregate yet
     assert_same_reports(members)
 
 
@@ -165,6 +165,7 @@ async def test_a_cancelled_call_may_be_repeated(round: int, waited_for: int) -> 
 
     async with swarm(2, before_exchange=before_exchange, federate=OVERLAP) as members:
         await all_done(members)
+    assert cancelled == [round]
     assert_same_reports(members)
 
 
