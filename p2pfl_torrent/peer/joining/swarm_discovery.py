@@ -260,14 +260,12 @@ async def find_swarm(
         found = _swarms_in(answers, terms, failures)
         if found or len(answers) == len(nodes):
             break
+    found = found or await _propose(host, list(answers), terms, proposed, failures)
     may_be_first = is_restart or host.peer_id in listed  # the others will find this peer
-    if nodes and not answers and not may_be_first:
+    if nodes and not found and not may_be_first:
         raise BootstrapUnreachableError(_unreachable_message(failures, attempts))
     own = [swarm for swarm in found if is_restart and swarm.genesis == proposed]
-    if found:
-        swarm = _lowest_ranked(own or found)
-    else:
-        swarm = await _propose(host, list(answers), terms, proposed)
+    swarm = _lowest_ranked(own or found or [new_swarm(proposed)])
     keeps_own = is_restart and swarm.genesis != proposed and not swarm.has_started
     return new_swarm(proposed) if keeps_own else swarm
 
@@ -327,23 +325,30 @@ _BootstrapNode = tuple[PeerId, tuple[str, ...]]
 
 
 async def _propose(
-    host: Host, nodes: Sequence[_BootstrapNode], terms: Terms, proposed: Genesis
-) -> SwarmInfo:
-    """Propose a swarm to one bootstrap node after the other.
+    host: Host,
+    nodes: Sequence[_BootstrapNode],
+    terms: Terms,
+    proposed: Genesis,
+    failures: dict[str, str],
+) -> list[SwarmInfo]:
+    """Propose a swarm to one bootstrap node after the other, and return the swarms they have then.
 
     If a node has meanwhile adopted another peer's proposal, that swarm is proposed to the next
-    nodes.
+    nodes. A node that has stopped in the meantime is added to ``failures``.
+
+    Raises:
+        JoinError: all nodes that answer refuse.
     """
     found: list[SwarmInfo] = []
     refusals: dict[str, str] = {}
     for node in nodes:
         genesis = found[0].genesis if found else proposed
         request = Join(encode_terms(genesis.terms), genesis.encode(), b"")
-        answers = await _ask_with_any_schedule(host, [node], request, refusals)
+        answers = await _ask_with_any_schedule(host, [node], request, failures)
         found += _swarms_in(answers, terms, refusals)
-    if nodes and not found:
+    if refusals and not found:
         raise _refused_error(refusals)
-    return _lowest_ranked(found) if found else new_swarm(proposed)
+    return found
 
 
 async def find_other_schedule(

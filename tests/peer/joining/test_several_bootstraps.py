@@ -24,7 +24,7 @@ from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
 from p2pfl_torrent.peer.adapters import StreamAdapter
-from p2pfl_torrent.peer.joining.swarm_discovery import find_swarm
+from p2pfl_torrent.peer.joining.swarm_discovery import BootstrapUnreachableError, find_swarm
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.swarm_member import SwarmMember
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
@@ -190,6 +190,28 @@ async def test_a_new_swarm_is_registered_at_every_bootstrap_node() -> None:
         assert await find(first, second) == genesis("mine")
         for node in (first, second):
             assert node.registry._swarms[terms().name].genesis == genesis("mine")
+
+
+def stop_after_one_answer(node: Bootstrap) -> None:
+    async def serve(stream: Stream) -> None:
+        node.host.set_handler(PROTOCOL_ID, Stream.reset)
+        await node.serve(stream)
+
+    node.host.set_handler(PROTOCOL_ID, serve)
+
+
+async def test_a_node_that_stops_before_the_proposal_is_unreachable_and_has_not_refused() -> None:
+    async with bootstrap_node() as node:
+        stop_after_one_answer(node)
+        with pytest.raises(BootstrapUnreachableError):
+            await find(node)
+
+
+async def test_a_node_that_stops_before_the_proposal_does_not_end_a_restart() -> None:
+    async with bootstrap_node() as node, open_host(Identity.ephemeral(), LOOPBACK) as host:
+        stop_after_one_answer(node)
+        found = await find_swarm(host, [node.address], terms(), genesis("mine"), 1, is_restart=True)
+    assert found.genesis == genesis("mine")
 
 
 async def test_a_slow_bootstrap_node_does_not_delay_joining(skipping_clock) -> None:
