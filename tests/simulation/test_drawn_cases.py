@@ -7,6 +7,7 @@ import pytest
 from p2pfl_torrent.simulation.scenarios import SCENARIOS
 from p2pfl_torrent.simulation.seed_runner import run
 from p2pfl_torrent.simulation.simulated_run import Case
+from tests.simulation.drawn_cases import draw_case
 
 NO_DEADLINE = {"deadline": False, "chunks": 2}
 AUTO, DRAWN = {**NO_DEADLINE, "mode": "auto"}, {**NO_DEADLINE, "draws_settings": True}
@@ -21,6 +22,8 @@ FOUND = {
     "a member returns a round ahead": Case("halves", 3, 3, 20506, absence_timeout=900, **DRAWN),
     "the only other peer is still joining": Case("midway", 3, 3, 21326, **AUTO | {"chunks": 3}),
     "a file is deleted before it is announced": Case("midway", 5, 3, 3255, **AUTO),
+    "a restart while a member that has published is away": draw_case(31213),
+    "a split as round 1 begins": draw_case(30074),
 }
 
 

@@ -50,6 +50,7 @@ class Absences:
         self.is_restored = False
         self._facts = facts
         self._changed_at = 0.0  # when a member was last lost or found
+        self._has_gathered = False  # other members may then be in round 1 before this peer is
         self._absences = facts.absences
         self._joined: Mapping[PeerId, int] = {}
         self._by_short_id: dict[str, PeerId] = {}  # the peers that are not live, and may return
@@ -64,8 +65,9 @@ class Absences:
         facts, before, self._joined = self._facts, self._joined, roster.live
         if before.keys() != roster.live.keys():
             self._changed_at = now
+        self._has_gathered |= len(before) >= facts.terms.client_num
         for member in sorted(before.keys() - roster.live.keys() - {facts.local}):
-            if facts.round and not _is_stuck(activities.get(member)):
+            if (facts.round or self._has_gathered) and not _is_stuck(activities.get(member)):
                 absence = self._absences.get(member)
                 if absence is None or absence.is_own_outage:
                     absence = self._absences[member] = Absence(now, now)

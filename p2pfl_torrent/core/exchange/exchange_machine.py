@@ -152,7 +152,7 @@ class ExchangeMachine:
                 state.draw = state.draw.with_returned(state.terms, event.live)
             event = replace(event, live=state.draw.awaited_from(event.live))
         state.live, state.dead = MappingProxyType(dict(event.live)), event.dead
-        state.members.update(event.live)
+        state.members.update(event.live, state.pace.facts.absences)  # also from before a restart
         drawn = None if state.draw is None else state.draw.drawn
         state.pace.set_members(self._roster, state.live, drawn, now)
         effects = self.route.members_changed(event)
