@@ -140,6 +140,28 @@ def weighted_mean(
     return is_finite
 
 
+def nesterov_step(
+    start: Floats,
+    mean: Floats,
+    before: Floats,
+    after: Floats,
+    out: Floats,
+    size: int,
+    rate: float,
+    beta: float,
+    bound: float,
+) -> int:
+    """Write the new momentum and weights. Returns whether weights and changes are in the bound."""
+    fits = True
+    for k in range(size):
+        weight = np.float64(start[k])
+        change = mean[k] - weight
+        after[k] = momentum = before[k] * beta + change
+        out[k] = stepped = weight + rate * (change + beta * momentum)
+        fits &= (abs(change) <= bound) & (abs(stepped) <= bound)
+    return fits
+
+
 # --- sums in a fixed order -------------------------------------------------------------------
 
 

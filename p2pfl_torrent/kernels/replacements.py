@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import pairwise
 
 import numpy as np
 
 from p2pfl_torrent.core.arithmetic_check import wrong_parts
-from p2pfl_torrent.core.model import averaging, layered_files, layered_mean, tiles
+from p2pfl_torrent.core.model import (
+    averaging,
+    layered_files,
+    layered_mean,
+    server_optimizers,
+    tiles,
+)
 from p2pfl_torrent.core.model.codecs import layer_passes
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, narrow, widen
 from p2pfl_torrent.core.model.codecs.layer_passes import (
@@ -22,6 +29,7 @@ from p2pfl_torrent.core.model.codecs.layer_passes import (
 from p2pfl_torrent.core.model.codecs.layered_codec import Vector
 from p2pfl_torrent.core.model.kernels import Replacements, Unsupported
 from p2pfl_torrent.core.model.layered_mean import Sums
+from p2pfl_torrent.core.model.server_optimizers import LARGEST, ServerOptimizer
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.kernels.machine_code import Loops, address_of, link
 
@@ -46,6 +54,7 @@ def checked_replacements(code: bytes) -> Replacements:
         layered_mean.add_weighted: compiled.add_weighted,
         layered_mean.add_mean: compiled.add_mean,
         layered_mean.add_mean_of: compiled.add_mean_of,
+        server_optimizers.step_slice: compiled.step_slice,
         layer_passes.measure_sizes: compiled.measure_sizes,
         layer_passes.divide_into: compiled.divide_into,
         layer_passes.slice_dots: compiled.slice_dots,
@@ -119,6 +128,22 @@ class _Compiled:
     ) -> None:
         arguments = *_table_of(parts, out.size), *_with_size(start, out), total
         _require(self._loops["add_mean_of"](*arguments, *np.empty((2, TILE // 2)), TILE // 2))
+
+    def step_slice(
+        self,
+        optimizer: ServerOptimizer,
+        dtype: str,
+        start: Array,
+        mean: Array,
+        moments: Sequence[Array],
+        out: Array,
+    ) -> Sequence[Array]:
+        _require(not optimizer.is_adaptive and not np.may_share_memory(mean, out))
+        momentum = np.empty(start.shape, np.float32)
+        arrays = _with_size(start, mean, moments[0], momentum, out)
+        settings = optimizer.learning_rate, optimizer.beta1, math.sqrt(LARGEST)
+        _require(self._loops["nesterov_step"](*arrays, *settings))
+        return [momentum, *moments[1:]]
 
     def measure_sizes(self, change: Vector, *buffers: Vector) -> tuple[float, float, float]:
         sizes, squares = (buffer[: change.size] for buffer in buffers)

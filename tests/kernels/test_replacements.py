@@ -15,6 +15,7 @@ from p2pfl_torrent.core.model.compression import Compression, slice_format
 from p2pfl_torrent.core.model.kernels import using
 from p2pfl_torrent.core.model.layered_files import add_change, find_change
 from p2pfl_torrent.core.model.layered_mean import add_mean, add_mean_of, add_weighted
+from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer, step_slice
 from p2pfl_torrent.core.model.tiles import all_finite
 
 CODEC = Progressive()
@@ -116,6 +117,25 @@ def test_changes_and_means(compiled, kind, dtype) -> None:
             held = [(weight, find_change(form, update, start)) for weight, update in parts]
             add_mean_of(form, start, held, 1e6, out)
             assert out.tobytes() == streamed
+
+    assert_same_bits(compiled, compute)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_the_step_of_nesterov(compiled, kind, dtype) -> None:
+    optimizer = ServerOptimizer("nesterov", 0.7, 0.9, 0.99, 1e-3)
+
+    def compute(rng):
+        for shape, stored in (((), np.asarray), ((3, 1001), unaligned), ((77,), strided)):
+            start, mean, momentum = (
+                stored(narrow(each, KINDS[kind](rng, int(np.prod(shape)))).reshape(shape))
+                for each in (dtype, dtype, "F64" if dtype == "F64" else "F32")
+            )
+            out = np.empty(shape, start.dtype)
+            with np.errstate(invalid="ignore"):
+                yield from step_slice(optimizer, dtype, start, mean, [momentum], out)
+            yield out
 
     assert_same_bits(compiled, compute)
 

@@ -32,6 +32,7 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, TensorSlice, slice_of
 from p2pfl_torrent.core.model.compression import Compression
+from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.rounding_errors import (
     ROUNDING_SUFFIX,
     round_with_error,
@@ -216,6 +217,7 @@ def with_moments(spec: ModelSpec, optimizer: ServerOptimizer) -> ModelSpec:
     return ModelSpec((*spec.tensors, *moments), spec.aliases, spec.buffers)
 
 
+@kernel
 def step_slice(
     optimizer: ServerOptimizer,
     dtype: str,
