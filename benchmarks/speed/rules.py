@@ -66,6 +66,7 @@ SWITCHES: dict[str, Mapping[str, object]] = {
     "fast members lead more": {"MAX_UPLINK_RATIO": 1.0},
     "slow members do not lead": {"SLOW_UPLINK_RATIO": 0.0},
     "fast leads forward at once": {"FAST_UPLINK_RATIO": math.inf},
+    "owners send their own copies": {"sends_own_copies": lambda *_: False},
     "checkers ask the lead first": {"MAX_SPARE_SECONDS": 0.0},
     "shallow members do not lead": {"PUNCTUAL_DEPTH": 0},
     "delegates lead less": {"DELEGATE_WEIGHT": 1.0},

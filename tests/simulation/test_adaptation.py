@@ -2,9 +2,10 @@
 
 import pytest
 
-from p2pfl_torrent import ChoiceMade, LinksObserved
+from p2pfl_torrent import ChoiceMade, ChunkReceived, LinksObserved
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.routes.reduce.planner import Planner
 from p2pfl_torrent.core.transfer.messages import Received
 from p2pfl_torrent.simulation import Link, simulated_network
 from tests.simulation.test_progressive_rounds import (
@@ -78,14 +79,59 @@ def test_known_uplinks_keep_a_busy_lead_from_fetching_exact_files(probe, is_wast
 
 
 @pytest.mark.thorough
-def test_links_stay_busy_while_leads_average(monkeypatch):
+def test_links_stay_busy_while_leads_average_and_checkers_check(monkeypatch):
     def exchange_seconds(job_seconds):
         monkeypatch.setattr(simulated_network, "JOB_SECONDS", job_seconds)
         run = probed([RATE] * 4, 3, settings=REDUCE | PROGRESSIVE | {"chunk.num_chunks": 4})
         run.run()
         return seconds(run, 2) - seconds(run, 1)
 
-    assert exchange_seconds(1.0) < exchange_seconds(0.0) + 1.1  # only the checker's job counts
+    assert exchange_seconds(0.5) < exchange_seconds(0.0) + 0.2
+
+
+def test_leads_forward_mainly_the_layers_of_a_slow_member():
+    rates = [RATE / 2, RATE, RATE, RATE]
+    run = probed(rates, rounds=2, rates=rates)
+
+    run.run()
+
+    received = (each for peer in "123" for each in events(run, peer, ChunkReceived))
+    forwarded = [each.owner for each in received if each.round == 1 and each.source != each.owner]
+    assert forwarded.count("0") > 0.75 * len(forwarded)
+
+
+def test_exact_values_that_were_too_slow_are_not_tried_in_every_round():
+    links = [Link(up, FAST) for up in (3.3e5, FAST, FAST)]  # 1.6 s each way, where 1 s is allowed
+    run = unstarted(links, REDUCE | PROGRESSIVE | {"chunk.num_chunks": 3}, rounds=4)
+
+    run.run()
+
+    chosen = [each.choice for each in choices(run, "1", "averages").values()]
+    assert chosen == ["exact values", "layers", "layers", "exact values"]
+
+
+@pytest.mark.parametrize(("coding_seconds", "choice"), [(0, "layers"), (10, "exact values")])
+def test_links_that_look_slow_on_a_busy_processor_get_a_try(coding_seconds, choice, monkeypatch):
+    monkeypatch.setattr(Planner, "finish_coding", lambda *_: None)  # it takes no virtual time
+    run = probed([RATE] * 4, rounds=2, rates=[FAST] * 4)
+    for node in run.world.nodes.values():
+        node.machine.state.seen.coding_seconds = coding_seconds
+
+    run.run()
+
+    assert choices(run, "0", "averages")[1].choice == choice
+
+
+@pytest.mark.parametrize(
+    ("settings", "offer"),
+    [({}, "exact values"), ({"bittorrent.timeout": 6000}, "7 layers or exact values")],
+)
+def test_a_single_round_has_layers_only_with_a_deadline(settings, offer):
+    run = probed([RATE] * 4, rounds=1, settings=REDUCE | PROGRESSIVE | settings)
+
+    run.run()
+
+    assert choices(run, "0", "update")[1].choice == offer
 
 
 @pytest.mark.thorough

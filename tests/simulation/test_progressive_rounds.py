@@ -157,7 +157,9 @@ def test_one_member_that_still_codes_layers_does_not_make_the_averages_lossy(mon
     finish = Planner.finish_round
     monkeypatch.setattr(Planner, "finish_round", finish_round)
     # As on busy processors, where its layers wait behind the exact files of the others.
-    monkeypatch.setattr(rules, "_seconds_by_layers", lambda _, each: 99 * (each.manifest.round - 1))
+    monkeypatch.setattr(
+        rules, "_seconds_by_layers", lambda _, each, busy: 99 * (each.manifest.round - 1)
+    )
 
     run = federation([FAST] * 4, REDUCE | PROGRESSIVE)
 

@@ -41,6 +41,7 @@ class Observations:
         coding_seconds: how long it took to make the last update with layers; 0 before the first.
         counted_depths: with which the chunks of this peer's last update have counted.
         quick_round: the last round that was exact, and so quick that layers would not have paid.
+        was_exact_slow: whether exact averages have taken too long since the last quick round.
         own_spread: in the mode ``swarm``, of this peer's recent updates, the latest last.
         others_spread: there, the seconds in which each member's exact update would arrive here.
     """
@@ -54,6 +55,7 @@ class Observations:
     coding_seconds: float = 0.0
     counted_depths: Collection[int] = ()
     quick_round: int | None = None
+    was_exact_slow: bool = False
     own_spread: list[SpreadSeconds] = field(default_factory=list)
     others_spread: dict[PeerId, float] = field(default_factory=dict)
 

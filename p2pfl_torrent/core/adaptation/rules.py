@@ -262,11 +262,15 @@ def choose_layers(
     """
     counted, is_asked = seen.counted_depths, bool(layout.compression.progressive_share)
     depths = _file_depths(layout.num_layers, counted)
-    if len(counted) == len(layout.chunks):
-        if seen.quick_round == round - 1 and not is_asked:
-            return Choice([], choose_layers, "the round before was exact, and quick")
-        if last is not None and layout.num_layers in depths and _can_omit_last_layers(layout, last):
-            return Choice([], choose_layers, "the last round is exact, and its uplink allows that")
+    has_counted = len(counted) == len(layout.chunks)
+    if has_counted and seen.quick_round == round - 1 and not is_asked:
+        return Choice([], choose_layers, "the round before was exact, and quick")
+    if (
+        last is not None
+        and layout.num_layers in depths
+        and _can_omit_last_layers(layout, last, has_counted)
+    ):
+        return Choice([], choose_layers, "the last round is exact, and its uplink allows that")
     if is_asked:  # leads wait for all layers
         return Choice(sorted({*depths, layout.num_layers}), choose_layers, ASKED)
     if not counted:
@@ -278,7 +282,9 @@ def choose_layers(
     return Choice(depths, choose_layers, reason)
 
 
-def _can_omit_last_layers(layout: Layout, last: LastRound) -> bool:
+def _can_omit_last_layers(layout: Layout, last: LastRound, has_counted: bool) -> bool:
+    if last.is_timeout_set and not has_counted:
+        return False  # a probe alone is too little to risk the update on
     share = SAFE_SHARE if last.is_timeout_set else EXACT_SHARE
     return layout.spec.nbytes <= share * last.seconds * min(last.uplink, last.downlink)
 
@@ -400,17 +406,22 @@ def _lasting_loss(chunk: ChunkArrivals) -> str:
 
 
 def _why_too_slow(chunk: ChunkArrivals, seen: Observations, allowed: float) -> str:
-    """Return what shows that exact files need more than some seconds; empty if nothing does."""
+    """Return what shows that exact files need more than some seconds; empty if nothing does.
+
+    A busy processor makes links look slow, so the estimates get some slack, until exact files have
+    really been too slow.
+    """
     if 2 * sum(each.last_layer == EXACT for each in chunk.others) > len(chunk.others):
         return ""  # most owners have left out their layers, and the rest wait behind exact files
+    slack, busy = (1.0, 0.0) if seen.was_exact_slow else (QUICK_SLACK, seen.coding_seconds)
     uplink = min(seen.uplinks.get(each.manifest.owner, math.inf) for each in chunk.all)
     needed = chunk.layout.spec.nbytes / uplink * len(chunk.others) / len(chunk.all)
-    if needed > allowed and not is_fast(chunk.layout, QUICK_SLACK * uplink):
+    if needed > allowed + busy and not is_fast(chunk.layout, uplink):
         return f"on the slowest uplink, {describe_rate(uplink)}, {_exceeds(needed, allowed)}"
-    needed = max((_seconds_by_layers(chunk.layout, each) for each in chunk.others), default=0.0)
+    needed = max((_seconds_by_layers(chunk.layout, each, busy) for each in chunk.others), default=0)
     if needed == math.inf:
         return "a member's link is too slow even for all layers"
-    if needed > QUICK_SLACK * allowed:
+    if needed > slack * allowed:
         return f"at the pace of the layers, {_exceeds(needed, allowed)}"
     return ""
 
@@ -422,13 +433,17 @@ def _exceeds(needed: float, allowed: float) -> str:
     )
 
 
-def _seconds_by_layers(layout: Layout, arrival: Arrival) -> float:
-    """Estimate the time for an exact file from that of the layers after the first file."""
+def _seconds_by_layers(layout: Layout, arrival: Arrival, busy: float) -> float:
+    """Estimate the time for an exact file from that of the layers after the first file.
+
+    Args:
+        busy: seconds by which the processor alone may have delayed them.
+    """
     layers = [depth for depth in arrival.offered if depth != EXACT]
     if len(layers) < 2:
         return 0.0
     shares = layout.compression.layers.shares
-    return (arrival.ended - arrival.first) / (shares[layers[-1]] - shares[layers[0]])
+    return (arrival.ended - arrival.first - busy) / (shares[layers[-1]] - shares[layers[0]])
 
 
 def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float) -> Choice[int]:
@@ -473,6 +488,15 @@ MAX_SPARE_SECONDS = 10.0  # for which only a lead is asked for a file that its o
 def has_spare_uplink(lead: Candidate) -> bool:
     """Whether a lead forwards each layer as it arrives. Others do so once they have collected."""
     return lead.weight >= FAST_UPLINK_RATIO
+
+
+def sends_own_copies(owner: Candidate, lead: Candidate) -> bool:
+    """Whether a checker requests a file from its owner first, and not from the lead.
+
+    The copies then use all connections, and are ahead of the averages on each. So they are checked
+    while the averages spread.
+    """
+    return owner.tier == REGULAR and LEAST_CHANGE * owner.weight >= lead.weight
 
 
 def seconds_without_owner(grace_period: float) -> float:

@@ -17,7 +17,7 @@ from p2pfl_torrent.protocols import probe_protocol
 
 NUM_RECEIVERS = 8  # so that their downlinks together are faster than most uplinks
 PROBE_SHARE = probe_protocol.FAST_SECONDS / FAST_MODEL_SECONDS  # of the model's bytes
-MIN_MODEL_BYTES = 1 << 20  # with less, a probe would take longer than it can save
+MIN_MODEL_BYTES = 512 << 10  # with less, a probe would take longer than it can save
 UNKNOWN_SLOWER = 8  # times the probe a second; to lead too little does less harm than too much
 OPEN_SECONDS = 2.0  # for the streams
 

@@ -231,7 +231,7 @@ class CommitteeRoute(Route):
                 wanted[chunk].update(duties.needs(chunk))
         self._to_review.clear()
         self.exchange.may_close |= self._result.is_complete
-        return self._downloads.replace(wanted, now)
+        return self._downloads.replace(wanted, self._committees, now)
 
     def next_wakeup(self, now: float) -> float:
         times = [

@@ -106,10 +106,14 @@ class Committees:
         """The members of a chunk's committee in the order in which they act, the lead first."""
         return self._members[chunk]
 
+    def lead(self, chunk: int) -> Candidate | None:
+        """The lead of a chunk; None if there is no member."""
+        return next((self.candidates[peer] for peer in self._members[chunk]), None)
+
     def has_fast_lead(self, chunk: int) -> bool:
         """Whether a chunk's lead has uplink to spare while it still sends its own update."""
-        leads = self._members[chunk][:1]
-        return any(has_spare_uplink(self.candidates[lead]) for lead in leads)
+        lead = self.lead(chunk)
+        return lead is not None and has_spare_uplink(lead)
 
     def may_sign(self, peer: PeerId, chunk: int) -> bool:
         """Whether a member's signature counts for a chunk.

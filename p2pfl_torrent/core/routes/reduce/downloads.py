@@ -7,8 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.routes.reduce.committees import Committees
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
@@ -23,7 +24,9 @@ class Downloads:
         self._spare_seconds = rules.seconds_without_owner(grace_period)
         self._wanted: dict[int, Files] = {}  # by chunk
 
-    def replace(self, wanted: Mapping[int, Files], now: float) -> list[TransferEffect]:
+    def replace(
+        self, wanted: Mapping[int, Files], committees: Committees, now: float
+    ) -> list[TransferEffect]:
         """For some chunks, fetch these files in place of those that were wanted before."""
         exchange, registry = self._exchange, self._exchange.registry
         added: defaultdict[UpdateId, list[int]] = defaultdict(list)
@@ -40,11 +43,22 @@ class Downloads:
         for update in sorted(added.keys() | removed.keys()):
             manifest = registry[update].manifest
             effects += self._change(registry[update], added[update], removed[update])
-            # A lead that has files of an update sends them, since their owner may be slow.
             for file in () if manifest.has_averages else added[update]:
-                until = now + self._spare_seconds
-                exchange.picker.prefer_others(manifest.owner, (update, file), until)
+                self._choose_holder(manifest, file, committees, now)
         return effects + exchange.request_all(now) if added or removed else effects
+
+    def _choose_holder(
+        self, update: Manifest, file: int, committees: Committees, now: float
+    ) -> None:
+        """Decide whether to request a file from its owner or from its lead, if both have it."""
+        owner, lead = (
+            committees.candidates.get(update.owner),
+            committees.lead(update.chunk_of(file)),
+        )
+        spared, seconds = update.owner, self._spare_seconds
+        if owner and lead and rules.sends_own_copies(owner, lead):
+            spared, seconds = lead.peer, min(seconds, rules.MIN_SPARE_SECONDS)
+        self._exchange.picker.prefer_others(spared, (update.update, file), now + seconds)
 
     def add_share(self, known: KnownUpdate, chunks: Sequence[int]) -> list[TransferEffect]:
         """Also fetch the exact files of a new update, for chunks that this peer is collecting."""

@@ -86,7 +86,7 @@ class Planner:
         manifests = (known.manifest for known in exchange.registry)
         downlinks = (each.needs.downlink for each in manifests if each.round >= exchange.round - 1)
         return rules.LastRound(
-            uplink=self._seen.uplinks.get(exchange.local, 0),
+            uplink=self.uplinks.reported(exchange.round).get(exchange.local, 0),
             downlink=min(filter(None, downlinks), default=math.inf),
             seconds=planning_seconds(terms, now - exchange.opened_at),
             is_timeout_set=terms.is_set("exchange_timeout"),
@@ -111,8 +111,11 @@ class Planner:
         seen.downlink = rules.estimate_downlink(result.size(), result.fetch_seconds)
         training = self.published_at - exchange.opened_at
         seconds = seen.exchange_seconds = result.reviewed_at - self.published_at
-        is_quick = result.is_exact() and rules.was_quick(seen, training, seconds)
-        seen.quick_round = exchange.round if is_quick else None
+        is_quick, num_exact = rules.was_quick(seen, training, seconds), result.num_exact()
+        is_exact = result.is_complete and num_exact == exchange.num_chunks
+        seen.quick_round = exchange.round if is_quick and is_exact else None
+        if is_exact or (num_exact and not is_quick):
+            seen.was_exact_slow = not is_quick
         if exchange.local in committees.candidates:
             num_led = len(committees.led_by(exchange.local))
             leads = rules.explain_leads(exchange.local, num_led, committees.candidates, seen)

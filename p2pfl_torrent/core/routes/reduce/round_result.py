@@ -113,9 +113,9 @@ class RoundResult:
         """Whether the averages of all chunks are here, and final."""
         return len(self._final) == len(self._layout.chunks)
 
-    def is_exact(self) -> bool:
-        """Whether the averages of all chunks are here, and have only exact values."""
-        return self.is_complete and not any(average.depths for average, _ in self._here.values())
+    def num_exact(self) -> int:
+        """The number of averages that are here, and have only exact values."""
+        return sum(not average.depths for average, _ in self._here.values())
 
     def size(self) -> int:
         """Return the bytes of the averages that are here."""
