@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import multiprocessing
 import os
 import subprocess
@@ -16,6 +17,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.harness import round_picture
 from p2pfl_torrent import LinksObserved, Peer, join
 from testnet.link_namespaces import NetworkNamespace
 
@@ -28,11 +30,16 @@ BODY_LAYERS = 4
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """What all sites do."""
+    """What all sites do.
+
+    Attributes:
+        drawn_round: the round of which to draw a picture; 0 for none.
+    """
 
     megabytes: float
     rounds: int
     start: str
+    drawn_round: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,12 +49,16 @@ class RunTimes:
     Attributes:
         start: from the first site's address to the beginning of round 1.
         unused: the share of the received bytes that no average needed.
+        exact: whether each round was exact at all sites.
+        picture: of the workload's ``drawn_round``.
     """
 
     start: float
     rounds: list[float]
     unused: float
     models_equal: bool
+    exact: list[bool]
+    picture: str
 
 
 def time_run(
@@ -64,15 +75,27 @@ def time_run(
             pipes.append(ours)
             if address is None:
                 address, began = ours.recv(), time.monotonic()
-        results = []
-        while pipes:  # in any order, so that a site that has failed is noticed
-            ready = wait(pipes)
-            results += [pipe.recv() for pipe in pipes if pipe in ready]
-            pipes = [pipe for pipe in pipes if pipe not in ready]
-    times, received, unused, hashes = zip(*results, strict=True)
+        results: dict[Connection, Any] = {}
+        while waiting := [pipe for pipe in pipes if pipe not in results]:
+            ready = wait(waiting)  # in any order, so that a site that has failed is noticed
+            results |= {pipe: pipe.recv() for pipe in waiting if pipe in ready}
+    in_order = (results[pipe] for pipe in pipes)
+    times, received, unused, hashes, exact, recordings = zip(*in_order, strict=True)
     ends = [began, *map(max, zip(*times, strict=True))]
     start, *rounds = (after - before for before, after in pairwise(ends))
-    return RunTimes(start, rounds, sum(unused) / sum(received), len(set(hashes)) == 1)
+    picture = ""
+    if drawn := workload.drawn_round:
+        uplinks = [(place.link.up or math.inf) / 8 for place, _ in sites]
+        begin = min(each[drawn - 1] for each in times)
+        picture = round_picture.draw(recordings, uplinks, begin, ends[drawn + 1])
+    return RunTimes(
+        start,
+        rounds,
+        unused=sum(unused) / sum(received),
+        models_equal=len(set(hashes)) == 1,
+        exact=list(map(all, zip(*exact, strict=True))),
+        picture=picture,
+    )
 
 
 @contextmanager
@@ -122,7 +145,8 @@ def _site(
     """Take part in a run, with noise in place of training, and send the results to the parent."""
     _enter(place)
     torch.set_num_threads(1)
-    model, times, received, unused = _model(workload, number), [], 0, 0
+    recording = round_picture.record() if workload.drawn_round else None
+    model, times, exact, received, unused = _model(workload, number), [], [], 0, 0
     torch.manual_seed(number)
     noise = [torch.randn_like(each) for each in model.parameters()]
     peer = join(
@@ -140,5 +164,6 @@ def _site(
             observed = [each for each in events.drain() if isinstance(each, LinksObserved)]
             unused += report.bytes_duplicate + sum(each.unused_bytes for each in observed)
             received += report.bytes_payload
+            exact.append(report.is_exact)
         times.append(time.monotonic())
-    parent.send((times, received, unused, report.model_hash))
+    parent.send((times, received, unused, report.model_hash, exact, recording))

@@ -1,6 +1,7 @@
-"""Times a whole run with nothing set, from ``join`` to the last model, on emulated links.
+"""Times a whole run, from ``join`` to the last model, on emulated links.
 
     python -m benchmarks whole_run --links devices --json -
+    python -m benchmarks whole_run --set federate.aggregator=nesterov --draw 5
 
 It needs root and iproute2. Sites add noise instead of training, so all of the time is the
 library's. The bound is the least time in which the links can carry the start weights that differ,
@@ -18,11 +19,15 @@ from dataclasses import asdict
 from statistics import median
 from typing import Any
 
+import yaml
+
 from benchmarks.harness import central_server
 from benchmarks.harness.links_bound import Goodput, average_bound
 from benchmarks.harness.results_output import create_parser, format_table, write
 from benchmarks.harness.timed_sites import STARTS, RunTimes, Workload, forked, time_run
 from benchmarks.speed.links import MBIT, devices_of
+from p2pfl_torrent import ConfigError
+from p2pfl_torrent.config import combine_sources
 from testnet.link_namespaces import (
     DEVICE,
     LinkRates,
@@ -34,6 +39,9 @@ from testnet.link_namespaces import (
 LINKS = {
     "equal": "all sites have --mbit up",
     "devices": "a server, phones and Raspberry Pis with 5 to 100 Mbit/s up",
+    "slow": "as equal, but the last site has an eighth of that",
+    "unlimited": "as fast as this machine",
+    "lossy": "as equal, with round trips of 60 ms, and 1 % of the packets lost",
     "distant": "as equal, but the first site has five times that, and a round trip of 160 ms",
     "burst": "as equal, but the first site's link lets 5 MB pass at once",
     "shared": "as equal, but the first two sites share one link",
@@ -47,6 +55,12 @@ def places_of(links: str, sites: int, mbit: float) -> Iterator[list[NetworkNames
     rates = [LinkRates(up=mbit * MBIT)] * (sites - 1 if links == "shared" else sites)
     if links == "devices":
         rates = [each for _, each in devices_of("seed", sites)]
+    elif links == "slow":
+        rates[-1] = LinkRates(up=mbit * MBIT / 8)
+    elif links == "unlimited":
+        rates = [LinkRates()] * sites
+    elif links == "lossy":
+        rates = [LinkRates(up=mbit * MBIT, delay=0.015, loss=0.005)] * sites
     elif links == "distant":
         rates[0] = LinkRates(up=5 * mbit * MBIT, delay=0.08)
     with shaped_namespaces(rates) as places:
@@ -84,6 +98,7 @@ def summarize(runs: Sequence[RunTimes]) -> dict[str, Any]:
         "start": median(run.start for run in runs),
         "round": median(median(run.rounds[SETTLED_FROM - 1 : -1] or run.rounds) for run in runs),
         "last_round": median(run.rounds[-1] for run in runs),
+        "exact_rounds": median(sum(run.exact) for run in runs),
         "unused": median(run.unused for run in runs),
         "models_equal": all(run.models_equal for run in runs),
     }
@@ -108,28 +123,41 @@ def _keep_busy() -> None:
 def main(argv: Sequence[str]) -> int:
     """Run the benchmark and print its results."""
     parser = create_parser(
-        "whole_run", "a whole run with nothing set, beside the links' bound and a server",
+        "whole_run", "a whole run, beside the links' bound and a server",
         ("--sites", 6, "N"), ("--megabytes", 20.0, "M", "of the model"), ("--mbit", 10.0, "RATE"),
         ("--rounds", 10, "N"), ("--repeats", 3, "N"),
         ("--busy", 0, "N", "processes that use a core each meanwhile"),
         ("--run-dir", "", "DIR", "keep the logs of the first run"),
+        ("--draw", 0, "ROUND", "draw when each site's processor and uplink are busy in that round"),
     )  # fmt: skip
     kinds = "; ".join(f"{name}: {text}" for name, text in LINKS.items())
     parser.add_argument("--links", choices=LINKS, default="equal", help=kinds)
     parser.add_argument("--start", choices=STARTS, default="head", help="which weights differ")
+    parser.add_argument(
+        "--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of all sites"
+    )
     parser.add_argument("--true-uplinks", action="store_true", help="also with network.uplink set")
     parser.add_argument("--exact", action="store_true", help="also without layers")
     parser.add_argument("--no-server", action="store_true")
     args = parser.parse_args(argv)
     if args.sites < 2 or min(args.rounds, args.repeats) < 1:
         parser.error("give at least two sites, one round and one repeat")
-    workload = Workload(args.megabytes, args.rounds, args.start)
+    if not 0 <= args.draw <= args.rounds:
+        parser.error("--draw needs one of the run's rounds")
+    pairs = (each.partition("=") for each in args.set)
+    settings = {key: yaml.safe_load(value) for key, _, value in pairs}
+    try:
+        combine_sources(settings)
+    except ConfigError as error:
+        parser.error(str(error))
+    workload = Workload(args.megabytes, args.rounds, args.start, args.draw)
     try:
         with places_of(args.links, args.sites, args.mbit) as places, forked() as start_process:
             for _ in range(args.busy):
                 start_process(_keep_busy)
             rates = rates_of(places)
-            ways: dict[str, list[dict[str, object]]] = {"nothing set": [{}] * args.sites}
+            name = " ".join(args.set) or "nothing set"
+            ways: dict[str, list[dict[str, object]]] = {name: [{}] * args.sites}
             if args.true_uplinks:
                 ways["true uplinks"] = [{"network.uplink": 8 * each.up / MBIT} for each in rates]
             if args.exact:
@@ -138,7 +166,10 @@ def main(argv: Sequence[str]) -> int:
             logs = args.run_dir
             for way in list(ways) * args.repeats:  # in turn, since a machine's speed drifts
                 sites = [
-                    (places[k], {**keys, "storage.run_dir": logs and f"{logs}/site-{k + 1}"})
+                    (
+                        places[k],
+                        {**settings, **keys, "storage.run_dir": logs and f"{logs}/site-{k + 1}"},
+                    )
                     for k, keys in enumerate(ways[way])
                 ]
                 runs[way].append(time_run(workload, sites))
@@ -151,5 +182,5 @@ def main(argv: Sequence[str]) -> int:
         return 1
     details = {way: list(map(asdict, each)) for way, each in runs.items()}
     result = {"links": args.links, **asdict(workload), "rows": rows, "runs": details}
-    write(args.json, result, format_table(rows))
+    write(args.json, result, f"{format_table(rows)}\n{runs[name][0].picture}".rstrip())
     return 0

@@ -21,6 +21,13 @@ def test_the_bound_has_nine_rounds_with_layers_and_an_exact_one():
     assert random - head == pytest.approx(16)
 
 
+def test_a_wrong_setting_is_refused_before_any_site_starts(capsys):
+    with pytest.raises(SystemExit):
+        whole_run.main(["--set", "federate.agregator=nesterov"])
+
+    assert "federate.aggregator" in capsys.readouterr().err
+
+
 def test_every_switch_names_something_in_the_rules():
     assert {name for each in rules.SWITCHES.values() for name in each} <= vars(rules.rules).keys()
 
@@ -39,11 +46,15 @@ def test_a_rule_that_is_switched_off_costs_time(capsys):
 @pytest.mark.skipif(bool(reason()), reason=reason())
 def test_a_small_run_ends_with_one_model_and_not_before_its_bound():
     options = "--sites 2 --megabytes 1 --rounds 2 --repeats 1 --no-server --json -"
+    options += " --set chunk.compression=none --draw 2"
 
     output = subprocess.check_output(
         [sys.executable, "-m", "benchmarks", "whole_run", *options.split()]
     )
 
     ours, bound = json.loads(output)["rows"]
+    (run,) = json.loads(output)["runs"]["chunk.compression=none"]
+    assert run["exact"] == [True, True]
+    assert run["picture"].count("uplink    |") == 2
     assert ours["models_equal"]
     assert ours["seconds"] > bound["seconds"]
