@@ -133,11 +133,29 @@ def test_pages_that_the_source_mentions_exist() -> None:
     source = itertools.chain(
         [ROOT / "pyproject.toml", ROOT / "testnet/Dockerfile"],
         *((ROOT / each).rglob("*.py") for each in ("p2pfl_torrent", "testnet", "benchmarks")),
-        *((ROOT / each).rglob("*.py") for each in ("tests", "scripts")),
+        *((ROOT / each).rglob("*.py") for each in ("tests", "scripts", "examples")),
+        (ROOT / "p2pfl_torrent").rglob("*.py.txt"),
     )
     cited = {name for path in source for name in CITED.findall(path.read_text("utf-8"))}
     assert cited
     assert not [name for name in cited if not (ROOT / name).exists()]
+
+
+CITED_BY_RELEASES = (
+    "docs/how-to/aggregators.md",
+    "docs/how-to/chunks.md",
+    "docs/how-to/network.md",
+    "docs/how-to/privacy.md",
+    "docs/how-to/secure-a-swarm.md",
+    "docs/how-to/slow-links.md",
+    "docs/reference/configuration.md",
+    "docs/results/README.md",
+)
+"""Pages that earlier releases name in their messages, and in the files that ``init`` wrote."""
+
+
+def test_pages_that_earlier_releases_mention_keep_their_names() -> None:
+    assert not set(CITED_BY_RELEASES) - set(PAGES)
 
 
 FOREIGN = ("permission denied", "could not select device driver")

@@ -228,7 +228,7 @@ class FederateSection:
         " `distributed`: everybody every update; `reduce`: everybody the "
         "average, of which each peer computes a part; `neighbour`: the neighbours' updates; "
         "`fragment`: random chunks of them",
-        "one common model, with every topology; docs/how-to/slow-links.md has the others, which "
+        "one common model, with every topology; docs/reference/modes.md has the others, which "
         "send less",
     )
     fragment_share: float = shared_key(
@@ -432,7 +432,7 @@ class TopologySection:
 
     use: bool = shared_key(True, "false: everybody is everybody's neighbour", "fewer connections")
     type: Literal["star", "ring", "mesh", "tree", "full", "groups", "custom"] = shared_key(
-        "mesh", "who is whose neighbour; docs/how-to/network.md compares them", "spreads the load"
+        "mesh", "who is whose neighbour; docs/reference/modes.md compares them", "spreads the load"
     )
     connections: int = shared_key(
         3, "for a mesh: neighbours of each peer", "two of them may fail", Bounds(1, MAX_COUNT)
@@ -547,7 +547,7 @@ class BittorrentSection:
         "last",
         "what replaces an owner's missing chunk: its last one, the change that its last one made, "
         "nothing, or the value at the start of the round; no effect in the mode `reduce`",
-        "best if data differ between peers; docs/how-to/aggregators.md has the other cases",
+        "best if data differ between peers; docs/reference/modes.md has the other cases",
     )
     fill_decay: float = shared_key(
         0.7,
@@ -675,7 +675,7 @@ class ChunkSection:
         "auto",
         "how the model is cut: along layers and attention blocks, in sizes that suit such a "
         "model; `uniform`: into `num_chunks` equal parts",
-        "finds out what kind of model it is; docs/how-to/chunks.md has the sizes",
+        "finds out what kind of model it is; docs/specs/chunking.md has the sizes",
     )
     block_size: int = shared_key(
         65536,
@@ -691,7 +691,7 @@ class ChunkSection:
         "and `fisher` need `Peer(..., gradients=GradientStats(model, optimizer))`. `auto` is "
         "`change`; with gradients, `magnitude` for a CNN, `fisher` for a Transformer, `adaptive` "
         "for a hybrid, `l2_norm` below 10 million values, `snip` above 100 million",
-        "needs no gradients; docs/how-to/chunks.md compares them",
+        "needs no gradients; docs/reference/modes.md compares them",
         Bounds(1, MAX_METHOD_NAME),
         normalize=_method,
     )
@@ -716,7 +716,7 @@ class ChunkSection:
         "none",
         "how updates are made smaller: `progressive` sends as much as each link allows, `fp16` and "
         "`bf16` half, `int8` a quarter, `topk` the largest changes only",
-        "exact; docs/how-to/slow-links.md compares them",
+        "exact; docs/reference/modes.md compares them",
     )
     progressive_share: float = shared_key(
         0.0,

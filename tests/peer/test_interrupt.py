@@ -41,7 +41,7 @@ def is_interrupted_at(call: int) -> bool:
 
     def interrupt(frame, event, function) -> None:
         if sys.version_info >= (3, 14) and frame.f_globals["__name__"].startswith("trio."):
-            return  # Ctrl-C can leave any `with lock` held there; docs/how-to/install.md says so
+            return  # Ctrl-C can leave any `with lock` held there (docs/reference/platforms.md)
         names = ("acquire", "release", "__enter__")
         if event == "c_return" and function.__name__ in names and next(calls) == call:
             raise KeyboardInterrupt
