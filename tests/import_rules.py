@@ -90,7 +90,7 @@ RULES = {
         f"{TRIO} blake3 multiaddr numpy msgspec safetensors",
     ),
     "integrations": may_import(
-        "config core learning peer system", "transformers lightning flwr msgspec numpy"
+        "config core learning peer system wording", "transformers lightning flwr msgspec numpy"
     ),
     "fleetlog": may_import("core runlog system wording", "msgspec"),
     "version": may_import(),

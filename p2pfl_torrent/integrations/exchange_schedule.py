@@ -21,7 +21,9 @@ from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.wording import counted
 
 PEER_OPTIONS = ("evaluate", "calibration", "on_address", "show_progress", "same")
 
@@ -99,6 +101,8 @@ class ExchangeSchedule:
         self._steps = steps_per_round or 1
         self._evaluated: dict[str, float] = {}
         self._has_finished_before = False
+        self._has_own_training = False  # whether the model had any when the round began
+        self._result_warnings: list[str] = []
         self.reports: list[RoundReport] = []
         self.step_count = 0
         self.is_over = False
@@ -128,14 +132,40 @@ class ExchangeSchedule:
             self._check_steps_left(1, training.total)
             self._join()
         self.peer._origins.trainer = TrainerPhase.RUNNING
+        self._result_warnings = self.peer._result_warnings
         try:
             self._rounds = self.peer.rounds()
             self._begin_round(is_first=True)
             self._has_finished_before = self.is_over
             self._restore_start()
+            if not self.is_over:
+                self._print_plan()
         except BaseException:
             self.close()
             raise
+
+    def _print_plan(self) -> None:
+        rounds, steps = self.config.federate.total_round_num, self.planned_steps
+        first, last = self._steps_until(1), steps - self._steps_until(rounds - 1)
+        self.peer._print(
+            f"plan: {counted(steps, 'step')} in {counted(rounds, 'round')} of "
+            f"{'' if first == last else 'up to '}{counted(max(first, last), 'step')}"
+        )
+        if self.config.bittorrent.enable and (self.config.federate.overlap or steps > rounds):
+            which = "the last round" if self.config.federate.overlap else "a round"
+            self.peer._print(f"  the model is the swarm's only at the end of {which}")
+        if self.step_count:
+            skipped = self.step_count - self._training.step
+            self.peer._print(
+                f"  continues with steps {self.step_count + 1} to {self._round_end} in round "
+                f"{self._round}" + (f", and skips {counted(skipped, 'step')}" if skipped else "")
+            )
+
+    def _warn_of_result(self, message: str) -> None:
+        """Warn once that the result may not be the swarm's model, and again in the last line."""
+        if message not in self._result_warnings:
+            self._result_warnings.append(message)
+            warn_user(message)
 
     def _check_trainer(self) -> None:
         training, peer = self._training, self._peer
@@ -210,6 +240,9 @@ class ExchangeSchedule:
         """Return the steps of all rounds up to and including this one."""
         return round * self._steps
 
+    def _missed_steps(self, round: int) -> int:
+        return self._steps_until(round - 1) - self.step_count
+
     def _join(self) -> None:
         if self._peer is not None and self._peer.model is self._training.model:
             return  # the trainer begins again after an error, for instance with a smaller batch
@@ -256,7 +289,7 @@ class ExchangeSchedule:
         plans_all, planned_end = total >= self.planned_steps, self._steps_until(round)
         end: float = self.step_count + steps
         if plans_all and self.step_count < planned_end:
-            if (missed := self._steps_until(round - 1) - self.step_count) > 0:
+            if (missed := self._missed_steps(round)) > 0:
                 self._training.skip(missed)
                 self.step_count += missed
             end = planned_end
@@ -274,6 +307,11 @@ class ExchangeSchedule:
     def is_between_rounds(self) -> bool:
         """Whether a round has begun, and none of its steps is done."""
         return not self.is_over and self.step_count == self._round_begin
+
+    @property
+    def has_aggregate(self) -> bool:
+        """Whether the model is the swarm's, without training that only this site has."""
+        return (self.is_over or self.is_between_rounds) and not self._has_own_training
 
     @property
     def planned_steps(self) -> int:
@@ -304,8 +342,33 @@ class ExchangeSchedule:
     def _end_round(self, loss: Callable[[], float | None]) -> None:
         value = loss()
         metrics = self._evaluated | ({} if value is None else {"loss": value})
-        self.reports.append(self.peer.exchange(self._count_samples(), metrics))
+        self.reports.append(report := self.peer.exchange(self._count_samples(), metrics))
+        is_shared, federate = self.config.bittorrent.enable, self.config.federate
+        is_solo = is_shared and (report.solo or (report.alone and report.members == 1))
+        if is_solo and report.next_round == report.round and self.peer._give_up_round():
+            self.is_over = True
+            self._warn_of_result(
+                "Other sites have ended their training, so this site ends with the model of round "
+                f"{report.round - 1} of {federate.total_round_num}, which may lack their updates. "
+                f"{STOP_TOGETHER} To go on, start all sites again."
+            )
+            return
         self._begin_round()
+        self._has_own_training = is_solo or (is_shared and federate.overlap and not self.is_over)
+        if is_solo and self.is_over:  # the peer has warned of this round
+            self._result_warnings.append("Too few sites were left to average the last round.")
+
+    def check_best_checkpoint(self) -> None:
+        """Warn if a validation that chooses the best checkpoint is not of the swarm's model."""
+        federate = self.config.federate
+        is_misplaced = federate.overlap or not self.is_between_rounds
+        if is_misplaced and self.config.bittorrent.enable and not self.is_over:
+            advice = "Validate only after a multiple of steps_per_round, by default an epoch."
+            self._warn_of_result(
+                "The trainer validates this site's own training, so its best checkpoint may not be "
+                "one of the swarm's models. "
+                + ("With federate.overlap, use the final model." if federate.overlap else advice)
+            )
 
     def evaluated(self, metrics: Mapping[str, Any]) -> None:
         """Keep the shared metrics of a validation, if it was of the swarm's model."""
@@ -319,18 +382,19 @@ class ExchangeSchedule:
         """Make sure that the model is the swarm's or warn; leave if this schedule has joined."""
         try:
             if not self.is_over:
-                advice = "To stop early at all sites together, set federate.patience instead."
+                advice = STOP_TOGETHER
                 if self.step_count >= self._training.total:
                     advice = "Repeated rounds have used its steps: start it again, with more steps."
-                warn_user(
+                self._warn_of_result(
                     f"The trainer stopped in round {self._round} of "
                     f"{self.config.federate.total_round_num}, so its model is not the swarm's "
                     f"final one. {advice}"
                 )
             elif self.peer.restore_weights():
-                warn_user(
+                self._warn_of_result(
                     "The trainer changed the model after the last round, for instance by weight "
-                    "averaging, so the swarm's final weights were loaded again."
+                    "averaging, so the swarm's final weights were loaded again. The trainer's "
+                    "checkpoints may hold other weights: save the model after the training."
                 )
             if self._joins:
                 peer, self._peer = self.peer, None

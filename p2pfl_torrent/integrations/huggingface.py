@@ -54,6 +54,7 @@ class HuggingFaceCallback(TrainerCallback):
         self.reports = self._schedule.reports
         self._losses = LoggedLosses(TrainerState())
         self._awaits_loss = False  # whether a round's last step is done, and not counted yet
+        self._is_training = False
 
     @property
     def peer(self) -> Peer | DistributedPeer:
@@ -98,6 +99,7 @@ class HuggingFaceCallback(TrainerCallback):
             uses_deepspeed=bool(args.deepspeed or getattr(args, "deepspeed_plugin", None)),
         )
         self._schedule.begin(training)
+        self._is_training = True
         control.should_training_stop |= self._schedule.is_over
 
     def on_step_end(
@@ -138,6 +140,8 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """Remember the metrics to share in this round."""
         self._schedule.evaluated(metrics or {})
+        if self._is_training and args.metric_for_best_model and args.save_strategy != "no":
+            self._schedule.check_best_checkpoint()
 
     def on_log(
         self,
@@ -171,6 +175,7 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """Make sure that the model is the swarm's, and leave if this callback has joined."""
         self._end_round(args, control)
+        self._is_training = False
         self._schedule.end()
 
 

@@ -131,6 +131,8 @@ class LightningCallback(Callback):
         """Remember the metrics to share in this round."""
         if self._is_training and not trainer.sanity_checking:
             self._schedule.evaluated(trainer.callback_metrics)
+            if any(getattr(each, "monitor", None) for each in trainer.checkpoint_callbacks):
+                self._schedule.check_best_checkpoint()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make sure that the model is the swarm's, and leave if this callback has joined.

@@ -10,14 +10,21 @@ from collections.abc import Callable
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
-from p2pfl_torrent.integrations.program_end import uncaught_error
+from p2pfl_torrent.integrations.validation_check import ValidationCheck
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
+from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
+from p2pfl_torrent.peer.outputs.error_output import uncaught_error
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 UNDONE = (
     "The swarm's last round is over, so site.step() undoes further training. To save that time, "
     "leave the loop when site.is_finished. To tune the model at this site, call site.close() first."
+)
+TOO_MANY_STEPS = (
+    "The swarm's last round is over after {} calls of site.step(), but the loop goes on, and each "
+    "call undoes further training. Set total_steps to the number of calls: the batches of all "
+    "epochs, if a call follows each batch. To tune the model at this site, call site.close() first."
 )
 
 
@@ -30,6 +37,7 @@ class LoopSchedule(ExchangeSchedule):
     Args:
         peer: a peer that has joined, or the plan of one to run until the last round.
         steps_per_round, total_steps, num_samples: as ``attach``.
+        knows_rounds: whether the program itself has said when to average.
 
     Raises:
         ConfigError: the loop does not fit the swarm's rounds.
@@ -41,6 +49,8 @@ class LoopSchedule(ExchangeSchedule):
         steps_per_round: int | None,
         total_steps: int | None,
         num_samples: int,
+        *,
+        knows_rounds: bool,
     ) -> None:
         rounds = peer.config.federate.total_round_num
         self._total = total_steps or rounds * (steps_per_round or 1)
@@ -61,6 +71,14 @@ class LoopSchedule(ExchangeSchedule):
         source = peer.config if isinstance(peer, PeerPlan) else peer
         super().__init__(source, steps_per_round or self._total // rounds, num_samples)
         self._has_left = self._has_undone = self._has_warned_of_start = False
+        self._calls = 0  # of `step`
+        self._is_unaware = not knows_rounds and possible > rounds
+        self._validation: ValidationCheck | None = None
+
+    def trust_validation(self) -> None:
+        """Record that the program knows where its rounds end."""
+        if self._validation is not None:
+            self._validation.checks_within_rounds = False
 
     @property
     def has_peer(self) -> bool:
@@ -88,6 +106,7 @@ class LoopSchedule(ExchangeSchedule):
         step, round = self._training.step, self._checkpoint_round()
         is_trained = not self.is_over and round >= self._round
         if is_trained and self.peer._has_checkpoint(round):
+            self._has_own_training = True
             return
         super()._restore_start()
         is_published = self.config.federate.overlap and step == self._steps_until(self._round)
@@ -106,6 +125,11 @@ class LoopSchedule(ExchangeSchedule):
             return round * self._total // rounds
         return min(round * self._steps, self._total)
 
+    def _missed_steps(self, round: int) -> int:
+        """A longer loop moves the ends of past rounds, but its checkpoint has missed no step."""
+        missed = super()._missed_steps(round)
+        return 0 if missed > 0 and self.peer._follows_checkpoint(round) else missed
+
     def _check_late_start(self, round: int) -> None:
         if self.step_count >= self.planned_steps:
             raise ConfigError(
@@ -123,20 +147,31 @@ class LoopSchedule(ExchangeSchedule):
     def begin(self, training: Training) -> None:
         super().begin(training)
         self.peer._origins.trainer = TrainerPhase.NONE  # the calling line identifies a sum
+        if self.config.bittorrent.enable and not self.is_over:
+            self._validation = ValidationCheck(
+                training.model, checks_within_rounds=self._is_unaware
+            )
         self._leave_if_over()
 
     def step(self, loss: Callable[[], float | None]) -> bool:
+        self._calls += 1
         if self.is_over:
             is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
-            if is_undone and not self._has_undone:
+            if is_undone and self._training.step + self._calls > self.planned_steps:
+                self._warn_of_result(TOO_MANY_STEPS.format(self.planned_steps))
+            elif is_undone and not self._has_undone:
                 self._has_undone = True
                 warn_user(UNDONE)
             return True
+        if self._validation is not None and (warning := self._validation.end_step()):
+            self._warn_of_result(warning)
         is_last = self.step_count + 1 == self.planned_steps
         super().step(loss)
         if is_last:
             self._finish_rounds(loss)
         self._leave_if_over()
+        if self._validation is not None and not self.is_over:
+            self._validation.begin_step(is_within_round=not self.is_between_rounds)
         return self.is_over
 
     def _finish_rounds(self, loss: Callable[[], float | None]) -> None:
@@ -144,7 +179,7 @@ class LoopSchedule(ExchangeSchedule):
         while not self.is_over:
             round = self._round
             self._end_round(loss)
-            if self._round == round:
+            if self._round == round and not self.is_over:
                 warn_user(
                     f"The loop has done its {self.planned_steps} steps, but too few members are "
                     f"left for round {round}, so its model is not the swarm's final one. Start all "
@@ -178,6 +213,8 @@ class LoopSchedule(ExchangeSchedule):
             self.close()
 
     def close(self, cause: BaseException | None = None) -> None:
+        if self._validation is not None:
+            self._validation.end_step()
         if self._has_left and isinstance(self._peer, Peer):
             self._peer = None  # a second exit would undo the site's own tuning if there is noise
         super().close(cause)
@@ -185,12 +222,19 @@ class LoopSchedule(ExchangeSchedule):
     def _close_at_exit(self, cause: BaseException) -> None:
         self.close(cause)
         if uncaught_error() is None:  # an error tells the user enough
-            self._warn_of_early_end()
+            self._warn_of_early_end(is_awaited=isinstance(cause, SystemExit))
 
-    def _warn_of_early_end(self) -> None:
-        warn_user(
+    def _warn_of_early_end(self, *, is_awaited: bool = False) -> None:
+        advice = (
+            f"Start it again to continue. {STOP_TOGETHER} If the loop is complete, correct "
+            "total_steps, and call site.step() after each step."
+        )
+        if self.reports and self.reports[-1].solo and self.config.bittorrent.enable:
+            advice = "Too few sites were left to average with: start all sites again."
+        elif is_awaited:
+            advice += " The others may wait for this site unless it calls site.close() first."
+        self._warn_of_result(
             f"The loop has ended after step {self.step_count} of {self.planned_steps}, in round "
             f"{self._round} of {self.config.federate.total_round_num}, so its model and "
-            "checkpoints are not the swarm's final model. Start it again to continue. If the loop "
-            "is complete, correct total_steps, and call site.step() after each step."
+            f"checkpoints are not the swarm's final model. {advice}"
         )

@@ -7,11 +7,7 @@ import sys
 import threading
 
 from p2pfl_torrent.peer.outputs.departures import LoopEnded
-
-
-def uncaught_error() -> BaseException | None:
-    """Return the error that has ended the program, or a notebook's cell."""
-    return getattr(sys, "last_value", None)
+from p2pfl_torrent.peer.outputs.error_output import uncaught_error
 
 
 class ProgramEnd:

@@ -32,24 +32,29 @@ def attach(
 ) -> Site:
     """Join a swarm now, and return a `Site` that exchanges the model from your own loop::
 
-        site = attach(model, address, num_samples=len(data), total_steps=epochs)
+        site = attach(model, address, num_samples=len(data), total_steps=epochs, steps_per_round=1)
         for epoch in range(epochs):
             train(model)
             site.step()
-            save(model)
+            validate_and_save(model)
 
     Call it after you have loaded your checkpoint, and at every rank. The model then holds the
     swarm's weights, or still the checkpoint's if this site continues the round in which it was
     saved. A *step* is whatever you call ``Site.step`` after: a batch or an epoch.
 
+    Say when to average, with ``steps_per_round`` or ``rounds``. Within a round, the model contains
+    this site's own training, so validate between two rounds.
+
     Args:
         model: any ``torch.nn.Module``. Or a peer inside its ``with`` block, which then stays in the
-            swarm after the last round, for example for a ``sum``.
+            swarm after the last round, for example for a ``sum``. If you keep a moving average,
+            pass ``torch.nn.ModuleList([model, average])``.
         address: as ``join``.
         num_samples: this site's training samples, over all ranks: its weight in the average.
-        total_steps: the length of the whole loop. The last round ends with its last step.
-        steps_per_round: by default, ``total_steps`` is divided evenly among the rounds; without
-            ``total_steps``, each step is a round. If you pass both, they give the number of rounds.
+        total_steps: the whole loop's calls of ``Site.step``. The last one ends the last round.
+        steps_per_round: the steps between two averages; with ``total_steps``, it gives the number
+            of rounds. By default, ``total_steps`` is divided evenly among the rounds; without
+            ``total_steps``, each step is a round.
         steps_done: the steps that the loaded checkpoint has done.
         options: further arguments of `join`, such as ``peers``, ``rounds`` and ``config``.
 
@@ -75,7 +80,11 @@ def attach(
         peer, processes = model, 1
     else:
         peer, processes = plan_peer(attach, model, address, defaults, **options), count_ranks()
-    schedule = LoopSchedule(peer, steps_per_round, total_steps, num_samples)
+    rounds = options.get("rounds") or options.get("federate__total_round_num")
+    knows_rounds = bool(steps_per_round or rounds) or peer is model
+    schedule = LoopSchedule(
+        peer, steps_per_round, total_steps, num_samples, knows_rounds=knows_rounds
+    )
     training = Training(
         peer.model,
         samples=lambda: None,
@@ -111,6 +120,16 @@ class Site:
     def is_finished(self) -> bool:
         """Whether the last round is over, so that the loop can end."""
         return self._schedule.is_over
+
+    @property
+    def is_between_rounds(self) -> bool:
+        """Whether the model is the swarm's, so that this is the time to validate and save it.
+
+        That is so at the start of a round, and after the last. It is not after a round that had too
+        few members, nor with ``federate.overlap`` between the first step and the last.
+        """
+        self._schedule.trust_validation()
+        return self._schedule.has_aggregate
 
     @property
     def peer(self) -> Peer | DistributedPeer:

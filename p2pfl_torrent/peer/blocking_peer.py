@@ -127,6 +127,9 @@ class Peer:
         self._has_controls = controls is not None
         self._checkpoint_round = 0  # in which the user's checkpoint was saved; 0 if unknown
         self._has_kept_checkpoint = False
+        self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
+        self._checks_moving_average = show_progress and config.bittorrent.enable
+        self._result_warnings = feed.warnings.about_result
         self._output = ProgressOutput(self._inner, lambda: self._token, is_on=show_progress)
 
     def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
@@ -235,6 +238,8 @@ class Peer:
         inner, start = self._inner, self._inner.start_weights()
         if self._checkpoint_round == inner.round:
             self._has_kept_checkpoint = self._can_continue() or self._model.has_weights(start)
+        elif 0 < self._checkpoint_round < inner.round and self._model.has_weights(start):
+            self._round_after_checkpoint = inner.round
         self._model.begin(
             inner.round, start, inner.own_controls(), is_trained=self._has_kept_checkpoint
         )
@@ -344,6 +349,9 @@ class Peer:
         if samples and self.is_drawn:
             self._model.check_update(arrays)
             self._output.check_training(partial(self._model.is_as_loaded, arrays))
+            if self._checks_moving_average:
+                self._checks_moving_average = False
+                self._model.check_moving_average()
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._call(self._inner.exchange, arrays, samples, values)
@@ -420,6 +428,19 @@ class Peer:
         if round != self._inner.round:
             return False
         return self._has_kept_checkpoint or (self._can_continue() and self._model.is_changed())
+
+    def _follows_checkpoint(self, round: int) -> bool:
+        """Whether this round starts from the weights that the model had before joining."""
+        return round == self._round_after_checkpoint
+
+    def _give_up_round(self) -> bool:
+        """Load the last aggregate if the others have left for good; return whether they have."""
+        if is_deserted := self._inner.member.is_deserted:
+            self._model.reset(self._inner.start_weights(), self._inner.own_controls())
+        return is_deserted
+
+    def _print(self, text: str) -> None:
+        self._output.print(text)
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> None:
         try:

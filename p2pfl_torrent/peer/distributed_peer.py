@@ -69,6 +69,7 @@ class DistributedPeer:
         self._statistics: PeerStatistics | None = None
         self._is_drawn = True
         self._checkpoint_round = 0  # as in `Peer`
+        self._result_warnings: list[str] = []  # only those of rank 0 are printed
         self._summed = ""  # a hash of the values that this rank has last passed to `sum`
         make: Callable[..., Peer] = partial(Peer, config, model)
 
@@ -82,6 +83,7 @@ class DistributedPeer:
                 on_address=on_address,
                 show_progress=show_progress,
             )
+            self._result_warnings = self._peer._result_warnings
 
         with self._closed_on_error():
             if self._group is not None:
@@ -218,6 +220,16 @@ class DistributedPeer:
 
     def _has_checkpoint(self, round: int) -> bool:
         return self._call("attach", lambda: self._peer._has_checkpoint(round), bool)
+
+    def _follows_checkpoint(self, round: int) -> bool:
+        return self._call("attach", lambda: self._peer._follows_checkpoint(round), bool)
+
+    def _give_up_round(self) -> bool:
+        return self._call("exchange", lambda: self._peer._give_up_round(), bool)
+
+    def _print(self, text: str) -> None:
+        if self._is_running:
+            self._peer._print(text)
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """As ``Peer.progress`` at rank 0; does nothing at other ranks."""

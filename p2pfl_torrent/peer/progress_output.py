@@ -15,6 +15,7 @@ from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
 from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.outputs.error_output import repeat_at_exit
 from p2pfl_torrent.progress.peer_progress import PeerProgress
 from p2pfl_torrent.progress.round_lines import RoundLines
 from p2pfl_torrent.progress.status_line import open_status_line
@@ -48,6 +49,14 @@ class ProgressOutput:
         self._rounds = RoundLines(lambda: inner.member.life.total)
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
+        if is_on:
+            repeat_at_exit(inner.feed.warnings.about_result)
+
+    def print(self, text: str) -> None:
+        """Print a line, if progress is shown."""
+        if self._events is not None:
+            with open_status_line() as line:
+                line.print(text)
 
     @contextmanager
     def shown(self, activity: str) -> Iterator[None]:
@@ -86,8 +95,7 @@ class ProgressOutput:
         """Print a line the first time that this peer shares an update without training in it."""
         if self._events is not None and not self._has_reported_idling and is_untrained():
             self._has_reported_idling = True
-            with open_status_line() as line:
-                line.print(UNTRAINED.format(self._inner.round))
+            self.print(UNTRAINED.format(self._inner.round))
 
     def show_round(self, report: RoundReport) -> None:
         """Print the line of a round now; its event may reach the feed only later."""

@@ -225,6 +225,7 @@ class SwarmMember:
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
+        self.is_deserted = False  # whether the last exchange lacked members that left for good
         self._resumed_round = 0  # a round that this peer had begun before it was started again
         self._has_joined = self._is_exchanging = False
         self._departures = Departures(self.life, lists_sites=bool(config.swarm.sites))
@@ -437,6 +438,7 @@ class SwarmMember:
         with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
             await self.keeper.confirm()
             await self._outliers.review(result)
+        self.is_deserted = result.report.solo and self._departures.are_final()
         return replace(result, report=self._review(replace(result.report, num_samples=num_samples)))
 
     def _note_member_change(self, event: MemberChanged) -> None:

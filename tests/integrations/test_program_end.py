@@ -41,6 +41,12 @@ def test_a_site_leaves_with_the_true_reason(tmp_path, ending, farewell, message)
     assert (WARNING in errors) == (message == WARNING or "close" in ending)
 
 
+def test_the_last_line_repeats_a_warning_that_the_program_hides(tmp_path):
+    ending = "import warnings; warnings.simplefilter('ignore')\n"
+    errors = run(tmp_path, PROGRAM + ending + "site.close(); print('saved', file=sys.stderr)")[1]
+    assert errors.splitlines()[-1].startswith(f"p2pfl-torrent: {WARNING}")
+
+
 def test_a_forked_child_exits_without_its_parents_peer(tmp_path):
     ending = "if not os.fork(): signal.alarm(10); sys.exit()\nprint('status', os.wait()[1])"
     assert "status 0" in run(tmp_path, PROGRAM + ending)[0]

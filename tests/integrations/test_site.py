@@ -147,6 +147,7 @@ def test_a_restarted_loop_continues_the_swarms_round(
     model, options = interrupted
     site = alone(model, total_steps=9, steps_done=steps_done, **options)
     assert (model.value, site.steps_done) == (value, begins_after)
+    assert site.is_between_rounds == (value == 3)
     assert round_ends(site) == ends
 
 
@@ -261,7 +262,7 @@ def test_steps_after_the_last_round_are_undone_until_the_site_is_closed(overlap)
             saved.append(model.value)
         return saved[3:]
 
-    with pytest.warns(P2PFLWarning, match="undoes further training") as caught:
+    with pytest.warns(P2PFLWarning, match="undoes further training. Set total_steps") as caught:
         saved = together(program, rounds=2, federate__overlap=overlap)
     assert saved == [[16, 16, 16, 17], [16, 16, 16, 21]]
     assert [each.filename for each in caught] == [__file__] * 2

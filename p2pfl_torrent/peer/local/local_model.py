@@ -24,6 +24,7 @@ from p2pfl_torrent.learning.class_labels import class_labels
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
 from p2pfl_torrent.learning.input_checksum import InputChecksum
 from p2pfl_torrent.learning.measuring import measure
+from p2pfl_torrent.learning.moving_averages import outside_average
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
 from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
@@ -210,6 +211,16 @@ class LocalModel:
             for warning in constant_warnings(replaced, self._loaded[0], trained):
                 self._emit(warning)
 
+    def check_moving_average(self) -> None:
+        """Warn if the program keeps a moving average of the model that is not exchanged."""
+        if name := outside_average(self._trained):
+            message = (
+                f"The program's moving average ({name}) is not exchanged, so it differs between "
+                "the sites, and is not the swarm's model. If you save or validate it, exchange "
+                "torch.nn.ModuleList([model, average]) in place of the model."
+            )
+            self._emit(WarningIssued("moving average", message))
+
     def is_as_loaded(self, arrays: Arrays) -> bool:
         """Whether a result of ``arrays`` has the weights that this peer last put into the model."""
         if self._loaded is None:  # the last round had no average
@@ -286,9 +297,13 @@ class LocalModel:
             return False
         if self._loaded is None and model_hash(self.spec, start) != self._given:
             return False  # those weights were only in the model
-        self.load(*self._loaded or (start, own_controls))
-        self._recalibrate()
+        self.reset(*self._loaded or (start, own_controls))
         return True
+
+    def reset(self, arrays: Arrays, own_controls: Arrays | None) -> None:
+        """As ``load``, and recalibrate the norm layers if that is configured."""
+        self.load(arrays, own_controls)
+        self._recalibrate()
 
     def end(self, final: FinalWeights, *, has_failed: bool) -> None:
         """Write the swarm's last weights into the model, or warn that it holds others.

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
 
 SHOWN_ADDRESSES = 3
+STOP_TOGETHER = "To stop early at all sites together, set federate.patience."
 
 _FAILURES = {
     Farewell.UPDATE: "has left, because it could not share its update",
@@ -63,6 +64,12 @@ class Departures:
         elif event.change != "suspected":
             self._gone.pop(event.member, None)
 
+    def are_final(self) -> bool:
+        """Whether too few members remain, and all the others have left on purpose."""
+        membership = self._life.membership
+        are_few = len(membership.roster()) < self._life.round_terms.min_members
+        return are_few and bool(membership.left()) and not membership.away()
+
     def warnings(self, *, is_exchanging: bool) -> Iterator[WarningIssued]:
         """Yield a warning for each that has failed, or that this peer now has to wait for."""
         life = self._life
@@ -73,9 +80,10 @@ class Departures:
                 continue
             what = "does not answer" if farewell is None else (_FAILURES | _OTHERS)[farewell]
             effect = f" Nothing is averaged until {needed} members run." if waits else ""
+            advice = f" {STOP_TOGETHER}" if farewell is Farewell.ENDED else ""
             message = (
-                f"In round {life.round}, {member} {what}.{effect} That site's output has the "
-                f"details; start it again.{self._how_to_return()}"
+                f"In round {life.round}, {member} {what}.{effect}{advice} That site's output has "
+                f"the details; start it again.{self._how_to_return()}"
             )
             yield WarningIssued(f"{member} {what}", message)
 

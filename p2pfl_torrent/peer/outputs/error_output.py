@@ -1,10 +1,13 @@
-"""Prints an uncaught error of this library as one line, for ``show_progress``."""
+"""Prints what went wrong as the program's last line, for ``show_progress``."""
 
 from __future__ import annotations
 
+import atexit
+import os
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
 
@@ -32,6 +35,23 @@ class _BriefErrors:
 def _is_in_this_package(trace: TracebackType | None) -> bool:
     modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(trace))
     return any(str(module).startswith("p2pfl_torrent.peer.") for module in modules)
+
+
+def uncaught_error() -> BaseException | None:
+    """Return the error that has ended the program, or a notebook's cell."""
+    return getattr(sys, "last_value", None)
+
+
+def repeat_at_exit(warnings: Sequence[str]) -> None:
+    """Print what the list holds when the program ends, because many programs hide warnings."""
+    process = os.getpid()
+
+    @atexit.register
+    def repeat() -> None:
+        if warnings and process == os.getpid() and uncaught_error() is None:
+            with suppress(OSError, ValueError):
+                sys.stdout.flush()  # in a shared log, its buffer would follow this line
+            print(f"p2pfl-torrent: {printable(' '.join(warnings))}", file=sys.stderr)
 
 
 def print_errors_briefly() -> None:

@@ -10,10 +10,12 @@ from contextlib import suppress
 from types import FrameType
 
 from p2pfl_torrent.core.errors import P2PFLWarning
+from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.user_events import WarningIssued
 
 _PACKAGE = __name__.partition(".")[0]
 _SKIPPED = (_PACKAGE, "lightning", "transformers")  # Lightning hides the category of its warnings
+_RESULT_TOPICS = (FINAL_MODEL, "moving average", "unfrozen", "changed ", "added")  # prefixes
 
 
 def warn_user(message: str) -> None:
@@ -38,9 +40,13 @@ class UserWarnings:
 
     They are not issued where they arise, because a filter may turn a warning into an exception,
     which would stop the network.
+
+    Attributes:
+        about_result: the warnings that the program's result may not be the swarm's model.
     """
 
     def __init__(self) -> None:
+        self.about_result: list[str] = []
         self._topics: set[str] = set()
         self._pending: deque[str] = deque()
         self._lock = threading.Lock()
@@ -56,6 +62,8 @@ class UserWarnings:
             if warning.topic in self._topics:
                 return False
             self._topics.add(warning.topic)
+        if warning.topic.startswith(_RESULT_TOPICS):
+            self.about_result.append(warning.message)
         if is_urgent:
             # This thread's callers are libraries. The user's line is the one that now waits.
             file, line, module = self._last_call
