@@ -104,7 +104,7 @@ def describe_test_data(name: str, table: SiteTable) -> str:
         return "* Scored on other test data than the federated model, or on data scaled otherwise."
     if UNCHECKED in found:
         return "It is not known whether the scores in a row are on the same test data."
-    return "Each row is scored on the same test data. The last weights the sites by test samples."
+    return "Within a row, all scores are on the same test data. Sites count by their test samples."
 
 
 def site_findings(comparison: Comparison) -> Iterator[str]:

@@ -32,9 +32,9 @@ def compared(tests=OWN, pooled=COMMON[:1], name="accuracy", federated=(0.6, 0.8)
 @pytest.mark.parametrize(
     ("tests", "pooled", "column", "words"),
     [
-        (OWN, COMMON[:1], ["-", "-", "0.700"], "Each row is scored on the same"),
-        (COMMON, COMMON[:1], ["0.700"] * 3, "Each row is scored on the same"),
-        (OWN, OWN, ["0.700", "0.300", "0.400"], "Each row is scored on the same"),
+        (OWN, COMMON[:1], ["-", "-", "0.700"], "all scores are on the same"),
+        (COMMON, COMMON[:1], ["0.700"] * 3, "all scores are on the same"),
+        (OWN, OWN, ["0.700", "0.300", "0.400"], "all scores are on the same"),
         (OWN, OWN[:1], ["0.700", "-", "0.700 *"], "other test data"),
         ([(0, 0)] * 2, [(0, 0)], ["-", "-", "0.700"], "not known"),
     ],
