@@ -96,9 +96,13 @@ ON_THE_PAGE_OF_LOGS = {
 """Data classes, which are described with the logs that contain them."""
 
 MEMBERS = {
+    "Site": (
+        *("step", "share_metrics", "close"),
+        *("steps_done", "is_between_rounds", "is_finished", "peer"),
+    ),
     "Peer": (
-        *("rounds", "exchange", "progress", "statistics", "events"),
-        *("model", "peer_id", "addrs"),
+        *("rounds", "exchange", "sum", "progress", "statistics", "events"),
+        *("is_drawn", "model", "peer_id", "addrs"),
     ),
     "AsyncPeer": (
         *("rounds", "exchange", "progress", "statistics", "events"),

@@ -38,14 +38,19 @@ With `--json -`, the JSON goes to standard output.
 _COMMON = {"--help", "--debug"}
 """Options of every command, which the sections leave out."""
 
+_LIKE_PLAN = {f"python -m testnet {name}" for name in ("up", "sweep", "render")}
+"""Commands whose sections only name the arguments that the section of ``plan`` explains."""
+
 
 def markdown() -> str:
     """Return the page: a section for each program, with a section for each of its commands."""
     parts = [INTRODUCTION]
     for parser in (product._parser(simulates=True), testnet._parser()):
         parts += [f"\n## {parser.prog}\n", _prose(parser.description), ""]
-        for command in _commands(parser):
-            parts += _section(command)
+        commands = {command.prog: command for command in _commands(parser)}
+        for name, command in commands.items():
+            explained = _arguments(commands["python -m testnet plan"]) if name in _LIKE_PLAN else []
+            parts += _section(command, explained)
     return re.sub(r"\n{3,}", "\n\n", "\n".join(parts)).rstrip("\n") + "\n"
 
 
@@ -64,7 +69,7 @@ def _commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentPars
             yield from dict.fromkeys(action.choices.values())  # once, also with aliases
 
 
-def _section(command: argparse.ArgumentParser) -> Iterator[str]:
+def _section(command: argparse.ArgumentParser, explained: list[tuple[str, str]]) -> Iterator[str]:
     yield f"### {command.prog}\n"
     yield _prose(command.description)
     _, _, example = (command.epilog or "").partition("example:\n")
@@ -72,11 +77,22 @@ def _section(command: argparse.ArgumentParser) -> Iterator[str]:
         commands = re.sub(r"^  ", "", example, flags=re.MULTILINE).rstrip().replace(" && ", "\n")
         yield f"\n<!-- not run: an example -->\n```sh\n{commands}\n```"
     yield ""
-    for action in command._actions:
-        if action.help != argparse.SUPPRESS and not _COMMON & set(action.option_strings):
-            meaning = _prose(action.help).replace("JSON; - is standard output", "JSON")
-            yield f"- `{_name(action)}`: {meaning}"
+    arguments = _arguments(command)
+    if shared := [f"`{name}`" for name, meaning in arguments if (name, meaning) in explained]:
+        yield f"- {', '.join(shared)}: as for [`plan`](#python--m-testnet-plan)"
+    for name, meaning in arguments:
+        if (name, meaning) not in explained:
+            yield f"- `{name}`: {meaning}"
     yield ""
+
+
+def _arguments(command: argparse.ArgumentParser) -> list[tuple[str, str]]:
+    """Return the name and the meaning of each argument of a command."""
+    return [
+        (_name(action), _prose(action.help).replace("JSON; - is standard output", "JSON"))
+        for action in command._actions
+        if action.help != argparse.SUPPRESS and not _COMMON & set(action.option_strings)
+    ]
 
 
 def _name(action: argparse.Action) -> str:
