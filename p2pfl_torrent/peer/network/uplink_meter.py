@@ -20,6 +20,7 @@ PROBE_SHARE = probe_protocol.FAST_SECONDS / FAST_MODEL_SECONDS  # of the model's
 MIN_MODEL_BYTES = 512 << 10  # with less, a probe would take longer than it can save
 UNKNOWN_SLOWER = 8  # times the probe a second; to lead too little does less harm than too much
 OPEN_SECONDS = 2.0  # for the streams
+REPORT_SECONDS = 2.0  # for the reports of the other members
 
 
 class UplinkMeter:
@@ -45,7 +46,7 @@ class UplinkMeter:
         self._size = min(int(model_bytes * PROBE_SHARE), probe_protocol.MAX_BYTES)
 
     async def measure(self) -> None:
-        """Measure the uplink, and pass it to the exchange machine. It takes about a second."""
+        """Measure the uplink, and pass it to the exchange machine. It takes a second or two."""
         machine = self._exchange.machine
         if not self._is_on or machine.round > machine.round_terms.total:
             return
@@ -63,3 +64,11 @@ class UplinkMeter:
         if not rate:  # the others need a rate of every member, so guess one
             rate = round(self._size / probe_protocol.MAX_SECONDS) // UNKNOWN_SLOWER
         self._exchange.feed(ev.UplinkMeasured(rate))
+        # The last report changes the committees, so an update sent before it goes to wrong leads.
+        with trio.move_on_after(REPORT_SECONDS):
+            await self._exchange.wait_until(self._knows_all_uplinks)
+
+    def _knows_all_uplinks(self) -> bool:
+        machine = self._exchange.machine
+        awaited = (peer for peer, first in machine.route.group.items() if first <= machine.round)
+        return all(peer in machine.state.seen.uplinks for peer in awaited)

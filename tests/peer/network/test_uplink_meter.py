@@ -21,12 +21,13 @@ def probes(monkeypatch):
     return found
 
 
-async def test_all_members_share_the_work_by_the_measured_uplinks(probes, monkeypatch):
+async def test_all_members_know_the_measured_uplinks_before_their_first_update(probes, monkeypatch):
     monkeypatch.setattr(uplink_meter, "MIN_MODEL_BYTES", 0)
+    monkeypatch.setattr(uplink_meter, "REPORT_SECONDS", 60)  # however busy the machine is
     weights = []
 
     async def note_weights(member, round):
-        if round == 2:
+        if round == 1:
             candidates = member.exchange_driver.machine.route.state.committees.candidates
             weights.append({peer: each.weight for peer, each in candidates.items()})
 
