@@ -79,7 +79,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _runs_a_swarm(item: pytest.Item) -> bool:
-    if item.nodeid.startswith("tests/peer/"):
+    if item.nodeid.startswith(("tests/peer/", "tests/compatibility/")):
         is_async = inspect.iscoroutinefunction(item.function)
         return is_async and "autojump_clock" not in item.fixturenames  # which only mocks can use
     return item.nodeid.startswith("tests/simulation/")

@@ -200,6 +200,7 @@ plain = st.recursive(
 KEYS = [row.path for row in list_keys()]
 
 
+@pytest.mark.thorough
 @given(st.sampled_from(KEYS), plain)
 def test_any_value_of_any_key_is_accepted_or_an_error_that_names_the_section(
     path: str, value: Any

@@ -49,6 +49,7 @@ def run(site: Path, folder: Path, *words: str) -> str:
     return done.stdout
 
 
+@pytest.mark.thorough
 def test_every_file_of_the_packages_is_in_the_wheel(installed: Path) -> None:
     for package in PACKAGES:
         ours, theirs = (
@@ -63,6 +64,7 @@ def test_every_file_of_the_packages_is_in_the_wheel(installed: Path) -> None:
     assert {path.name for path in installed.iterdir() if path.suffix != ".dist-info"} == {*PACKAGES}
 
 
+@pytest.mark.thorough
 def test_the_first_commands_of_a_new_user_work(installed: Path, tmp_path: Path) -> None:
     where = "from p2pfl_torrent import __file__; print(__file__)"
     (tmp_path / "where.py").write_text(where)

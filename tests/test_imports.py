@@ -25,15 +25,18 @@ def loaded_by(module: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("module", ["p2pfl_torrent", "p2pfl_torrent.peer", "p2pfl_torrent.config"])
 def test_importing_a_package_imports_nothing_costly(module: str) -> None:
     assert not loaded_by(module)
 
 
+@pytest.mark.thorough
 def test_a_node_does_not_import_torch() -> None:
     assert not loaded_by("p2pfl_torrent.peer.peer_runner")
 
 
+@pytest.mark.thorough
 def test_training_a_recipe_does_not_import_torchs_compiler_and_sklearn() -> None:
     program = """
 import sys
@@ -51,6 +54,7 @@ print(*({"torch._dynamo", "sympy", "sklearn"} & set(sys.modules)))
     assert not done.stdout.split()
 
 
+@pytest.mark.thorough
 def test_the_peer_classes_can_be_imported() -> None:
     program = "from p2pfl_torrent.peer import AsyncPeer, Peer, PeerStoppedError"
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -401,6 +401,7 @@ def test_an_event_that_cannot_be_encoded_is_skipped_and_counted(tmp_path: Path) 
     assert last.missed == 3 + 1
 
 
+@pytest.mark.thorough
 def test_the_spacing_of_samples_grows_with_the_length_of_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -67,6 +67,7 @@ def test_only_the_average_of_all_updates_is_right(tmp_path: Path) -> None:
     assert not is_mean(task, np.array([0.5, 0.5, np.nan], np.float32))
 
 
+@pytest.mark.thorough
 def test_the_cpu_time_of_a_running_child_counts() -> None:
     before = cpu_seconds_with_children()
     busy = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\ninput()"

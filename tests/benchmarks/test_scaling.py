@@ -28,6 +28,7 @@ def test_the_server_sends_the_average_to_every_client():
     assert 99 * sending < scaling.server_seconds(100, MODEL_BYTES, FREE) < 130 * sending
 
 
+@pytest.mark.thorough
 def test_costs_are_seconds_for_a_byte():
     assert all(abs(cost) < 1e-5 for cost in astuple(measure_costs()))
 

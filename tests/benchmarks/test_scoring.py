@@ -11,6 +11,7 @@ from benchmarks.speed import scoring
 
 
 # On the CPU, torch warns that it has no batched rule for the backward pass of attention.
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:There is a performance drop:UserWarning")
 def test_every_method_is_measured_on_every_model(tmp_path: Path) -> None:
     file = tmp_path / "result.json"

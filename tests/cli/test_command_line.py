@@ -153,6 +153,7 @@ def test_help_imports_nothing_slow() -> None:
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_bootstrap_node_prints_its_address_and_ends_on_a_signal(
     number: int, tmp_path: Path

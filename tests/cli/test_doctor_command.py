@@ -20,6 +20,7 @@ from tests.overlay.hosts import know_name
 STRANGER = "12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(400)
 def test_only_a_taken_port_and_an_unreachable_bootstrap_node_are_broken(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -107,6 +107,7 @@ def test_a_process_that_ignores_sigterm_exits_all_the_same() -> None:
     assert process.returncode == 128 + signal.SIGTERM
 
 
+@pytest.mark.thorough
 def test_the_variable_is_not_passed_on_to_children() -> None:
     with child(f"import os; print({EXIT_WITH_PARENT_VARIABLE!r} in os.environ)") as process:
         assert process.stdout is not None

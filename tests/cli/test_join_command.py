@@ -28,6 +28,7 @@ def first_line(process: Program) -> str:
     return process.stdout.readline().rstrip("\n")
 
 
+@pytest.mark.thorough
 def test_two_members_meet_at_a_bootstrap_node(tmp_path: Path) -> None:
     with running("bootstrap") as bootstrap:
         entry = ["--bootstrap", first_line(bootstrap), "--rounds", "2"]

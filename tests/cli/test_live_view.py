@@ -32,6 +32,7 @@ def following(stream: io.StringIO, source: Source) -> LiveView:
     return LiveView(Display(swarm, create_console(stream)), "part 1/2", source, lambda: None)
 
 
+@pytest.mark.thorough
 def test_events_are_printed_during_the_block_and_at_its_end() -> None:
     stream, source = io.StringIO(), Source()
     source.waiting.append(Joined("ab" * 32, ME, 0, 1))
@@ -60,6 +61,7 @@ class Gone(io.StringIO):
         raise BrokenPipeError
 
 
+@pytest.mark.thorough
 def test_a_closed_output_is_an_error_only_after_the_block() -> None:
     source = Source()
     source.waiting.append(Left("finished"))

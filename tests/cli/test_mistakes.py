@@ -150,6 +150,7 @@ def test_a_different_genesis_or_model(
     assert "/p2p/" in address
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("config", "sentence"),
     [
@@ -251,6 +252,7 @@ def test_a_missing_or_unusable_key(
     assert result.files - {"state/lock"} == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", [JOIN, ("bootstrap",)], ids=["join", "bootstrap"])
 def test_a_taken_port(
     command: tuple[str, ...], first_member: FirstMember, runner: CommandRunner

@@ -59,6 +59,7 @@ def test_a_failing_program_is_shown_with_its_arguments_and_traceback(capsys) -> 
     assert "peer-1 failed: ValueError: ['mine.py', '--lr', '3', '--peers', '7']" in shown.err
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [

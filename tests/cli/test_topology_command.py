@@ -55,6 +55,7 @@ def test_options_accept_other_spellings_and_a_tilde(
     assert capsys.readouterr().out.startswith("ring: 6 peers")
 
 
+@pytest.mark.thorough
 def test_the_largest_swarm_has_no_list_of_peers(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

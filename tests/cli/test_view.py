@@ -40,6 +40,7 @@ def a_run(directory: Path, phase: str, peers: int = 3) -> Path:
     return directory
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("phase", PHASES)
 def test_ctrl_c_restores_the_terminal_in_each_phase(phase: str, tmp_path: Path) -> None:
     run = a_run(tmp_path / "run", phase)
@@ -51,6 +52,7 @@ def test_ctrl_c_restores_the_terminal_in_each_phase(phase: str, tmp_path: Path) 
         assert f"The run goes on; its logs are in {run}" in "".join(terminal.screen)
 
 
+@pytest.mark.thorough
 def test_the_view_adapts_to_the_size_of_its_window(tmp_path: Path) -> None:
     run = a_run(tmp_path / "run", "exchanging")
     with Terminal(["p2pfl_torrent", "watch", run]) as terminal:

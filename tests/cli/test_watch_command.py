@@ -80,6 +80,7 @@ def test_a_fleet_is_found_by_its_path_and_by_its_name(
     assert capsys.readouterr().out == output
 
 
+@pytest.mark.thorough
 def test_watching_ends_with_an_error_if_the_launcher_was_killed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -180,6 +181,7 @@ def test_the_default_directory_of_runs() -> None:
     assert runs_root({}) == Path.home() / ".local/state/p2pfl-torrent/testnet"
 
 
+@pytest.mark.thorough
 def test_names_are_shown_without_emoji_and_control_characters(tmp_path: Path, capsys) -> None:
     scores = {"a:smile:b": 1.0, "c\x1b[31md": 2.0}
     report = RoundReport(1, 2, "complete", 2, (), 1.0, 0, 0, 0, 1, 1, 0, "ab", scores_after=scores)

@@ -48,6 +48,7 @@ def unprepared_lines(source: str) -> Iterator[int]:
             yield node.lineno
 
 
+@pytest.mark.thorough
 def test_every_type_for_msgspec_is_prepared() -> None:
     found = [
         f"{path.relative_to(ROOT)}:{line}: write prepared(TYPE), from core.decoding"

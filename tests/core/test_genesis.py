@@ -84,6 +84,7 @@ def test_random_bytes_raise_remote_protocol_errors(noise: bytes) -> None:
             decode(noise)
 
 
+@pytest.mark.thorough
 @given(st.data())
 @settings(max_examples=300)
 def test_a_changed_byte_is_refused_or_changes_the_swarm_id(data: st.DataObject) -> None:

@@ -169,6 +169,7 @@ async def test_manifests_for_a_peer_that_does_not_read_are_limited(
     assert sent > 2 * MAX_WAITING_ANSWERS  # it may have requested some
 
 
+@pytest.mark.thorough
 async def test_a_peer_that_reads_its_answers_may_send_any_number_of_requests(
     autojump_clock: MockClock,
 ) -> None:
@@ -191,6 +192,7 @@ async def test_a_connection_without_hello_times_out(autojump_clock: MockClock) -
     assert not exchange.edges
 
 
+@pytest.mark.thorough
 async def test_edges_of_disconnected_non_members_are_removed(autojump_clock: MockClock) -> None:
     _, exchange = make_exchange()
     await exchange.serve(FakeChannel("b", lambda: None, reads=True))
@@ -215,6 +217,7 @@ def total_control_bytes(exchange: ExchangeDriver) -> int:
     return statistics.bytes_control_down
 
 
+@pytest.mark.thorough
 async def test_the_traffic_of_removed_edges_stays_counted(autojump_clock: MockClock) -> None:
     _, exchange = make_exchange()
     for number in range(MAX_EDGES + 10):
@@ -236,6 +239,7 @@ async def test_a_banned_peer_is_accepted_again_after_the_ban(autojump_clock: Moc
         assert channel.received == received
 
 
+@pytest.mark.thorough
 async def test_only_non_members_are_limited_in_their_messages(
     autojump_clock: MockClock,
 ) -> None:

@@ -20,12 +20,14 @@ def have_equal_parameters(one, other):
     return all(map(torch.equal, one.model.parameters(), other.model.parameters()))
 
 
+@pytest.mark.thorough
 async def test_wrapped_and_plain_models_share_a_swarm(tmp_path):
     one, other = await Sites(tmp_path, 2).run(lambda number: model_of(number, wrapped=[0]))
 
     assert have_equal_parameters(one, other)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("pattern", ["1.*", "_module.1.*"])
 async def test_patterns_name_tensors_with_or_without_the_wrapper(tmp_path, pattern):
     one, other = await Sites(tmp_path, 2, {"chunk": {"exclude": [pattern]}}).run(model_of)
@@ -34,6 +36,7 @@ async def test_patterns_name_tensors_with_or_without_the_wrapper(tmp_path, patte
     assert not torch.equal(one.final["_module.1.bias"], other.final["_module.1.bias"])
 
 
+@pytest.mark.thorough
 async def test_a_stored_run_keeps_the_wrapper_in_its_names(tmp_path):
     sites = Sites(tmp_path, 2)
     await sites.run(model_of, changes=lambda _: {"chunk": {"include": ["_module.*"]}})

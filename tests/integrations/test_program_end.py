@@ -21,6 +21,7 @@ def run(folder, text):
         return program.communicate()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("ending", "farewell", "message"),
     [
@@ -47,6 +48,7 @@ def test_the_last_line_repeats_a_warning_that_the_program_hides(tmp_path):
     assert errors.splitlines()[-1].startswith(f"p2pfl-torrent: {WARNING}")
 
 
+@pytest.mark.thorough
 def test_a_forked_child_exits_without_its_parents_peer(tmp_path):
     ending = "if not os.fork(): signal.alarm(10); sys.exit()\nprint('status', os.wait()[1])"
     assert "status 0" in run(tmp_path, PROGRAM + ending)[0]

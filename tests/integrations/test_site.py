@@ -136,6 +136,7 @@ def interrupted(tmp_path):
     return model, options
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("steps_done", "value", "begins_after", "ends"),
     [(0, 3, 3, [6, 9]), (3, 3, 3, [6, 9]), (4, 4, 4, [6, 9]), (6, 4, 6, [7, 9])],
@@ -158,6 +159,7 @@ def test_a_checkpoint_of_a_later_round_is_replaced_with_a_warning(interrupted):
     assert (model.value, round_ends(site)) == (3, [8, 9])
 
 
+@pytest.mark.thorough
 def test_an_attached_peer_keeps_only_a_checkpoint_that_is_loaded_in_its_block(interrupted):
     model, options = interrupted
     loop = {"num_samples": 1, "total_steps": 9, "steps_done": 5}
@@ -175,6 +177,7 @@ def test_a_checkpoint_with_which_the_swarm_starts_needs_no_warning():
     assert (model.value, round_ends(site)) == (2, [3])
 
 
+@pytest.mark.thorough
 def test_a_checkpoint_from_another_start_is_replaced_with_a_warning():
     def program(number, model, options):
         model.learn(7 * number)
@@ -185,6 +188,7 @@ def test_a_checkpoint_from_another_start_is_replaced_with_a_warning():
         assert together(program, rounds=1) == [(0, [3])] * 2
 
 
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:The loop has ended", "ignore:The model was changed after")
 @pytest.mark.parametrize("rounds", [1, 3], ids=["in round 1", "in round 2"])
 def test_loops_with_their_own_count_lose_no_training_in_a_restart(tmp_path, rounds):
@@ -250,6 +254,7 @@ def test_a_site_that_trains_alone_keeps_what_it_learns_after_the_last_round():
     assert (site.step(), model.value) == (2, 1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("overlap", [False, True])
 def test_steps_after_the_last_round_are_undone_until_the_site_is_closed(overlap):
     def program(number, model, options):
@@ -268,6 +273,7 @@ def test_steps_after_the_last_round_are_undone_until_the_site_is_closed(overlap)
     assert [each.filename for each in caught] == [__file__] * 2
 
 
+@pytest.mark.thorough
 @undoing_is_expected
 def test_sampled_sites_end_with_one_model_whether_or_not_they_use_the_count():
     def program(number, model, options):
@@ -281,6 +287,7 @@ def test_sampled_sites_end_with_one_model_whether_or_not_they_use_the_count():
     assert together(program, 3, rounds=4, federate__sample=2) == [(8, 8, True)] * 3
 
 
+@pytest.mark.thorough
 def test_the_count_jumps_to_the_end_when_the_swarm_stops_early():
     def program(number, model, options):
         site, counts = attach(model, num_samples=1, total_steps=9, **options), []
@@ -296,6 +303,7 @@ def test_the_count_jumps_to_the_end_when_the_swarm_stops_early():
     assert together(program, config={"federate": federate}) == [[1, 2, 9]] * 2
 
 
+@pytest.mark.thorough
 def test_an_attached_peer_stays_in_the_swarm_after_the_last_round():
     def program(number, model, options):
         with join(model, **options) as peer:

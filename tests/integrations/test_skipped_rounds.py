@@ -19,6 +19,7 @@ def sampling(monkeypatch):
     monkeypatch.setattr(Peer, "is_drawn", property(lambda peer: peer._inner.round in DRAWN))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("epoch", "frequency"), [(4, 1), (3, 2), (1, 2)])
 def test_lightning_has_the_rate_of_the_swarms_epoch(sampling, epoch, frequency):
     lightning = pytest.importorskip("lightning.pytorch")

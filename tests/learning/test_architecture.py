@@ -56,6 +56,7 @@ def test_embeddings_come_first_heads_stay_together_and_tied_weights_are_sent_onc
             assert same_bits(array, slice_of(arrays[spec.tensors[part.tensor].name], part))
 
 
+@pytest.mark.thorough
 def test_family_depends_on_layers_and_size() -> None:
     def family(*layers: nn.Module) -> str:
         model = nn.Sequential(*layers)
@@ -87,6 +88,7 @@ def test_grouped_queries_share_a_chunk_with_their_key() -> None:
     assert (block.kind, block.heads) == ("attention", 2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("architecture", ["auto", "transformer"])
 def test_peers_agree_bit_for_bit_if_chunks_reorder_tensors(
     architecture: str,

@@ -112,6 +112,7 @@ def fill(place: int, model: nn.Module) -> None:
         model.seen.copy_(torch.tensor([bool(place), False]))
 
 
+@pytest.mark.thorough
 def test_every_kind_of_tensor_is_merged_by_its_rule() -> None:
     torch.manual_seed(0)
     models = [Every(), Every()]
@@ -147,6 +148,7 @@ def differ(place: int, model: nn.Module) -> None:
 BATCHES = [[torch.full((4, 2), 1.0 + place), torch.full((4, 2), 3.0 + place)] for place in (0, 1)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("policy", ["average", "local", "recalibrate"])
 def test_norm_layers_follow_each_policy(policy: str) -> None:
     torch.manual_seed(0)
@@ -179,6 +181,7 @@ def test_norm_layers_follow_each_policy(policy: str) -> None:
         assert model.training
 
 
+@pytest.mark.thorough
 def test_peer_with_several_accelerators_trains_with_one_that_has_none() -> None:
     plain = [nn.Linear(2, 1), nn.Linear(2, 1)]
     wrapped: list[nn.Module] = [nn.DataParallel(plain[0]), plain[1]]

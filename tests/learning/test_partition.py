@@ -50,6 +50,7 @@ def test_iid_parts_have_equal_size(samples: int, parts: int, seed: int) -> None:
     assert_equal(split, iid(samples, parts, np.random.default_rng(seed)))
 
 
+@pytest.mark.thorough
 @given(
     labels=labelled,
     parts=st.integers(1, 8),

@@ -17,6 +17,7 @@ from tests.core.small_models import same_bits
 from tests.learning.real_models import ResNet18, bert, gpt2, torchvision_resnet18
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("make", "family", "first"),
     [

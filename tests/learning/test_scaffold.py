@@ -105,6 +105,7 @@ def test_rounds_follow_the_papers_algorithm(rounds: int, make: Callable[[nn.Modu
     np.testing.assert_allclose(by_scaffold(rounds, make), by_the_paper(rounds), rtol=1e-12)
 
 
+@pytest.mark.thorough
 def test_common_optimum_is_reached_where_fedavg_drifts() -> None:
     weighted = [a * b for a, b in zip(CURVATURES, TARGETS, strict=True)]
     optimum = np.sum(weighted, axis=0) / sum(CURVATURES)

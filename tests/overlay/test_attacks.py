@@ -60,6 +60,7 @@ async def an_attacked_host(limits: GossipLimits | None = None) -> AsyncIterator[
         yield AttackedHost(host, gossip, member, members_gossip, received)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ATTACKS)
 async def test_host_survives_attack_and_serves_other_peers(name: str) -> None:
     async with an_attacked_host() as attacked:
@@ -67,6 +68,7 @@ async def test_host_survives_attack_and_serves_other_peers(name: str) -> None:
         await attacked.assert_still_serves()
 
 
+@pytest.mark.thorough
 async def test_host_survives_all_known_crashes_in_a_row() -> None:
     async with an_attacked_host() as attacked:
         for _ in range(2):
@@ -90,6 +92,7 @@ async def test_error_in_validator_drops_only_the_message() -> None:
         await attacked.assert_still_serves()
 
 
+@pytest.mark.thorough
 async def test_errors_in_own_handlers_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     async with an_attacked_host() as attacked:
         with caplog.at_level(logging.ERROR, "p2pfl_torrent"):
@@ -107,6 +110,7 @@ async def test_message_with_bad_key_is_dropped_and_counted() -> None:
         assert attacked.gossip.counters.dropped == 1
 
 
+@pytest.mark.thorough
 async def test_gossip_flood_is_limited_to_the_burst() -> None:
     # Next to no messages per second, so that the result does not depend on the duration of the
     # attack.
@@ -118,6 +122,7 @@ async def test_gossip_flood_is_limited_to_the_burst() -> None:
         assert attacked.received.count(b"hostile") < 2000
 
 
+@pytest.mark.thorough
 async def test_control_messages_for_unknown_topics_leave_no_entries() -> None:
     async with an_attacked_host() as attacked:
         await ATTACKS["control_floods"](attacked.target)
@@ -168,6 +173,7 @@ async def test_gossip_of_banned_stranger_is_ignored_and_not_forwarded() -> None:
     assert forwarded == [b"after it"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "limits",
     [

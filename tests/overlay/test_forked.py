@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 KILLED_WITH_A_WORKER = """
 import os, signal
@@ -28,6 +30,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.thorough
 def test_forked_worker_keeps_no_sockets_open() -> None:
     command = [sys.executable, "-c", KILLED_WITH_A_WORKER]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as peer:

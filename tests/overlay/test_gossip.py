@@ -49,6 +49,7 @@ async def a_swarm(size: int, links: Sequence[tuple[int, int]]) -> AsyncIterator[
         yield nodes
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "links"),
     [

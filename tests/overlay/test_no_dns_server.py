@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import os
 import dns.resolver
@@ -32,6 +34,7 @@ trio.run(connect)
 """
 
 
+@pytest.mark.thorough
 def test_peers_connect_without_a_dns_server() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True)
     assert (done.stdout.split("\n"), done.returncode) == (["no server", "connected", ""], 0), (

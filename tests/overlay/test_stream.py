@@ -154,6 +154,7 @@ async def test_write_timeout_leaves_the_connection_open() -> None:
         finished.set()
 
 
+@pytest.mark.thorough
 async def test_cancelled_write_leaves_the_connection_open() -> None:
     async with a_pair() as (ours, theirs):
 

@@ -38,6 +38,7 @@ def cancel_after(
     setattr(owner, method, called)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "method", "phase"),
     [
@@ -65,6 +66,7 @@ async def test_a_repeated_call_continues_the_cancelled_exchange(
     assert len(seen) == 1
 
 
+@pytest.mark.thorough
 async def test_two_calls_at_the_same_time_are_an_error() -> None:
     messages: list[str] = []
 

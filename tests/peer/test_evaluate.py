@@ -64,6 +64,7 @@ async def test_the_round_is_reported_although_evaluate_failed() -> None:
     assert_round_is_reported(finished(events))
 
 
+@pytest.mark.thorough
 def test_a_blocking_peer_reports_it_too() -> None:
     addresses: list[str] = []
     is_listening = threading.Event()

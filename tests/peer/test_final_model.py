@@ -142,6 +142,7 @@ def with_batch_norm():
     return nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 2))
 
 
+@pytest.mark.thorough
 async def test_a_finished_site_that_is_started_again_recomputes_its_statistics(tmp_path):
     settings = {"chunk": {"norm_policy": "recalibrate"}}
     sites, batches = Sites(tmp_path, 2, settings), [5 * torch.randn(16, 8)]
@@ -155,6 +156,7 @@ async def test_a_finished_site_that_is_started_again_recomputes_its_statistics(t
     assert not sites.warned("not restored")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("chunk", "name"),
     [({"norm_policy": "local"}, "1.running_var"), ({"exclude": ["2.*"]}, "2.bias")],

@@ -75,6 +75,7 @@ def test_metrics_that_are_no_numbers_are_left_out(
     ]  # fmt: skip
 
 
+@pytest.mark.thorough
 def test_evaluate_may_return_any_number_type() -> None:
     def evaluate(model: nn.Module) -> Any:
         return {"loss": torch.tensor(0.5), "accuracy": np.float32(0.25)}

@@ -183,6 +183,7 @@ async def test_a_peer_may_list_itself_as_bootstrap_node(tmp_path: Path) -> None:
     assert message.startswith("Only 1 of 2 members came within 0.5 s")
 
 
+@pytest.mark.thorough
 async def test_the_first_listed_member_waits_for_the_others(tmp_path: Path) -> None:
     """Each member has the same list of addresses, and the others do not run yet."""
     here, there = (identity_of(tmp_path / name) for name in ("here", "there"))

@@ -66,6 +66,7 @@ async def test_sums_are_exact_keep_their_types_and_survive_a_restart(tmp_path, s
         assert dict(last) == {"k": 3}
 
 
+@pytest.mark.thorough
 async def test_a_site_that_only_validates_counts_and_the_report_has_its_scores(tmp_path):
     sites, run_dir = Sites(tmp_path, 3, AUTO), tmp_path / "logs" / "run-a"
 

@@ -23,6 +23,7 @@ def start(tmp_path):
     return partial(Peer, {**config, "storage.state_dir": str(tmp_path)}, MODEL)
 
 
+@pytest.mark.thorough
 def test_a_restarted_program_may_leave_out_and_add_sums(start):
     def program(*wanted):
         with start() as peer:
@@ -35,6 +36,7 @@ def test_a_restarted_program_may_leave_out_and_add_sums(start):
         assert program(*wanted) == wanted
 
 
+@pytest.mark.thorough
 def test_other_values_get_the_stored_sum_with_a_warning_and_a_new_name_a_new_sum(start):
     def program(n, **options):
         with start() as peer:
@@ -80,6 +82,7 @@ def test_a_second_loop_over_the_rounds_does_not_repeat_the_first_sum(start):
             assert peer.sum({"n": fold})["n"] == fold
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["", "all"])
 async def test_calls_on_different_lines_are_summed_and_warn_unless_named(tmp_path, name):
     async def program(site):
@@ -118,6 +121,7 @@ async def test_a_site_that_runs_one_line_less_often_is_warned(tmp_path):
     assert len(sites.warned("lacks the values of 1 of the members")) == 2
 
 
+@pytest.mark.thorough
 async def test_values_that_were_unmasked_are_not_offered_again(tmp_path, monkeypatch):
     find_result = SumCall.find_result
 

@@ -38,6 +38,7 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> Threads:
     return seen
 
 
+@pytest.mark.thorough
 async def test_an_async_peer_handles_the_model_in_other_threads(
     threads: Threads, tmp_path: Path
 ) -> None:
@@ -47,6 +48,7 @@ async def test_an_async_peer_handles_the_model_in_other_threads(
         assert threading.get_ident() not in thread_ids
 
 
+@pytest.mark.thorough
 async def test_a_restart_verifies_the_store_in_other_threads(
     threads: Threads, tmp_path: Path
 ) -> None:

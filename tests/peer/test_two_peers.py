@@ -103,6 +103,7 @@ def test_blocking_peers_end_with_identical_models() -> None:
         assert torch.equal(tensor, models[1].state_dict()[name])
 
 
+@pytest.mark.thorough
 async def test_trio_peers_end_with_identical_models() -> None:
     models = [own_model(1), own_model(2)]
     hashes: list[list[str]] = [[], []]
@@ -162,6 +163,7 @@ def test_an_unreachable_bootstrap_node_is_an_error() -> None:
         raise AssertionError("must not get in")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("policy", ["average", "local"])
 def test_a_loop_with_overlap_ends_with_the_final_aggregate(policy: str) -> None:
     sections = {

@@ -30,6 +30,7 @@ def rows_of(data):
     return list(csv.DictReader(data.decode("utf-8-sig").splitlines()))
 
 
+@pytest.mark.thorough
 def test_seeds_are_grouped_and_the_csv_equals_the_logs(tmp_path, capsys):
     runs = [a_run(tmp_path / f"{c}{seed}", seed, c) for seed in (1, 2) for c in ("none", "int8")]
     out = tmp_path / "out"

@@ -53,6 +53,7 @@ class Checked(HTMLParser):
             self.open.pop()
 
 
+@pytest.mark.thorough
 def test_the_page_is_valid_and_needs_no_other_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -83,6 +84,7 @@ def test_the_page_is_valid_and_needs_no_other_files(
     assert len(text) < 1_000_000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rounds", [10, 60, 1000])
 def test_plots_of_long_runs_are_readable(tmp_path: Path, rounds: int) -> None:
     run_summary = load_run(write_demo(tmp_path, Written(peers=2, rounds=rounds)))
@@ -97,6 +99,7 @@ def test_plots_of_long_runs_are_readable(tmp_path: Path, rounds: int) -> None:
             assert all(len(bars) <= 60 for bars in axes.containers), plot.name
 
 
+@pytest.mark.thorough
 def test_a_missing_matplotlib_is_an_error(tmp_path: Path) -> None:
     code = (
         "import sys; sys.modules['matplotlib'] = None\n"
@@ -110,6 +113,7 @@ def test_a_missing_matplotlib_is_an_error(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.thorough
 def test_the_report_as_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write_run(tmp_path, Written(peers=2, rounds=1))
     assert main(["report", str(tmp_path), "--json", "-"]) == 0
@@ -120,6 +124,7 @@ def test_the_report_as_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
     assert (tmp_path / "report" / written["plots"][0]).read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.thorough
 def test_a_missing_run_or_an_invalid_output_directory_is_an_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

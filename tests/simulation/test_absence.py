@@ -193,6 +193,7 @@ def test_restarts_of_others_do_not_renew_the_patience(restarted):
     assert 2000 < sites.closed_at[SMALL][2] - lost_at < 2000 + TRAINING
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("down", [3, 40])
 def test_a_site_that_keeps_crashing_costs_the_patience_once_and_counts_when_mended(down):
     sites = Consortium(rounds=40)
@@ -209,6 +210,7 @@ def test_a_site_that_keeps_crashing_costs_the_patience_once_and_counts_when_mend
     sites.wait_until(lambda: len(sites.rounds_with(LARGE)) == 3, limit=4 * TRAINING)
 
 
+@pytest.mark.thorough
 def test_an_outage_does_not_use_up_the_patience_with_other_sites():
     sites = Consortium(training=20 * MINUTE, absence_timeout=600)
     sites.reach(2, MINUTE)
@@ -219,6 +221,7 @@ def test_an_outage_does_not_use_up_the_patience_with_other_sites():
     assert sites.rounds_with(LARGE) == [1, 2, 3]
 
 
+@pytest.mark.thorough
 def test_counting_in_a_round_renews_the_patience():
     sites = Consortium(absence_timeout=600)
     for round in 1, 2, 3:
@@ -228,6 +231,7 @@ def test_counting_in_a_round_renews_the_patience():
     assert sites.rounds_with(LARGE) == [1, 2, 3]
 
 
+@pytest.mark.thorough
 def test_a_site_that_returns_after_the_patience_is_awaited_again():
     sites = Consortium(rounds=6, absence_timeout=100)
     sites.reach(2, 4 * MINUTE)
@@ -267,6 +271,7 @@ def test_a_newcomer_without_a_state_directory_takes_the_vacant_place(down):
     assert sites.network.now < HOUR / 2
 
 
+@pytest.mark.thorough
 def test_another_newcomer_waits_with_the_members():
     sites = Consortium(absence_timeout=HOUR)
     sites.reach(2, 4 * MINUTE)

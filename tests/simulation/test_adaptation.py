@@ -55,6 +55,7 @@ def test_from_round_3_on_a_wrong_probe_no_longer_counts(error):
     assert events(run, "0", LinksObserved)[3].uplink == pytest.approx(RATE, rel=0.25)
 
 
+@pytest.mark.thorough
 def test_each_round_says_why_it_was_exact_or_not():
     run = probed([RATE] * 4, rounds=2)
 
@@ -67,6 +68,7 @@ def test_each_round_says_why_it_was_exact_or_not():
     assert all(callable(getattr(rules, each.rule)) for each in events(run, "0", ChoiceMade))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("probe", "is_wasted"), [(RATE, False), (FAST, True)])
 def test_known_uplinks_keep_a_busy_lead_from_fetching_exact_files(probe, is_wasted, monkeypatch):
     # A busy processor handles all layers at once, so they seem to have taken no time.
@@ -89,6 +91,7 @@ def test_links_stay_busy_while_leads_average_and_checkers_check(monkeypatch):
     assert exchange_seconds(0.5) < exchange_seconds(0.0) + 0.2
 
 
+@pytest.mark.thorough
 def test_leads_forward_mainly_the_layers_of_a_slow_member():
     rates = [RATE / 2, RATE, RATE, RATE]
     run = probed(rates, rounds=2, rates=rates)
@@ -100,6 +103,7 @@ def test_leads_forward_mainly_the_layers_of_a_slow_member():
     assert forwarded.count("0") > 0.75 * len(forwarded)
 
 
+@pytest.mark.thorough
 def test_exact_values_that_were_too_slow_are_not_tried_in_every_round():
     links = [Link(up, FAST) for up in (3.3e5, FAST, FAST)]  # 1.6 s each way, where 1 s is allowed
     run = unstarted(links, REDUCE | PROGRESSIVE | {"chunk.num_chunks": 3}, rounds=4)
@@ -110,6 +114,7 @@ def test_exact_values_that_were_too_slow_are_not_tried_in_every_round():
     assert chosen == ["exact values", "layers", "layers", "exact values"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("coding_seconds", "choice"), [(0, "layers"), (10, "exact values")])
 def test_links_that_look_slow_on_a_busy_processor_get_a_try(coding_seconds, choice, monkeypatch):
     monkeypatch.setattr(Planner, "finish_coding", lambda *_: None)  # it takes no virtual time
@@ -168,6 +173,7 @@ def test_slow_pings_do_not_make_an_uplink_seem_fast():
     assert events(run, "0", LinksObserved)[1].uplink == pytest.approx(RATE, rel=0.25)
 
 
+@pytest.mark.thorough
 def test_members_of_earlier_versions_get_no_new_message(monkeypatch):
     monkeypatch.setattr(simulated_network, "REVISION", 3)
     run = probed([RATE] * 4, rounds=2)

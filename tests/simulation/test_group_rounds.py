@@ -102,6 +102,7 @@ def test_groups_with_different_models_have_one_again_after_a_round(
     assert len(first) > len(second) == 1
 
 
+@pytest.mark.thorough
 def test_updates_and_the_averages_of_a_group_stay_in_that_group():
     run = grouped()
     run.run()
@@ -113,6 +114,7 @@ def test_updates_and_the_averages_of_a_group_stay_in_that_group():
         assert owners == set(GROUPS.members[GROUPS.group_of(peer)])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("at", [0.5, *np.arange(1.0, 2.0, 0.1).round(2)])
 def test_a_delegate_that_is_killed_at_any_time_is_replaced(at):
     run = grouped()
@@ -139,6 +141,7 @@ def test_the_group_of_a_silent_delegate_gets_the_totals_and_counts_in_the_next_r
     )
 
 
+@pytest.mark.thorough
 def test_a_slow_trainer_does_not_cost_its_group_the_round():
     def make_learner(number, seconds):
         return Adder(number, 2 * WINDOW if NAMES[int(number)] == LEAD else seconds)
@@ -178,6 +181,7 @@ def test_a_lead_that_signs_a_wrong_total_is_outvoted_and_named(cheat, monkeypatc
         assert {(each.member, each.used) for each in rejections(run, peer)} == {(LEAD, False)}
 
 
+@pytest.mark.thorough
 def test_a_delegate_that_changes_the_average_of_its_group_is_named_by_that_group(monkeypatch):
     cheat_at(Level.COPY, "shift", monkeypatch)
     run = grouped()
@@ -193,6 +197,7 @@ def test_only_delegates_can_sign_a_total():
     assert {peer for peer in NAMES if SECTIONS.may_sign(peer, 0)} == delegates
 
 
+@pytest.mark.thorough
 def test_a_delegate_with_a_far_slower_uplink_does_not_sign_totals():
     run = grouped(uplinks=dict.fromkeys(NAMES, 1_000_000) | {LEAD: 100_000})
 

@@ -85,6 +85,7 @@ def distances(sites, settings, monkeypatch, rounds=ROUNDS):
     return list(found.values())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.parametrize(
     "sites",
@@ -97,6 +98,7 @@ def test_the_model_comes_closer_and_is_never_further_than_at_first(sites, settin
     assert found[-1] < found[0]
 
 
+@pytest.mark.thorough
 def test_with_one_target_every_round_comes_closer(monkeypatch):
     found = distances(SITES["two with 1 %"], REDUCE, monkeypatch)
 

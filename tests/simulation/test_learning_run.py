@@ -157,6 +157,7 @@ def test_the_same_seed_gives_the_same_run_and_another_seed_another() -> None:
     assert trace(1) != trace(2)
 
 
+@pytest.mark.thorough
 def test_at_the_deadline_a_round_has_what_the_links_could_carry() -> None:
     run = federation("abcd", rounds=4, window=10.0, down=0.4 * 3 * BYTES / 10.0)
     run.run()
@@ -354,6 +355,7 @@ def test_with_overlap_training_starts_from_the_average_of_two_rounds_before() ->
         assert np.allclose(learner.starts, [0, number, 1.5 + number, 3.0 + number])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("at", [25.0, 41.0, 55.0])
 def test_with_overlap_a_restarted_peer_ends_with_the_same_model(at: float) -> None:
     run = federation("abcd", rounds=6, seconds=20.0, down=3 * BYTES / 15.0, overlap=True)
@@ -412,6 +414,7 @@ def test_a_peer_that_comes_back_gets_the_moments_from_others() -> None:
     assert len({outcome.model_hash for outcome in run.outcomes if outcome.round == 6}) == 1
 
 
+@pytest.mark.thorough
 def test_filling_with_an_old_change_is_closer_than_filling_with_old_values() -> None:
     """Each peer adds the same number in every round, so an old change is as good as a new one."""
 

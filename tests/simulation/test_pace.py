@@ -91,6 +91,7 @@ def test_every_site_counts_however_slow(settings):
     assert max(durations(run)) < 81 * MINUTE
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [{}, {"bittorrent.timeout": 600}])
 def test_equal_sites_may_train_for_hours(settings):
     run = swarm([2 * HOUR] * 3, {**REDUCE, **settings})
@@ -98,6 +99,7 @@ def test_equal_sites_may_train_for_hours(settings):
     assert_fedavg(run)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [SWARM, REDUCE])
 def test_a_transfer_that_keeps_its_pace_is_not_cut_off(settings):
     run = swarm([1, 1, 1], settings, rounds=1, rate=15)
@@ -166,6 +168,7 @@ def test_endless_work_is_believed_for_a_day_once(is_honest, monkeypatch):
     assert max(later) < (10 if is_honest else 11 * MINUTE)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "settings",
     [SWARM, LAYERS, {**REDUCE, "federate.overlap": True}, {**REDUCE, "privacy.clip_norm": 1000.0}],
@@ -204,6 +207,7 @@ def half_hours(monkeypatch):
     monkeypatch.setattr(Case, "conditions", lambda case: replace(SCENARIOS["pace"], **scale))
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("half_hours")
 @pytest.mark.parametrize(
     "options", [{}, {"mode": "swarm"}, {"secure_sums": True}, {"makes_sums": True}]
@@ -239,6 +243,7 @@ def test_the_simulation_notices_a_clock_that_never_stands_still(monkeypatch):
     assert "has worked, and has not counted" in violation
 
 
+@pytest.mark.thorough
 def test_an_update_counts_although_its_owner_already_sits_out_the_next_round():
     case = Case("pace", 5, 3, 300001, None, "swarm", changes={"federate.sample": 2})
     assert SimulatedRun(case).run().violation == ""

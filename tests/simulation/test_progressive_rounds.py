@@ -318,6 +318,7 @@ def test_a_round_waits_for_the_share_that_is_asked_for(share, depth):
     assert depths(run, 1) == [depth] * 4
 
 
+@pytest.mark.thorough
 def test_layers_arrive_in_order_and_within_each_the_most_important_chunks_first():
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": 0.01, "chunk.num_chunks": 12}
 

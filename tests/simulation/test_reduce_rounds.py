@@ -98,6 +98,7 @@ def run_with_idle_member():
     return run, min(signers), run.world.nodes[min(set(names) - signers)]
 
 
+@pytest.mark.thorough
 def test_a_member_does_not_wait_for_a_manifest_that_it_would_refuse():
     run, owner, node = run_with_idle_member()
     node.machine.registry.has_equivocated = lambda peer, round: peer == owner
@@ -105,6 +106,7 @@ def test_a_member_does_not_wait_for_a_manifest_that_it_would_refuse():
     assert node.closed_at[1] < max(run.world.nodes[owner].closed_at.values()) + 1
 
 
+@pytest.mark.thorough
 def test_a_member_that_has_missed_a_manifest_reports_all_updates_in_its_model():
     run, owner, node = run_with_idle_member()
     take = node.machine.route.take_manifest
@@ -119,6 +121,7 @@ def test_a_member_that_has_missed_a_manifest_reports_all_updates_in_its_model():
     assert node.closed[1].closed_by == "complete"
 
 
+@pytest.mark.thorough
 def test_a_lead_that_is_alive_but_signs_nothing_is_replaced_before_the_deadline():
     lead, run = busiest_lead(), reducing()
     run.world.nodes[lead].machine.route.advance = lambda now: []
@@ -299,6 +302,7 @@ def test_a_slow_trainer_does_its_work_for_the_others_and_its_update_counts_later
     assert values_of(run) == {np.float32(2.0 + MEAN + 5 / 6)}
 
 
+@pytest.mark.thorough
 def test_the_chunks_of_a_slow_uplink_that_arrive_in_time_count():
     run = reducing()
     fast, slow = EqualLinks(0.01, 1e6), SharedLinks(dict.fromkeys(NAMES, Link(BYTES / WINDOW, 1e6)))

@@ -142,6 +142,7 @@ def test_a_stream_keeps_its_order_when_a_partition_ends() -> None:
     assert [each for each in received if each in (first, second)] == [first, second]
 
 
+@pytest.mark.thorough
 def test_a_peer_that_finds_too_few_members_at_the_end_takes_their_final_model() -> None:
     cuts = ("12.09 cut 0.15 11.28", "12.72 cut 0.735 15.35", "15.69 cut 0.852 23.59")
     case = Case("partition", 6, 4, 5, tuple(map(parse_fault, cuts)), draws_settings=True)
@@ -155,6 +156,7 @@ def test_a_restarted_peer_finds_members_that_were_taken_for_dead() -> None:
     assert not run(Case("partition", 5, 4, 310039, faults, draws_settings=True)).violation
 
 
+@pytest.mark.thorough
 def test_a_restarted_peer_joins_the_members_that_return_while_it_asks() -> None:
     texts = "13.07 cut 0.623 21.4", "13.6 crash 0.223 8.57", "16.94 cut 0.58 10.87"
     case = Case("halves", 5, 4, 310048, tuple(map(parse_fault, texts)), draws_settings=True)
@@ -246,6 +248,7 @@ def test_a_failed_run_is_printed_with_its_mode(
     assert f"  repeat it: {command} --mishap '1.0 slow 0.0 1.0'\n" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 def test_given_faults_replace_those_of_the_seed() -> None:
     case = Case("churn", peers=4, rounds=2, seed=3)
     faults = case.all_faults()
@@ -317,5 +320,6 @@ def test_finished_peers_that_start_again_take_the_model_that_most_had() -> None:
     assert {network.process(peer).life.base_hash for peer in network.nodes} == {mode(before)}
 
 
+@pytest.mark.thorough
 def test_neighbours_in_a_large_swarm_do_not_keep_a_final_model_of_their_own() -> None:
     assert not run(Case("hub", peers=12, rounds=4, seed=3)).violation

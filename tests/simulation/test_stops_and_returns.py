@@ -65,6 +65,7 @@ class Sites:
         return [event for event in self[name].events if isinstance(event, WaitingForMembers)]
 
 
+@pytest.mark.thorough
 def test_old_updates_of_a_member_that_was_away_are_ignored_after_a_restart() -> None:
     sites = Sites(4, rounds=6)
     away, *others = sites.names

@@ -75,6 +75,7 @@ def killed_after(state: Path, lines: int) -> list[Any]:
     return [json.loads(line) for line in lines_read]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("start", range(3))
 def test_a_kill_loses_nothing_that_was_reported(tmp_path: Path, start: int) -> None:
     blocks: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)

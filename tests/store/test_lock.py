@@ -47,6 +47,7 @@ def test_a_drive_without_locks_is_reported(
             raise AssertionError("must not enter")
 
 
+@pytest.mark.thorough
 def test_a_worker_that_outlives_its_peer_does_not_keep_the_lock(tmp_path: Path) -> None:
     command = [sys.executable, "-c", KILLED_WITH_A_WORKER, str(tmp_path)]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as peer:

@@ -76,6 +76,7 @@ def test_without_sources_the_installed_versions_are_required(
     assert not [line for line in lines if "+" in line]
 
 
+@pytest.mark.thorough
 def test_changing_the_dockerfile_changes_the_image(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

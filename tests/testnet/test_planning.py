@@ -56,6 +56,7 @@ def test_a_plan_is_written_and_read() -> None:
     assert msgspec.json.decode(msgspec.json.encode(made), type=Plan) == made
 
 
+@pytest.mark.thorough
 @given(
     st.sampled_from(BACKENDS),
     st.floats(0.25, 8),
@@ -186,6 +187,7 @@ def test_peers_with_a_share_use_the_gpu() -> None:
     assert swarm_config(strict, plan(strict, with_gpu)).task.device == "cuda"
 
 
+@pytest.mark.thorough
 @given(st.text(min_size=1, max_size=40), st.integers(1, 1000))
 def test_addresses_differ_and_some_are_spare(run: str, peers: int) -> None:
     network = run_addresses.subnet(run, peers)

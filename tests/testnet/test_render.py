@@ -55,6 +55,7 @@ KINDS = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS, ids=str)
 def test_compose_files_match_the_schema(kind: dict[str, Any]) -> None:
     jsonschema = pytest.importorskip("jsonschema", reason="needs jsonschema (extra dev)")
@@ -66,6 +67,7 @@ def test_compose_files_match_the_schema(kind: dict[str, Any]) -> None:
         jsonschema.Draft7Validator(schema).validate(wrong)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("kind", KINDS, ids=str)
 def test_kubernetes_objects_match_the_schemas(kind: dict[str, Any], version: str) -> None:

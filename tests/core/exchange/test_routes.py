@@ -49,6 +49,7 @@ def test_neighbours_are_taken_whole_and_others_not_at_all() -> None:
         assert mine.waits_for(owner, 1) == bool(taken.count)
 
 
+@pytest.mark.thorough
 @given(count=st.integers(2, 12), kind=st.sampled_from(["ring", "mesh", "star", "tree", "full"]))
 def test_metropolis_weights_are_symmetric_positive_and_sum_to_one(count: int, kind: str) -> None:
     topology = msgspec.structs.replace(MESH, type=kind)

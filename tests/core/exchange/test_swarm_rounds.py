@@ -69,6 +69,7 @@ def test_chunks_are_passed_on_before_their_update_is_complete() -> None:
     assert "." in world.picture("a")["c"]
 
 
+@pytest.mark.thorough
 def test_ten_rounds_run_one_after_the_other() -> None:
     world = World("abcd", edges=["ab", "bc", "cd"])
     for round in range(1, 11):

@@ -70,6 +70,7 @@ statements = st.lists(
 )
 
 
+@pytest.mark.thorough
 @given(batch=statements, data=st.data())
 def test_tables_are_equal_after_a_sync_in_any_order_of_arrival(
     batch: list[SignedStatement], data: st.DataObject
@@ -101,6 +102,7 @@ def test_leaving_voids_the_suspicions_of_the_same_incarnation() -> None:
     assert not suspected(early)
 
 
+@pytest.mark.thorough
 @given(ours=statements, theirs=statements)
 def test_two_requests_make_two_tables_equal(
     ours: list[SignedStatement], theirs: list[SignedStatement]

@@ -152,6 +152,7 @@ def _exact(dtype: str, array: Array) -> list[Fraction]:
     return [Fraction(float(value)) for value in floats]
 
 
+@pytest.mark.thorough
 @given(specs, st.floats(1e-3, MAX_WEIGHT))
 def test_single_update_keeps_its_bits(spec: ModelSpec, weight: float) -> None:
     swarm = Swarm(spec, [weight])
@@ -297,6 +298,7 @@ def test_staleness_factor_is_the_polynomial_one() -> None:
     assert staleness_factor(1) == 1 / math.sqrt(2)
 
 
+@pytest.mark.thorough
 def test_merging_needs_memory_for_a_chunk_only() -> None:
     spec = ModelSpec((TensorSpec("w", "F32", (1 << 12, 1 << 10)),))  # 16 MiB
     swarm = Swarm(spec, [1.0, 2.0, 3.0], num_chunks=32)

@@ -44,6 +44,7 @@ def rows_of(tensor: TensorSpec) -> int:
     return tensor.shape[0] if tensor.shape else 1
 
 
+@pytest.mark.thorough
 @given(layouts)
 def test_every_row_is_in_exactly_one_chunk(layout: Layout) -> None:
     parts = [part for chunk in layout.chunks for part in chunk.slices]
@@ -58,6 +59,7 @@ def test_every_row_is_in_exactly_one_chunk(layout: Layout) -> None:
     assert sum(chunk.payload_bytes for chunk in layout.chunks) == layout.spec.nbytes
 
 
+@pytest.mark.thorough
 @given(layouts)
 def test_chunks_are_not_much_larger_than_the_target(layout: Layout) -> None:
     target = -(-layout.spec.nbytes // max(1, len(layout.chunks)))
@@ -66,6 +68,7 @@ def test_chunks_are_not_much_larger_than_the_target(layout: Layout) -> None:
     assert largest <= 3 * max(target, widest) + widest
 
 
+@pytest.mark.thorough
 @given(layouts, st.integers(0, 5))
 def test_chunk_can_be_decoded_here_and_by_safetensors(layout: Layout, seed: int) -> None:
     arrays = finite_arrays(layout.spec, seed)
@@ -101,12 +104,14 @@ def test_file_with_another_header_or_length_is_refused(
             decode_plain_chunk(layout, index, bad)
 
 
+@pytest.mark.thorough
 @given(st.binary(max_size=300), layouts)
 def test_random_bytes_are_refused(noise: bytes, layout: Layout) -> None:
     with pytest.raises(RemoteProtocolError):
         decode_plain_chunk(layout, 0, noise)
 
 
+@pytest.mark.thorough
 @given(layouts, st.integers(0, 5))
 def test_values_are_aligned(layout: Layout, seed: int) -> None:
     arrays = finite_arrays(layout.spec, seed)
@@ -134,6 +139,7 @@ def test_encoded_parts_share_memory_with_the_model() -> None:
     assert np.shares_memory(np.asarray(values), arrays["w"])
 
 
+@pytest.mark.thorough
 @given(specs)
 def test_digest_differs_between_layouts(spec: ModelSpec) -> None:
     def digest(chunks: int, block: int) -> str:
@@ -167,6 +173,7 @@ def test_arrays_that_do_not_match_the_layout_are_local_errors(wrong: np.ndarray)
         encode_plain_chunk(layout, 0, {"a": wrong})
 
 
+@pytest.mark.thorough
 @given(layouts, st.integers(0, 2000))
 def test_blocks_cover_a_file(layout: Layout, size: int) -> None:
     blocks = layout.count_blocks(size)
@@ -180,6 +187,7 @@ def test_dtypes_are_those_of_safetensors() -> None:
         assert library_reads(data)["t"]["dtype"] == name
 
 
+@pytest.mark.thorough
 @given(specs, st.integers(1, 40))
 def test_an_even_cut_keeps_the_order_and_is_exact_to_a_row(spec: ModelSpec, count: int) -> None:
     layout = cut_evenly(spec, num_chunks=count, block_size=1024)

@@ -128,6 +128,7 @@ def test_chunk_sizes_are_in_the_range(
     assert all(size >= low for size in sizes[:-1])
 
 
+@pytest.mark.thorough
 @given(
     heads=st.integers(2, 12),
     width=st.integers(1, 64),

@@ -86,6 +86,7 @@ def test_decoded_model_has_its_dtypes_and_shapes(
     assert all(same_bits(back[name], again[name]) for name in back)
 
 
+@pytest.mark.thorough
 @given(specs, compressions, st.integers(1, 5))
 @settings(max_examples=40)
 def test_file_has_the_size_of_the_layout(
@@ -184,6 +185,7 @@ def test_chunk_with_an_invalid_scale_is_left_out_and_its_owner_named() -> None:
     np.testing.assert_allclose(np.asarray(kept[0], np.float32), 2.0, rtol=1e-6)
 
 
+@pytest.mark.thorough
 @given(st.sampled_from(COMPRESSIONS[1:]), st.integers(0, 10_000), st.binary(min_size=1, max_size=8))
 @settings(max_examples=200)
 def test_any_invalid_file_is_a_remote_protocol_error(

@@ -127,6 +127,7 @@ def test_a_negative_zero_that_has_not_changed_keeps_its_sign():
     assert same_bits(back[8:], start["w"][8:])
 
 
+@pytest.mark.thorough
 @given(st.data())
 def test_a_damaged_file_is_refused_or_has_the_right_shapes(data):
     layout, start = averages_of(MIXED), finite_arrays(MIXED, 1)

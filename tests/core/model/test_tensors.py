@@ -50,6 +50,7 @@ def test_invalid_spec_is_refused_with_the_tensors_name(
         ModelSpec(tensors).validate()
 
 
+@pytest.mark.thorough
 @given(specs, st.integers(0, 3))
 def test_matching_arrays_are_accepted_and_hashed(spec: ModelSpec, seed: int) -> None:
     spec.validate()

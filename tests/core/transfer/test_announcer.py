@@ -299,6 +299,7 @@ def manifests_sent(world: World, round: int) -> int:
     return sum(isinstance(message, ManifestData | Delivery) for message in sent)
 
 
+@pytest.mark.thorough
 def test_from_the_second_round_on_each_peer_gets_a_manifest_once() -> None:
     world = ring_of_eight()
     assert manifests_sent(world, 1) > 8 * 7
@@ -317,6 +318,7 @@ def test_duplicates_end_again_after_a_peer_had_to_request_a_manifest() -> None:
     assert manifests_sent(world, 4) == 8 * 7
 
 
+@pytest.mark.thorough
 def test_a_query_about_a_known_manifest_causes_no_duplicates() -> None:
     world = ring_of_eight()
     manifests_sent(world, 1)

@@ -79,6 +79,7 @@ def test_message_types_have_consecutive_numbers() -> None:
     assert tags == list(range(1, len(kinds) + 1))
 
 
+@pytest.mark.thorough
 @given(control | pieces, st.data())
 @settings(max_examples=300)
 def test_a_changed_byte_gives_another_valid_message_or_is_refused(

@@ -225,6 +225,7 @@ def test_the_queue_of_a_fetcher_is_limited() -> None:
     assert uploads.num_queued(PEERS[0]) == 0
 
 
+@pytest.mark.thorough
 @given(st.integers(0, 2**32), st.integers(1, 4), st.integers(0, 2))
 def test_no_fetcher_starves_behind_greedy_ones(seed: int, slots: int, optimistic: int) -> None:
     """Seven fetchers always have requests. The eighth requests one piece, and gets it soon."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from fractions import Fraction
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ def summed(values):
     return exact.unpack(fields, exact.pack(fields, total))["x"].item()
 
 
+@pytest.mark.thorough
 @given(st.lists(st.floats(-1e25, 1e25), min_size=1, max_size=20))
 def test_floats_are_rounded_only_at_the_end(values):
     expected = sum(map(Fraction, values))

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import cast
 
+import pytest
 import trio
 from libp2p import new_host
 from libp2p.abc import INetStream
@@ -97,6 +98,7 @@ async def many_streams_each_way(ours: Host, stock: BasicHost) -> None:
                 nursery.start_soon(request_from_stock, other)
 
 
+@pytest.mark.thorough
 async def test_dialling_py_libp2p() -> None:
     async with a_host() as ours, a_stock_host() as stock:
         ours.set_handler(ECHO, echo)
@@ -107,6 +109,7 @@ async def test_dialling_py_libp2p() -> None:
         await until(lambda: not stock.get_network().get_connections())
 
 
+@pytest.mark.thorough
 async def test_dialled_by_py_libp2p() -> None:
     async with a_host() as ours, a_stock_host() as stock:
         ours.set_handler(ECHO, echo)
@@ -117,6 +120,7 @@ async def test_dialled_by_py_libp2p() -> None:
         await many_streams_each_way(ours, stock)
 
 
+@pytest.mark.thorough
 async def test_py_libp2p_reading_byte_by_byte_is_not_disconnected() -> None:
     """It returns credit for each byte, which makes thousands of frames without data."""
     async with a_host() as ours, a_stock_host() as stock:

@@ -112,6 +112,7 @@ async def test_frames_can_be_read_after_a_cancelled_read() -> None:
     assert (box.credit, box.held) == (11 + 2 * HEAD, 0)
 
 
+@pytest.mark.thorough
 @given(
     bodies=st.lists(st.binary(max_size=300), max_size=8),
     cuts=st.lists(st.integers(0, 2400), max_size=10),
@@ -260,6 +261,7 @@ async def test_only_the_wait_for_a_started_body_is_limited(
         box.put(frame(b"stops")[:4])
 
 
+@pytest.mark.thorough
 async def test_body_is_received_over_a_slow_link(autojump_clock: MockClock) -> None:
     """2 MiB at 64 kbit/s."""
     box = CountingBuffer()

@@ -154,6 +154,7 @@ def state(conn: YamuxConn) -> dict[int, tuple[bytes, bool, int, int]]:
     }
 
 
+@pytest.mark.thorough
 @given(valid_input=valid_inputs(), cuts=st.lists(st.integers(0, 3000), max_size=12))
 async def test_streams_do_not_depend_on_how_data_is_split(
     valid_input: ValidInput, cuts: list[int]
@@ -199,6 +200,7 @@ garbage_part = st.one_of(
 )
 
 
+@pytest.mark.thorough
 @given(parts=st.lists(garbage_part, max_size=30))
 @example(parts=[header(DATA, 0, 1, 13), bytes(13)])  # to a stream opened by this side
 @settings(max_examples=300)
@@ -574,6 +576,7 @@ async def test_credit_wakes_all_waiting_writers() -> None:
         assert sorted(got[-2:]) == sorted(b"ab")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("idle", [True, False])
 async def test_cancelled_write_sends_the_original_data(idle: bool) -> None:
     """The caller of a cancelled write may change its buffer while the data is being sent."""

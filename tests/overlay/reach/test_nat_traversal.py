@@ -113,6 +113,7 @@ async def test_circuits_are_accepted_only_from_configured_relays() -> None:
             await relay.circuit(await relay.client(), target)
 
 
+@pytest.mark.thorough
 async def test_a_circuit_is_closed_when_it_is_unused_or_its_relay_is_silent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

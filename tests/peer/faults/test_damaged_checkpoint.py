@@ -131,6 +131,7 @@ async def test_members_that_do_not_answer_are_asked_again(
     assert again.events_of(RoundStarted)[0].round == 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", DAMAGES)
 async def test_without_other_members_the_error_says_what_to_do(
     how: str, tmp_path: Path, clock: MockClock
@@ -155,6 +156,7 @@ async def test_without_other_members_the_error_says_what_to_do(
     assert {path: path.read_bytes() for path in kept} == kept
 
 
+@pytest.mark.thorough
 async def test_damage_found_during_the_run_stops_the_peer_with_an_error(
     tmp_path: Path,
 ) -> None:

@@ -77,6 +77,7 @@ DAMAGES: dict[Callable[[Path], None], int] = {
 """What happens to a state directory, and how many `StorageChanged` events it causes."""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("damage", DAMAGES, ids=lambda damage: damage.__name__)
 async def test_a_peer_with_a_damaged_directory_continues_with_the_others(
     skipping_clock, damage: Callable[[Path], None], tmp_path: Path
@@ -136,6 +137,7 @@ LOST: dict[Callable[[Path], None], int] = {
 """How many chunks of the update published last each kind of damage costs."""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("damage", LOST, ids=lambda damage: damage.__name__)
 async def test_lost_chunks_of_the_own_update_are_downloaded_from_others(
     damage: Callable[[Path], None], tmp_path: Path
@@ -177,6 +179,7 @@ def altered_checkpoint(state: Path) -> None:
     overwrite(path, path.read_bytes()[:-1] + b"\x7e")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "damage",
     [altered_update, no_updates, no_database, altered_checkpoint],

@@ -13,6 +13,7 @@ from tests.peer.disks import Disk
 from tests.peer.swarms import LAYERS, Member, all_done, has_layers, swarm, until
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("when", ["it publishes", "it receives"])
 async def test_a_peer_with_a_full_disk_waits_for_free_space(
     skipping_clock, when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

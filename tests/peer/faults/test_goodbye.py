@@ -58,6 +58,7 @@ async def test_other_members_see_that_it_left(
     assert changes() == ["joined", "left"]
 
 
+@pytest.mark.thorough
 async def test_the_report_names_the_member_that_left() -> None:
     async def wait_until_it_left(member: Member, round: int) -> None:
         await until(lambda: "left" in {event.change for event in member.events_of(MemberChanged)})

@@ -15,6 +15,7 @@ from tests.peer.sites import SECURE, STOP, Sites, nudge
 from tests.peer.swarms import TEST_TIMEOUT, until
 
 
+@pytest.mark.thorough
 async def test_a_secure_sum_names_the_site_without_data(tmp_path):
     run = Sites(tmp_path, 3, SECURE)
     await run.run(nn.Linear(8, 8), samples=lambda number, round: 0 if number == 2 else 10)

@@ -110,6 +110,7 @@ def write_unpublished_update(state_dir: Path) -> Manifest:
     return manifest
 
 
+@pytest.mark.thorough
 async def test_an_unpublished_update_is_deleted(tmp_path: Path) -> None:
     await one_round(tmp_path)
     manifest = write_unpublished_update(tmp_path)
@@ -122,6 +123,7 @@ async def test_an_unpublished_update_is_deleted(tmp_path: Path) -> None:
         assert manifest.update not in {m.update for m in node.member.store.manifests()}
 
 
+@pytest.mark.thorough
 async def test_an_update_of_a_finished_round_is_known_without_its_files(tmp_path: Path) -> None:
     await one_round(tmp_path)
     following = write_unpublished_update(tmp_path)
@@ -134,6 +136,7 @@ async def test_an_update_of_a_finished_round_is_known_without_its_files(tmp_path
         assert node.member.connection.exchange.machine.registry.owner_of(finished) == node.peer_id
 
 
+@pytest.mark.thorough
 async def test_a_damaged_checkpoint_is_an_error(tmp_path: Path) -> None:
     await one_round(tmp_path)
     path = tmp_path / "checkpoints" / "round-1.safetensors"
@@ -145,6 +148,7 @@ async def test_a_damaged_checkpoint_is_an_error(tmp_path: Path) -> None:
             raise AssertionError("must not resume")
 
 
+@pytest.mark.thorough
 async def test_a_damaged_genesis_is_an_error(tmp_path: Path) -> None:
     await one_round(tmp_path)
     path = tmp_path / "genesis.json"

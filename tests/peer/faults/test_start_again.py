@@ -240,6 +240,7 @@ async def test_a_member_whose_time_out_differs_is_warned(tmp_path: Path) -> None
                 await second.take_part(second.peer([first.address], 2, {"timeout": 777.0}))
 
 
+@pytest.mark.thorough
 async def test_another_changed_key_is_named_and_the_rounds_are_kept(tmp_path: Path) -> None:
     first, _ = sites = [Site(tmp_path, number) for number in (1, 2)]
     await run_first_rounds(sites)
@@ -248,6 +249,7 @@ async def test_another_changed_key_is_named_and_the_rounds_are_kept(tmp_path: Pa
     assert (first.state_dir / "checkpoints" / f"round-{FIRST_ROUNDS}.safetensors").exists()
 
 
+@pytest.mark.thorough
 async def test_a_directory_without_a_finished_round_is_used_again(tmp_path: Path) -> None:
     sites = [Site(tmp_path, number) for number in (1, 2)]
     for site in sites:

@@ -181,6 +181,7 @@ async def connected_spy(victim: Member, identity: Identity | None = None) -> Asy
         yield Spy(host, gossip, identity, topics_received)
 
 
+@pytest.mark.thorough
 async def test_only_invited_peers_receive_data(tmp_path: Path) -> None:
     async with a_closed_swarm(2, tmp_path) as (members, stop):
         victim = members[0]
@@ -341,6 +342,7 @@ class InvitedPeer:
         self.left.set()
 
 
+@pytest.mark.thorough
 async def test_a_revoked_peer_is_disconnected_by_all_members_and_refused_by_new_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -388,6 +390,7 @@ async def test_a_revoked_peer_is_disconnected_by_all_members_and_refused_by_new_
     assert [report.closed_by for report in first.reports] == ["complete"] * 2
 
 
+@pytest.mark.thorough
 async def test_a_renewed_invitation_is_used_without_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,6 +28,7 @@ def have_one_model(sites):
     return all(are_equal(site.final, sites[0].final) for site in sites)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("count", "settings", "mode"),
     [
@@ -101,6 +102,7 @@ async def test_a_newcomer_does_not_adopt(tmp_path, first, second, key):
         )
 
 
+@pytest.mark.thorough
 async def test_a_peer_names_the_choice_and_warns_once_of_too_many_members(tmp_path, monkeypatch):
     lines = []
     monkeypatch.setattr(

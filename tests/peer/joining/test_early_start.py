@@ -31,6 +31,7 @@ def has_reported(member, text):
     return any(text in event.advice for event in member.events_of(WaitingForMembers))
 
 
+@pytest.mark.thorough
 async def test_a_site_that_cannot_be_dialled_waits_for_the_other():
     south, north = site_without_address({}), site("north")
     async with running(south):
@@ -40,6 +41,7 @@ async def test_a_site_that_cannot_be_dialled_waits_for_the_other():
     assert len(south.reports[0].counted) == 2
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("keys", "message"),
     [

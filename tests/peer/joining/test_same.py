@@ -91,6 +91,7 @@ def test_what_cannot_be_compared_is_refused(same):
         Peer({}, classifier(), same=same)
 
 
+@pytest.mark.thorough
 async def test_a_site_is_warned_if_joining_replaces_its_constants(tmp_path):
     def module(number):
         loss = nn.CrossEntropyLoss(torch.tensor([0.5, 2.0 * number]))

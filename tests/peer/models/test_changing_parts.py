@@ -71,6 +71,7 @@ def test_an_excluded_tensor_may_change_and_a_new_one_is_named():
             peer.exchange(1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(
     "settings", [{"aggregator": "fedadam"}, {"aggregator": "nesterov", "mode": "auto"}]
@@ -176,6 +177,7 @@ def test_a_local_policy_that_finds_no_norm_layer_warns():
         Peer(alone(chunk__norm_policy="local"), nn.Linear(2, 2))
 
 
+@pytest.mark.thorough
 async def test_a_site_with_checkpointing_cuts_the_model_as_the_others_do(tmp_path):
     def model(number):
         layers = [nn.TransformerEncoderLayer(16, 2, 16), nn.Embedding(8, 16), nn.Linear(16, 2)]
@@ -214,6 +216,7 @@ async def test_a_quantised_base_is_compared_and_does_not_travel(tmp_path):
     assert raised.group_contains(Exception, match="the frozen weights differ")
 
 
+@pytest.mark.thorough
 def test_a_run_of_an_earlier_version_keeps_its_tensors(tmp_path, monkeypatch):
     def start():
         model = packed_model()

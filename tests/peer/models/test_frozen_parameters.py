@@ -24,6 +24,7 @@ def model(number, base_seed=0, alpha=8):
     return whole
 
 
+@pytest.mark.thorough
 async def test_frozen_parameters_are_neither_sent_nor_stored(tmp_path):
     run = Sites(tmp_path, 2, COMPARE)
     sites = await run.run(model)

@@ -77,6 +77,7 @@ def test_a_torchscript_model_has_the_same_tensors_as_its_module(policy: str) -> 
 ALONE = PeerConfig().with_values(bittorrent__enable=False, federate__total_round_num=2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("policy", ["average", "recalibrate"])
 def test_a_model_that_was_made_in_inference_mode_takes_part(policy: str, tmp_path) -> None:
     config = ALONE.with_values(chunk__norm_policy=policy, storage__state_dir=tmp_path)

@@ -106,6 +106,7 @@ def num_tasks() -> int:
     return trio.lowlevel.current_statistics().tasks_living
 
 
+@pytest.mark.thorough
 async def test_a_peer_survives_what_crashes_a_stock_host(skipping_clock) -> None:
     async with running_pair() as pair:
         topics = sorted(pair.victim.node.local.gossip.topics)
@@ -151,6 +152,7 @@ async def assert_dropped(pair: Pair, stranger: str, why: str) -> None:
     assert stranger in {event.peer for event in pair.victim.events_of(PeerDropped)}, why
 
 
+@pytest.mark.thorough
 async def test_mistaken_and_incomplete_requests_are_no_offence(skipping_clock) -> None:
     async with running_pair() as pair:
         about, tasks = facts(pair.victim), num_tasks()
@@ -187,6 +189,7 @@ async def flooded(victim: Member) -> AsyncIterator[None]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.thorough
 async def test_floods_and_silent_streams_block_no_one() -> None:
     async with running_pair() as pair:
         tasks = num_tasks()

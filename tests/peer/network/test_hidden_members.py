@@ -110,6 +110,7 @@ async def test_a_round_ends_through_another_relay_when_one_stops() -> None:
     assert "dead" not in [event.change for event in first.events_of(MemberChanged)]
 
 
+@pytest.mark.thorough
 async def test_an_unmodified_py_libp2p_relay_carries_the_rounds_of_a_closed_swarm(
     tmp_path: Path,
 ) -> None:

@@ -21,6 +21,7 @@ def stop_receiving(host):
     return muxers
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("deaf", [1, 2], ids=["one direction", "both directions"])
 async def test_members_replace_a_connection_that_carries_nothing(skipping_clock, deaf):
     training = []

@@ -28,6 +28,7 @@ async def test_all_peers_get_identical_models(name: str) -> None:
             assert torch.equal(mine, others)
 
 
+@pytest.mark.thorough
 async def test_fedmedian_returns_the_median() -> None:
     trained: dict[int, np.ndarray[tuple[int, ...], np.dtype[np.float64]]] = {}
 

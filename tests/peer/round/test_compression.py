@@ -48,6 +48,7 @@ async def test_all_peers_get_identical_models(chunk: dict[str, Any], ratio: floa
             assert torch.equal(mine, others)
 
 
+@pytest.mark.thorough
 async def test_values_too_large_for_the_codec_are_an_error() -> None:
     messages: list[str] = []
 
@@ -104,6 +105,7 @@ async def test_invalid_chunks_are_left_out_and_reported(
             assert set(statuses.values()) == {"complete"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("chunk", "fill"), [({"delta": True}, "last"), ({}, "recycle")], ids=["delta", "recycle"]
 )

@@ -73,6 +73,7 @@ async def test_the_account_continues_after_a_restart(tmp_path: Path) -> None:
     assert "epsilon 6.58 so far" in describe_round(report, str)
 
 
+@pytest.mark.thorough
 async def test_an_update_is_counted_before_it_is_signed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +100,7 @@ async def test_an_update_is_counted_before_it_is_signed(
     assert counted == [1, 1]
 
 
+@pytest.mark.thorough
 async def test_a_changed_buffer_is_not_shared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nn, "ReLU", lambda: nn.BatchNorm1d(128))
     refused: list[int] = []

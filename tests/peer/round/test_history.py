@@ -105,6 +105,7 @@ def mean_of(seen: list[GradientMoments]) -> float:
     return sum(chunk.absolute for chunk in seen) / sum(chunk.count for chunk in seen)
 
 
+@pytest.mark.thorough
 async def test_a_round_trained_twice_is_in_the_history_once(
     tmp_path: Path,
 ) -> None:

@@ -137,6 +137,7 @@ async def test_chunk_files_that_cannot_be_averaged_are_left_out(
             assert report.untouched == 0  # the others' updates were merged
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", MANIFESTS)
 async def test_manifests_with_invalid_fields_are_refused(
     skipping_clock, name: str, monkeypatch: pytest.MonkeyPatch

@@ -223,6 +223,7 @@ async def test_ranks_follow_the_gradients_of_the_training() -> None:
     assert first.expected != second.expected
 
 
+@pytest.mark.thorough
 async def test_an_exchange_without_gradients_is_an_error_and_may_be_repeated() -> None:
     for learner in await two_learners(exchanges_untrained=True):
         assert learner.ranks == learner.expected

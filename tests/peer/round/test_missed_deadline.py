@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from p2pfl_torrent.core.user_events import RoundClosed, RoundFinished
 from tests.peer.swarms import Member, swarm, until
 
 
+@pytest.mark.thorough
 async def test_the_updates_that_arrived_are_merged(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if member.number == 1:

@@ -120,6 +120,7 @@ async def test_groups_give_all_the_average_and_each_peer_reports_its_own_group()
     assert len({member.reports[-1].model_hash for member in members}) == 1
 
 
+@pytest.mark.thorough
 async def test_other_tasks_do_not_delay_an_update_once_for_each_chunk(monkeypatch) -> None:
     steps: list[int] = []  # of the event loop, at each chunk that its owner stores
     counter, complete_chunk = StepCounter(), Store.complete_chunk

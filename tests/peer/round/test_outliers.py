@@ -28,6 +28,7 @@ def fit(site, *, scale=1.0, steps=8, rate=0.1):
             parameter.data -= rate * parameter.grad
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "bad_round", "norm"),
     [
@@ -53,6 +54,7 @@ async def test_a_round_on_unscaled_data_warns_every_site(tmp_path, settings, bad
         assert are_equal(first.starts[bad_round], load_file(sites.state_dir(0) / name))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [(SECURE, NESTEROV), (SECURE,), (AUTO, NESTEROV)])
 async def test_round_1_warns_its_outlier_despite_masks_and_an_outer_step(tmp_path, settings):
     async def train(site, round):

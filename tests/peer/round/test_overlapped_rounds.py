@@ -140,6 +140,7 @@ async def test_an_update_after_the_deadline_is_merged_late(skipping_clock) -> No
         assert torch.equal(weights(member), weights(slow))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("round", "waited_for"), [(2, 1), (ROUNDS, ROUNDS)])
 async def test_a_cancelled_call_may_be_repeated(round: int, waited_for: int) -> None:
     """The call is cancelled while it waits for the previous round, or for the last one."""
@@ -169,6 +170,7 @@ async def test_a_cancelled_call_may_be_repeated(round: int, waited_for: int) -> 
     assert_same_reports(members)
 
 
+@pytest.mark.thorough
 async def test_a_failure_in_the_background_is_raised_by_the_next_call() -> None:
     failures = [OSError("no space left")]
 

@@ -37,6 +37,7 @@ async def test_late_weights_count_in_the_next_round(tmp_path, skipping_clock):
     )
 
 
+@pytest.mark.thorough
 async def test_a_stuck_site_steps_aside_and_returns(tmp_path, skipping_clock, monkeypatch):
     monkeypatch.setattr(own_activity, "LONG_ROUND", 6.0)
     monkeypatch.setattr(waiting, "MIN_SILENCE", 20.0)
@@ -101,6 +102,7 @@ def slow_to_begin(monkeypatch):
     monkeypatch.setattr(join_procedure, "PAUSE", 5.0)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("slow_to_begin")
 async def test_a_member_that_leaves_at_its_first_line_has_come(tmp_path, skipping_clock):
     sites = Sites(tmp_path, 2, {"federate": {"wait_timeout": 1}})

@@ -53,6 +53,7 @@ async def test_a_site_that_loads_other_weights_after_a_restart_sends_them_exactl
     assert are_equal(first.after[2], first.trained[2])
 
 
+@pytest.mark.thorough
 async def test_a_peer_that_cannot_read_the_layers_is_refused_by_name(tmp_path):
     sites, refusals = Sites(tmp_path, 2, REDUCE, TENTH), []
 

@@ -59,6 +59,7 @@ def config(state_dir: Path | None, bootstrap: list[str]) -> PeerConfig:
     )
 
 
+@pytest.mark.thorough
 async def test_a_restarted_peer_continues_with_its_optimizer_state(
     tmp_path: Path, clock: MockClock
 ) -> None:

@@ -101,6 +101,7 @@ async def test_a_site_that_has_lost_its_state_decides_like_the_others(tmp_path):
         assert {round: report.best_round for round, report in site.reports.items()} == {4: 1, 5: 1}
 
 
+@pytest.mark.thorough
 async def test_a_metric_that_nobody_passes_and_other_settings_are_named(tmp_path):
     run = Sites(tmp_path / "a", 2, SHARED)
     await run.run(nn.Linear(8, 8), passing(lambda number, round: {"loss": 1.0}))

@@ -54,6 +54,7 @@ async def test_a_site_that_trains_a_frozen_parameter_adds_all_of_its_noise(tmp_p
     assert float(noise_in_sum.std()) == pytest.approx(1.0, rel=0.1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("settings", [NOISE, INT8], ids=["noise", "int8"])
 async def test_a_parameter_that_is_frozen_later_is_named(tmp_path, settings):
     async def train(site, round):

@@ -66,6 +66,7 @@ async def test_a_pinned_file_is_freed_although_no_round_ends(files, patches, aut
             assert (abandoned.closed, in_use.file.closed) == (is_freed, False)
 
 
+@pytest.mark.thorough
 async def test_a_finished_run_leaves_no_patches(tmp_path):
     async def count_patches(member, round):
         kept[member.number] = len(list(tmp_path.glob(f"{member.number}/patches/*")))

@@ -183,6 +183,7 @@ async def test_a_wrong_piece_list_costs_only_its_wrong_pieces(offsets, sites, au
     assert wrong.sent == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("timeout", [5.0, 60.0])
 async def test_a_wrong_piece_list_whose_pieces_never_come_is_replaced(
     timeout, sites, autojump_clock
@@ -215,6 +216,7 @@ async def test_a_slow_or_outvoted_member_is_asked_again_if_its_rivals_fail(
     assert sorted(site.blamed) == list(holders[1:])
 
 
+@pytest.mark.thorough
 @both_versions
 async def test_wrong_weights_of_the_only_member_are_not_used(knows_pieces, sites, autojump_clock):
     wrong, site = sites.start("a").finish(1), sites.start("z")

@@ -63,6 +63,7 @@ def exited(backend: ProcessBackend, node: str) -> ProcessStatus:
     return backend.status()[node]
 
 
+@pytest.mark.thorough
 def test_runs_of_one_name_in_two_directories_are_independent(
     backend: ProcessBackend,
 ) -> None:
@@ -128,6 +129,7 @@ def test_a_frozen_process_can_be_thawed_or_stopped(
         backend.freeze("peer-1")
 
 
+@pytest.mark.thorough
 def test_a_process_outlives_its_starter(backend: ProcessBackend) -> None:
     starter = """
 import pathlib, sys

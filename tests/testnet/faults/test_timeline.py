@@ -168,6 +168,7 @@ TABLES = st.lists(
 )  # fmt: skip
 
 
+@pytest.mark.thorough
 @given(tables=TABLES, seed=st.integers(0, 99))
 def test_every_action_is_returned_once_in_order(tables: list[dict[str, Any]], seed: int) -> None:
     drawn = timeline(*tables, peers=6, seed=seed)

@@ -151,6 +151,7 @@ def test_forks_have_their_own_control_groups(backend: ProcessBackend) -> None:
     assert RUN not in Path(f"/proc/{server.pid}/cgroup").read_text()
 
 
+@pytest.mark.thorough
 def test_a_dead_server_is_replaced(
     backend: ProcessBackend,
 ) -> None:
@@ -198,6 +199,7 @@ def test_small_fleets_and_other_programs_share_no_memory(backend: ProcessBackend
     assert b"\0-m\0waits\0" in Path(f"/proc/{process.pid}/cmdline").read_bytes()
 
 
+@pytest.mark.thorough
 @pytest.mark.netns
 def test_forks_run_in_their_namespaces_without_privileges(tmp_path: Path, modules: None) -> None:
     run = f"{RUN}-netns"

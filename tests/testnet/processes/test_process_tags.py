@@ -77,6 +77,7 @@ def test_a_process_with_a_reused_id_is_not_signalled(
         assert not process_tags.send_signal(found, signal.SIGKILL)
 
 
+@pytest.mark.thorough
 def test_a_process_is_found_even_during_exec() -> None:
     program = 'echo; i=0; [ "$1" = 0 ] || exec sh -c "$0" "$0" $(($1 - 1)); exec sleep 600'
     looping = f'p=\'{program}\'; exec sh -c "$p" "$p" 200'
