@@ -147,7 +147,7 @@ def main(argv: Sequence[str]) -> int:
     pairs = (each.partition("=") for each in args.set)
     settings = {key: yaml.safe_load(value) for key, _, value in pairs}
     try:
-        combine_sources(settings)
+        combine_sources({"federate.mode": "auto", "federate.client_num": args.sites, **settings})
     except ConfigError as error:
         parser.error(str(error))
     workload = Workload(args.megabytes, args.rounds, args.start, args.draw)
