@@ -6,7 +6,7 @@ import importlib.util
 import sys
 from types import ModuleType
 
-PACKAGES = ("benchmarks.speed", "benchmarks.faults", "benchmarks")
+PACKAGES = ("benchmarks.speed", "benchmarks.faults", "benchmarks.learning", "benchmarks")
 
 BENCHMARKS = {
     "aggregate": "averaging updates on disk, beside plain numpy: GB per CPU-second, memory",
@@ -32,6 +32,7 @@ BENCHMARKS = {
     "noise": "what differential privacy costs in accuracy, beside a trusted server",
     "training": "a training loop during an exchange, with the network in a thread or process",
     "picker": "the picker alone on virtual time: CPU time per block, distance from the optimum",
+    "pooled": "accuracy by rounds, outer step and epochs, beside training on the pooled data",
     "reduce_traffic": "a round in the mode reduce on virtual time: seconds, bytes of each peer",
     "relay": "a relay with all circuits in use: memory, rate, and the share of each sender",
     "rounds": "time of a round with almost no data, and its gossip messages",
