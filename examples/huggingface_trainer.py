@@ -36,7 +36,7 @@ with tempfile.TemporaryDirectory() as folder:
         report_to="none",
         use_cpu=True,
     )
-    callback = HuggingFaceCallback(config, on_address=print)
+    callback = HuggingFaceCallback(config, on_address=print)  # averages after each epoch
     Trainer(model, arguments, train_dataset=data, callbacks=[callback]).train()
     for report in callback.reports:
         print(f"round {report.round}: model {report.model_hash[:16]}")

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from p2pfl_torrent import LightningCallback
 
-ROUNDS = 3
+ROUNDS = 20
 
 place, address = int(sys.argv[1]), sys.argv[2:]
 images, labels = map(torch.tensor, load_digits(return_X_y=True))
@@ -40,8 +40,13 @@ class Digits(LightningModule):
 
 
 module = Digits()
-config = {"federate.mode": "auto", "federate.total_round_num": ROUNDS, "network.bootstrap": address}
-callback = LightningCallback(config, on_address=print)
+config = {
+    "federate.mode": "auto",
+    "federate.total_round_num": ROUNDS,
+    "federate.aggregator": "nesterov",
+    "network.bootstrap": address,
+}
+callback = LightningCallback(config, on_address=print)  # averages after each epoch
 trainer = Trainer(
     max_epochs=-1,  # the callback ends the training
     callbacks=[callback],

@@ -5,15 +5,16 @@ python examples/pytorch_loop.py 2 ADDRESS     # in another terminal
 """
 
 import sys
+from typing import Any
 
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
 import p2pfl_torrent
-from p2pfl_torrent import Peer, RoundReport
 
-ROUNDS = 4
+EPOCHS = 20
+CONFIG = {"federate.aggregator": "nesterov"}
 
 
 def digits(place: int) -> tuple[torch.Tensor, ...]:
@@ -29,30 +30,31 @@ def network() -> nn.Module:
     return nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 
 
-def train(peer: Peer, model: nn.Module, place: int) -> list[RoundReport]:
-    """Train all rounds, and return their reports."""
+def train(place: int, address: list[str], **options: Any) -> list[p2pfl_torrent.RoundReport]:
+    """Train as one of the two peers, and return the rounds' reports."""
     x, y, x_test, y_test = digits(place)
+    model = network()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
-    reports = []
-    for round in peer.rounds():
+    site = p2pfl_torrent.attach(
+        model,
+        address,
+        num_samples=len(x),
+        total_steps=EPOCHS,
+        steps_per_round=1,  # average after each epoch
+        config=CONFIG,
+        **options,
+    )
+    for _ in range(EPOCHS):
         for batch in torch.randperm(len(x)).split(32):
             loss = nn.functional.cross_entropy(model(x[batch]), y[batch])
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-        reports.append(peer.exchange(num_samples=len(x), metrics={"loss": loss.item()}))
-        accuracy = (model(x_test).argmax(1) == y_test).float().mean()
-        print(f"round {round}: accuracy {accuracy:.3f}, model {reports[-1].model_hash[:16]}")
-    return reports
-
-
-def main() -> None:
-    """Run one of the two peers."""
-    place, address = int(sys.argv[1]), sys.argv[2:]
-    model = network()
-    with p2pfl_torrent.join(model, address, peers=2, rounds=ROUNDS) as peer:
-        train(peer, model, place)
+        site.step(loss)
+    accuracy, last = (model(x_test).argmax(1) == y_test).float().mean(), site.reports[-1]
+    print(f"round {last.round}: accuracy {accuracy:.3f}, model {last.model_hash[:16]}")
+    return site.reports
 
 
 if __name__ == "__main__":
-    main()
+    train(int(sys.argv[1]), sys.argv[2:])

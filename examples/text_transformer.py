@@ -3,8 +3,8 @@
 python examples/text_transformer.py 1             # prints its ADDRESS
 python examples/text_transformer.py 2 ADDRESS     # in another terminal
 
-The text is what `help("while")` and its like print, so nothing is downloaded. Three rounds give
-letters in the right proportions; a hundred give words.
+The text is what `help("while")` and its like print, so nothing is downloaded. Sixty steps give
+letters in the right proportions; two thousand give words.
 """
 
 import sys
@@ -15,7 +15,7 @@ from torch import nn
 
 import p2pfl_torrent
 
-ROUNDS, STEPS, BATCH = 3, 20, 16
+STEPS, BATCH = 60, 16
 WINDOW, WIDTH, LAYERS, HEADS = 32, 64, 2, 4
 
 place, address = int(sys.argv[1]), sys.argv[2:]
@@ -55,16 +55,18 @@ def write(model: nn.Module, start: str, count: int) -> str:
 
 model = Writer()
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-with p2pfl_torrent.join(model, address, peers=2, rounds=ROUNDS) as peer:
-    for round in peer.rounds():
-        for _ in range(STEPS):
-            starts = torch.randint(len(mine) - WINDOW - 1, (BATCH, 1))
-            windows = mine[starts + torch.arange(WINDOW + 1)]
-            scores = model(windows[:, :-1])
-            loss = nn.functional.cross_entropy(scores.flatten(0, 1), windows[:, 1:].flatten())
-            optimizer.zero_grad()
-            loss.backward()
-            optimizer.step()
-        report = peer.exchange(num_samples=STEPS * BATCH, metrics={"loss": loss.item()})
-        print(f"round {round}: loss {loss:.2f}, model {report.model_hash[:16]}")
+site = p2pfl_torrent.attach(
+    model, address, num_samples=len(mine), total_steps=STEPS, steps_per_round=20
+)
+for _ in range(STEPS):
+    starts = torch.randint(len(mine) - WINDOW - 1, (BATCH, 1))
+    windows = mine[starts + torch.arange(WINDOW + 1)]
+    scores = model(windows[:, :-1])
+    loss = nn.functional.cross_entropy(scores.flatten(0, 1), windows[:, 1:].flatten())
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    site.step(loss)
+for report in site.reports:
+    print(f"round {report.round}: model {report.model_hash[:16]}")
 print(write(model, "The statement ", 200))

@@ -28,7 +28,8 @@ def test_two_peers_end_with_the_same_model(name: str, tmp_path: Path) -> None:
     shown = two_terminals(EXAMPLES / f"{name}.py", tmp_path)
     models = [re.findall(r"^round (\d+): .*model (\w{16})$", out, re.MULTILINE) for out in shown]
     assert models[0] == models[1]
-    assert [int(number) for number, _ in models[0]] == [1, 2, 3]
+    rounds = 20 if name == "lightning_trainer" else 3
+    assert [int(number) for number, _ in models[0]] == list(range(1, rounds + 1))
     assert not any("P2PFLWarning" in path.read_text() for path in tmp_path.glob("err-*"))
     if name == "study":
         assert shown[0].splitlines()[-1] == shown[1].splitlines()[-1]
@@ -50,9 +51,10 @@ def test_all_cells_of_the_notebook_run(tmp_path: Path) -> None:
         [sys.executable, "cells.py"], cwd=tmp_path, env=environment, capture_output=True, text=True
     )
     assert done.returncode == 0, done.stderr
-    *rounds, last = done.stdout.splitlines()
-    assert len(rounds) == 4
-    assert last == f"{rounds[-1].rpartition(' ')[2]} 0"
+    assert "P2PFLWarning" not in done.stderr
+    result, last = done.stdout.splitlines()
+    assert result.startswith("round 20: ")
+    assert last == f"{result.rpartition(' ')[2]} 0"
 
 
 def test_the_configuration_is_valid() -> None:

@@ -2,6 +2,6 @@ swarm:
   name: hospitals
 federate:
   client_num: 3
-  total_round_num: 3
+  total_round_num: 3  # a short rehearsal; docs/how-to/good-model.md has the settings for a study
   mode: auto
   start_weights: same  # every hospital loads the pretrained model itself

@@ -30,16 +30,17 @@ def load_pictures(folder, size):
     return TensorDataset(x, torch.tensor([int(file.parent.name) for file in files]))
 
 
-def train(model, optimizer, data, progress):
-    """Train for one epoch."""
+def train(model, optimizer, batches, site):
+    """Train for one epoch, or until the swarm's last round is over."""
     model.train()
-    batches = DataLoader(data, batch_size=32, shuffle=True, drop_last=len(data) > 32)
-    for done, (x, y) in enumerate(batches, 1):
+    for x, y in batches:
         loss = model(x.to(model.device), labels=y.to(model.device)).loss
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        progress(done, len(batches), loss.item())
+        site.step(loss)
+        if site.is_finished:
+            return
 
 
 @torch.no_grad()
@@ -67,15 +68,17 @@ def main():
         arguments.model, num_labels=arguments.classes, ignore_mismatched_sizes=True
     ).to("cuda" if torch.cuda.is_available() else "cpu")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.005, momentum=0.9)
-    with p2pfl_torrent.join(
+    batches = DataLoader(data, batch_size=32, shuffle=True, drop_last=len(data) > 32)
+    site = p2pfl_torrent.attach(
         model,
+        num_samples=len(data),
+        steps_per_round=len(batches),  # average after each epoch
         config=arguments.config,
         optimizer=optimizer,
         evaluate=lambda model: evaluate(model, test_data),
-    ) as peer:
-        for _ in peer.rounds():
-            train(model, optimizer, data, peer.progress)
-            peer.exchange(num_samples=len(data))
+    )
+    while not site.is_finished:
+        train(model, optimizer, batches, site)
     model.save_pretrained("trained")
 
 

@@ -23,7 +23,9 @@ model, optimizer, loader = accelerator.prepare(
     model, torch.optim.SGD(model.parameters(), lr=0.5), DataLoader(data, 32, shuffle=True)
 )
 
-site = p2pfl_torrent.attach(model, address, num_samples=len(data), total_steps=EPOCHS)
+site = p2pfl_torrent.attach(
+    model, address, num_samples=len(data), total_steps=EPOCHS, steps_per_round=1
+)
 for _ in range(EPOCHS):
     for inputs, labels in loader:
         with accelerator.accumulate(model):

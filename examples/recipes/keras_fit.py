@@ -33,6 +33,7 @@ site = p2pfl_torrent.attach(
     address,
     num_samples=len(x),
     total_steps=EPOCHS,
+    steps_per_round=1,
     chunk__frozen="send",
     chunk__compression="none",
 )

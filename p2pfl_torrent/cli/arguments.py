@@ -127,7 +127,7 @@ def _add_data_options(command: argparse.ArgumentParser, default: str) -> None:
 def _init(commands: Any) -> None:
     command = _add_command(
         commands, "init", "write a commented configuration and a train.py, after a few questions",
-        "p2pfl-torrent init swarm.yaml --peers 3 --rounds 10 --yes",
+        "p2pfl-torrent init swarm.yaml --peers 3 --yes",
     )  # fmt: skip
     add = command.add_argument
     add("file", nargs="?", default="swarm.yaml", metavar="FILE",
@@ -143,7 +143,8 @@ def _init(commands: Any) -> None:
     add("--authority", metavar="DIR",
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     _add_consortium_options(command)
-    add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds")
+    add("--rounds", type=_whole_number(1), metavar="R",
+        help="number of rounds (20); with 20 or more, the aggregator is nesterov")  # fmt: skip
     add("--uplink", type=_megabits, metavar="MBIT",
         help="Mbit/s that this peer can send, as network.uplink")  # fmt: skip
     add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")

@@ -19,9 +19,10 @@ import torch
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.training_task import choose_part
-from p2pfl_torrent.config import annotated_yaml, config_warnings, list_keys
+from p2pfl_torrent.config import annotated_yaml, combine_sources, config_warnings, list_keys
 from p2pfl_torrent.config.stages import unread_keys
 from p2pfl_torrent.core.model.aggregators import FEDAVG
+from p2pfl_torrent.integrations.exchange_schedule import _close_abandoned
 from p2pfl_torrent.peer.peer_identity import identity_of
 
 
@@ -92,6 +93,26 @@ def test_the_mode_is_chosen_for_the_peers_and_their_links(options, mode, topolog
     assert main(["init", *options.split()]) == 0
     config = PeerConfig.load("swarm.yaml")
     assert (config.federate.mode, config.topology.type) == (mode, topology)
+
+
+@pytest.mark.parametrize(
+    "options", ["", "--all", "--peers 200", "--mode swarm", "--sites 3", "--sites 3 --secure-sums"]
+)
+def test_new_files_have_the_recommended_settings(options) -> None:
+    assert main(["init", *options.split()]) == 0
+    keys = PeerConfig.load("swarm.yaml").federate
+    assert (keys.total_round_num, keys.aggregator) == (20, "nesterov")
+    assert (keys.server_lr, keys.server_beta1) == (1, 0.5)
+    plain = combine_sources("swarm.yaml", {"federate.aggregator": "fedavg"})
+    assert not list(unread_keys(plain, FEDAVG))
+    assert ("mode: auto" in Path("swarm.yaml").read_text()) == ("--mode" not in options)
+
+
+@pytest.mark.parametrize("options", ["--rounds 19", "--mode neighbour", "--mode fragment"])
+def test_a_short_run_or_one_without_a_common_model_takes_the_plain_mean(options) -> None:
+    assert main(["init", *options.split()]) == 0
+    config = PeerConfig.load("swarm.yaml")
+    assert config.federate.aggregator == "fedavg"
 
 
 def test_topology_and_uplink_are_not_asked_for_if_the_mode_is_auto(monkeypatch, capsys) -> None:
@@ -224,10 +245,11 @@ def program(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
     before = signal.signal(signal.SIGTERM, lambda *_: pytest.fail("SIGTERM is not handled"))
     with torch.random.fork_rng(devices=[]):
         yield runpy.run_path("train.py")["main"].__globals__
+    _close_abandoned()  # as at the end of a process
     signal.signal(signal.SIGTERM, before)
 
 
-def test_sigterm_ends_the_program_through_its_with_block(program: dict[str, Any]) -> None:
+def test_sigterm_ends_the_program_without_saving_a_model(program: dict[str, Any]) -> None:
     program["train"] = lambda *_: signal.raise_signal(signal.SIGTERM)
     with pytest.raises(SystemExit) as stopped:
         program["main"]()
@@ -255,12 +277,12 @@ def test_the_program_passes_what_the_settings_need(program: dict[str, Any], keys
 def test_sites_start_with_the_same_weights_and_train_with_other_random_numbers(
     program: dict[str, Any],
 ) -> None:
-    weights, numbers = [], []
+    weights, numbers, train_epoch = [], [], program["train"]
 
-    def train(model: torch.nn.Module, *_: object) -> float:
+    def train(model: torch.nn.Module, *others: object) -> None:
         weights.append(next(model.parameters()).detach().clone())
         numbers.append(torch.rand(4))
-        return 0.0
+        train_epoch(model, *others)
 
     program["train"] = train
     program["main"]()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import runpy
 import shlex
 from pathlib import Path
@@ -27,7 +28,8 @@ def test_the_program_of_init_trains_only_if_it_is_drawn(monkeypatch) -> None:
         "p2pfl_torrent.Peer.is_drawn", property(lambda peer: peer._inner.round == 2)
     )
     program, calls = runpy.run_path("train.py")["main"], []
-    program.__globals__["train"] = lambda *_: calls.append(1) or 0.5
+    train = program.__globals__["train"]
+    program.__globals__["train"] = lambda *given: calls.append(train(*given))
     program.__globals__["signal"] = Mock()  # keeps the handlers of this process
     program()
     assert len(calls) == 1
@@ -35,12 +37,15 @@ def test_the_program_of_init_trains_only_if_it_is_drawn(monkeypatch) -> None:
 
 @pytest.mark.slow
 def test_the_program_of_init_learns_and_saves_its_model(capsys) -> None:
-    assert main(["init", "--sites", "2", "--authority", "keys", "--rounds", "3", "--yes"]) == 0
+    assert main(["init", "--sites", "2", "--authority", "keys", "--yes"]) == 0
     command = shlex.split(capsys.readouterr().out.splitlines()[-1])
     assert main([*command[1:], "site-1.yaml"]) == 0
     output = capsys.readouterr().out
     assert "Saved the model in model-1.safetensors\n\nMessages of peer-1:" in output
-    assert float(output.rpartition("round 3: accuracy ")[2].partition("%")[0]) > 50
+    rounds = json.loads(Path("trial/peer-1/metrics.json").read_text())["rounds"]
+    assert len(rounds) == 20
+    assert rounds[-1]["accuracy_after"] > 0.5
+    assert "P2PFLWarning" not in output
     assert Path("model-1.safetensors").read_bytes() == Path("model-2.safetensors").read_bytes()
     assert not Path("state-1").exists()  # the site's real key and progress are not touched
     assert "trial/peer-1/state model.safetensors` writes the model" in output

@@ -16,7 +16,7 @@ from tests.sites.programs import NEEDS_LABORATORY, PATIENCE, ROOT, Programs, lin
 pytestmark = NEEDS_LABORATORY
 
 SITES = {"a": "only443", "b": "only443", "c": "only443tls", "d": "only443tls"}
-ROUNDS = 10  # as in the program
+ROUNDS = 20  # as in the program
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def program(tmp_path: Path) -> Path:
     readme = blocks((ROOT / "README.md").read_text("utf-8"))
     [text] = [block.text for block in readme if block.marked("file") == "mine.py"]
     with_weights = text + (
-        "    if step % 20 == 19:\n"
+        "    if step % 10 == 9:\n"
         "        weights = model.weight.detach().numpy().tobytes().hex()\n"
         '        print(f"model {len(site.reports)}: {weights}")\n'
     )

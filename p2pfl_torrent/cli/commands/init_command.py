@@ -19,6 +19,7 @@ from p2pfl_torrent.config import PeerConfig, annotated_yaml, list_keys
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice
 from p2pfl_torrent.config.key_texts import written_keys
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
 from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.learning.recipes import RECIPES
@@ -59,6 +60,8 @@ UNNAMED = (
 DAY = 86400.0
 OTHER_DEFAULTS = {"federate.join_timeout": DAY}
 """Values that differ from the defaults, as people start their peers by hand, one after another."""
+
+ROUNDS = 20  # with `nesterov`, the recommendation of docs/how-to/good-model.md
 
 COMMENTED_KEYS = (
     "federate.min_members", "bittorrent.timeout", "chunk.compression", "network.bootstrap",
@@ -102,6 +105,7 @@ def run(arguments: Namespace) -> int:
             continue
         if is_interactive and getattr(arguments, question.option) is None:
             config = _ask(config, question)
+    config = _with_outer_step(config)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
     keys = [question.key for question in QUESTIONS]
     keys += ["federate.mode", *(["network.uplink"] if arguments.mode == "reduce" else [])]
@@ -177,6 +181,7 @@ def _write_for_named_sites(
 def _initial_config(arguments: Namespace) -> PeerConfig:
     """Return the configuration before the questions."""
     values: dict[str, object] = {**OTHER_DEFAULTS, "federate.mode": "auto"}
+    values["federate.total_round_num"] = ROUNDS
     if arguments.sites:
         values |= SITE_TIMEOUTS
         values["federate.client_num"] = arguments.sites
@@ -198,6 +203,13 @@ def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
         is_large = config.federate.client_num > MOST_PEERS_WITHOUT_GROUPS
         values["topology__type"] = "groups" if is_large else "full"
     return config.with_values(**values)
+
+
+def _with_outer_step(config: PeerConfig) -> PeerConfig:
+    """Choose ``nesterov`` if the run has the recommended rounds, and a common model."""
+    if config.federate.total_round_num < ROUNDS or not MODES[config.federate.mode].has_common_model:
+        return config
+    return config.with_values(federate__aggregator="nesterov")
 
 
 def _write_for_sites(
