@@ -16,7 +16,9 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
+from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import yaml
@@ -28,6 +30,7 @@ from benchmarks.harness.timed_sites import STARTS, RunTimes, Workload, forked, t
 from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent import ConfigError
 from p2pfl_torrent.config import combine_sources
+from p2pfl_torrent.peer.peer_identity import identity_of
 from testnet.link_namespaces import (
     DEVICE,
     LinkRates,
@@ -70,6 +73,26 @@ def places_of(links: str, sites: int, mbit: float) -> Iterator[list[NetworkNames
                 command = [*places[0].enter_command, "tc", "qdisc", *change.split()]
                 subprocess.run(command, check=True)
         yield [places[0], *places] if links == "shared" else places
+
+
+@contextmanager
+def configured(
+    sites: Sequence[dict[str, object]], logs: str = ""
+) -> Iterator[list[dict[str, object]]]:
+    """Yield the sites' settings for one run. For secure sums, add new keys and a list of them."""
+    completed = [
+        {**keys, "storage.run_dir": logs and f"{logs}/site-{k}"} for k, keys in enumerate(sites, 1)
+    ]
+    with TemporaryDirectory() as folder:
+        if sites[0].get("federate.secure_sums"):
+            states = [Path(folder, str(k)) for k in range(len(sites))]
+            listed = {
+                "security.admission": "allowlist",
+                "security.allow": list(map(identity_of, states)),
+            }
+            for keys, state in zip(completed, states, strict=True):
+                keys.update({**listed, "storage.state_dir": str(state)})
+        yield completed
 
 
 def rates_of(places: Sequence[NetworkNamespace]) -> list[Goodput]:
@@ -147,7 +170,8 @@ def main(argv: Sequence[str]) -> int:
     pairs = (each.partition("=") for each in args.set)
     settings = {key: yaml.safe_load(value) for key, _, value in pairs}
     try:
-        combine_sources({"federate.mode": "auto", "federate.client_num": args.sites, **settings})
+        with configured([settings] * args.sites) as (first, *_):
+            combine_sources({"federate.mode": "auto", "federate.client_num": args.sites, **first})
     except ConfigError as error:
         parser.error(str(error))
     workload = Workload(args.megabytes, args.rounds, args.start, args.draw)
@@ -165,14 +189,8 @@ def main(argv: Sequence[str]) -> int:
             runs: dict[str, list[RunTimes]] = {way: [] for way in ways}
             logs = args.run_dir
             for way in list(ways) * args.repeats:  # in turn, since a machine's speed drifts
-                sites = [
-                    (
-                        places[k],
-                        {**settings, **keys, "storage.run_dir": logs and f"{logs}/site-{k + 1}"},
-                    )
-                    for k, keys in enumerate(ways[way])
-                ]
-                runs[way].append(time_run(workload, sites))
+                with configured([settings | keys for keys in ways[way]], logs) as sites:
+                    runs[way].append(time_run(workload, list(zip(places, sites, strict=True))))
                 logs = ""
             rows = [{"way": way, **summarize(each)} for way, each in runs.items()]
             rows.append({"way": "bound", "seconds": bound_seconds(workload, rates)})

@@ -45,16 +45,15 @@ def test_a_rule_that_is_switched_off_costs_time(capsys):
 @pytest.mark.netns
 @pytest.mark.skipif(bool(reason()), reason=reason())
 def test_a_small_run_ends_with_one_model_and_not_before_its_bound():
-    options = "--sites 2 --megabytes 1 --rounds 2 --repeats 1 --no-server --json -"
-    options += " --set chunk.compression=none --draw 2"
+    options = "--sites 3 --megabytes 1 --rounds 2 --repeats 1 --no-server --json -"
+    options += " --set federate.secure_sums=true --draw 2"
 
     output = subprocess.check_output(
         [sys.executable, "-m", "benchmarks", "whole_run", *options.split()]
     )
 
     ours, bound = json.loads(output)["rows"]
-    (run,) = json.loads(output)["runs"]["chunk.compression=none"]
-    assert run["exact"] == [True, True]
-    assert run["picture"].count("uplink    |") == 2
+    (run,) = json.loads(output)["runs"]["federate.secure_sums=true"]
+    assert run["picture"].count("uplink    |") == 3
     assert ours["models_equal"]
     assert ours["seconds"] > bound["seconds"]
