@@ -346,10 +346,12 @@ class ExchangeSchedule:
         is_shared, federate = self.config.bittorrent.enable, self.config.federate
         is_solo = is_shared and (report.solo or (report.alone and report.members == 1))
         if is_solo and report.next_round == report.round and self.peer._give_up_round():
-            self.is_over = True
+            self.is_over, self._has_own_training = True, False
+            model = f"the model of round {report.round - 1}, which may lack their updates"
             self._warn_of_result(
-                "Other sites have ended their training, so this site ends with the model of round "
-                f"{report.round - 1} of {federate.total_round_num}, which may lack their updates. "
+                "Other sites have ended their training, so this site has discarded its own of "
+                f"round {report.round} of {federate.total_round_num}, and ends with "
+                f"{model if report.round > 1 else 'the start weights'}. "
                 f"{STOP_TOGETHER} To go on, start all sites again."
             )
             return

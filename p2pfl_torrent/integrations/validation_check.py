@@ -25,7 +25,7 @@ class ValidationCheck:
 
     def __init__(self, model: Module, *, checks_within_rounds: bool) -> None:
         self.checks_within_rounds = checks_within_rounds
-        self._model, self._sensor = model, ValidationSensor(model)
+        self._sensor = ValidationSensor(model)
         self._validations = {Pass.VALIDATION}
         self._suspicion: str | None = None
         self._has_checked_order = False
@@ -37,9 +37,11 @@ class ValidationCheck:
         if is_within_round and self.checks_within_rounds:
             self._suspicion = WITHIN_ROUND
             self._sensor.watch()
-        elif not (is_within_round or self._model.training or self._has_checked_order):
+        elif not (is_within_round or self._has_checked_order) and (
+            layers := self._sensor.layers_in_evaluation()
+        ):
             self._suspicion, self._has_checked_order = BEFORE_STEP, True
-            self._sensor.watch()
+            self._sensor.watch(layers)
 
     def end_step(self) -> str | None:
         """Stop watching, and return a warning if the step has confirmed a suspicion."""

@@ -42,8 +42,10 @@ class ForwardSensor:
         self._hook, self._has_noticed = None, False
 
     def _notice(self, module: torch.nn.Module, inputs: object) -> None:
+        if torch.compiler.is_compiling():
+            return  # inside a checkpoint, torch cannot compile any side effect
         self._has_noticed = True
-        if not torch.compiler.is_compiling() and (hook := self._hook) is not None:
+        if (hook := self._hook) is not None:
             hook.remove()
 
 

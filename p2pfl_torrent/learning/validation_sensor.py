@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
 from enum import Enum, auto
 
 import torch
@@ -30,35 +31,49 @@ class ValidationSensor:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._layers = {
-            id(module)
+        self._layers = [
+            module
             for module in model.modules()
             if any(each.requires_grad for each in module._parameters.values() if each is not None)
-        }
+        ]
         self._is_compiled = any(hasattr(module, "_orig_mod") for module in model.modules())
+        self._watched: set[int] = set()
         self._hook: RemovableHandle | None = None
         self._seen = Pass.UNKNOWN
+        self._has_watched = False
 
-    def watch(self) -> None:
-        """Look at the next forward pass."""
-        if self._hook is None and not self._is_compiled:
-            warnings.filterwarnings("ignore", EXTRA_CALL, UserWarning)
+    def layers_in_evaluation(self) -> list[nn.Module]:
+        """Return the trainable layers that are in evaluation mode."""
+        return [layer for layer in self._layers if not layer.training]
+
+    def watch(self, layers: Sequence[nn.Module] = ()) -> None:
+        """Look at the next forward pass through one of some layers; by default, through any."""
         self.take()
-        if not self._is_compiled:
-            self._hook = register_module_forward_hook(self._notice)
+        if self._is_compiled:
+            return
+        if not self._has_watched:
+            warnings.filterwarnings("ignore", EXTRA_CALL, UserWarning)
+        self._watched, self._has_watched = set(map(id, layers or self._layers)), True
+        self._hook = register_module_forward_hook(self._notice)
 
     def take(self) -> Pass:
         """Stop watching, and return what was seen."""
-        if self._hook is not None:
-            self._hook.remove()
+        if self._hook is not None and len(self._watched) == len(self._layers):
+            self._is_compiled = True  # only compiled code trains without a call of the hook
+        self._remove_hook()
         seen, self._seen = self._seen, Pass.UNKNOWN
         return seen
 
+    def _remove_hook(self) -> None:
+        hook, self._hook = self._hook, None
+        if hook is not None:
+            hook.remove()
+
     def _notice(self, module: nn.Module, inputs: object, output: object) -> None:
         if torch.compiler.is_compiling():
-            self._is_compiled = True
-        elif id(module) in self._layers and isinstance(output, torch.Tensor):
-            self.take()
+            return  # inside a checkpoint, torch cannot compile any side effect
+        if id(module) in self._watched and isinstance(output, torch.Tensor):
+            self._remove_hook()
             self._seen = Pass.UNUSED if module.training or output.requires_grad else Pass.VALIDATION
             trained = Pass.TRAINING if module.training else Pass.UNKNOWN
             if output.grad_fn is not None:

@@ -7,10 +7,12 @@ import pytest
 import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
+from torch.utils.checkpoint import checkpoint
 
 import p2pfl_torrent
 from p2pfl_torrent import P2PFLWarning, attach, join
 from p2pfl_torrent.integrations.validation_check import BEFORE_STEP, WITHIN_ROUND, ValidationCheck
+from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from p2pfl_torrent.learning.moving_averages import outside_average
 from tests.integrations.test_site import Counter, alone, round_ends, together
 
@@ -84,6 +86,35 @@ def test_a_validation_is_told_from_training(before, after, is_within_round, expe
     assert list(filter(None, found)) == expected
 
 
+@pytest.mark.parametrize(("validates", "expected"), [(True, BEFORE_STEP), (False, None)])
+def test_only_the_mode_of_trained_layers_shows_a_validation(validates, expected):
+    head, average = nn.Linear(3, 1), nn.Linear(3, 1)
+    model = nn.ModuleList([head, average]).train(validates)
+    check = ValidationCheck(model, checks_within_rounds=False)
+    head.train(not validates)
+    check.begin_step(is_within_round=False)
+    train(head)
+    assert check.end_step() == expected
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's own imports
+def test_no_sensor_keeps_a_step_with_checkpoints_from_being_compiled():
+    model, work = nn.Linear(3, 1), ForwardSensor()
+    check = ValidationCheck(model, checks_within_rounds=True)
+    work.has_noticed_work()
+
+    @torch.compile(fullgraph=True, backend="eager")
+    def step():
+        return checkpoint(model, X, use_reentrant=False)
+
+    try:
+        assert step().equal(model(X))
+    finally:
+        check.end_step()
+        work.stop()
+
+
 @pytest.mark.thorough
 def test_only_a_loop_that_is_unaware_of_its_rounds_is_warned_of_its_validation():
     def program(number, _, options):
@@ -152,6 +183,7 @@ def test_the_last_site_waits_only_once_when_the_others_have_stopped(overlap):
         (value, site), _ = together(program, federate__wait_timeout=0.1, federate__overlap=overlap)
     [solo] = [report for report in site.reports if report.solo]
     assert site.is_finished
+    assert site.is_between_rounds
     assert value == solo.round  # 2 from round 1, and 1 from a round in which the other has left
     assert sum("Other sites have ended" in each for each in messages) == 1
     assert sum("total_steps" in each for each in messages) == 1  # at the site that has stopped
