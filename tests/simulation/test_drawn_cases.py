@@ -24,6 +24,8 @@ FOUND = {
     "a file is deleted before it is announced": Case("midway", 5, 3, 3255, **AUTO),
     "a restart while a member that has published is away": draw_case(31213),
     "a split as round 1 begins": draw_case(30074),
+    "a restart meets only a member that was cut off": draw_case(32121),
+    "a suspended peer wakes with an old roster": draw_case(32270),
 }
 
 

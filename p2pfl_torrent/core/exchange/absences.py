@@ -8,11 +8,18 @@ others have stopped waiting.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import NamedTuple
 
 from p2pfl_torrent.core.exchange.exchange_events import RosterUpdated
-from p2pfl_torrent.core.exchange.waiting import LONG_ROUND, Absence, Facts, patience_seconds
+from p2pfl_torrent.core.exchange.waiting import (
+    LONG_ROUND,
+    REUNION_SECONDS,
+    Absence,
+    Facts,
+    patience_seconds,
+)
 from p2pfl_torrent.core.membership.activity import MAX_STANCES, Activity, Stance, Task, short_id
 from p2pfl_torrent.core.peers import PeerId
 
@@ -50,6 +57,7 @@ class Absences:
         self.is_restored = False
         self._facts = facts
         self._changed_at = 0.0  # when a member was last lost or found
+        self._behind_since = math.inf  # when it saw that most others are in a later round
         self._has_gathered = False  # other members may then be in round 1 before this peer is
         self._absences = facts.absences
         self._joined: Mapping[PeerId, int] = {}
@@ -101,6 +109,7 @@ class Absences:
                 return True  # it may have gone long ago; otherwise the others announce it
             return not (is_patient or absence.is_given_up or facts.has_too_few)
 
+        self._behind_since = math.inf
         if facts.live.get(facts.local, 0) <= facts.round:
             self.predecessor = None
         self._forget([member for member, each in self._absences.items() if has_ended(member, each)])
@@ -150,8 +159,9 @@ class Absences:
         ahead = [each for each in facts.activities.values() if each.round > facts.round]
         if 2 * len(ahead) <= len(facts.live.keys() - {facts.local}):
             return False
-        if now < self._changed_at + AGREEMENT_SECONDS:
-            return False  # after an outage, this peer meets the others one by one
+        self._behind_since = min(self._behind_since, now)
+        if now < max(self._changed_at + AGREEMENT_SECONDS, self._behind_since + REUNION_SECONDS):
+            return False  # after an outage or a suspension, this peer meets the others one by one
         for member in facts.away:
             self._absences[member].is_given_up |= not any(each.stance_on(member) for each in ahead)
         return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
-from p2pfl_torrent.core.exchange.waiting import patience_seconds
+from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS, patience_seconds
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
@@ -49,6 +49,7 @@ class JoinProcedure:
             return await self._begin_alone()
         if self._own is not None and self._own.round > life.total:
             return self._resume(self._own)
+        await self._doubt_many_deaths()
         gatherer = life.gatherer(life.round_terms.join_timeout)
         while (step := await self._next_step(gatherer)) is Step.WAIT:
             await self._use_waiting_time(gatherer)
@@ -63,6 +64,14 @@ class JoinProcedure:
             return await self._take_over(gatherer.furthest, is_expected=gatherer.is_restart)
         assert self._own is not None  # only a peer with weights resumes
         return self._resume(self._own)
+
+    async def _doubt_many_deaths(self) -> None:
+        """Wait briefly if most former members count as dead: the rest may have been cut off."""
+        facts, until = self._life.pace.facts, self._runtime.now() + REUNION_SECONDS
+        while not facts.terms.has_deadline and self._runtime.now() < until:
+            if not 0 < len(self._runtime.others()) < len(facts.away & facts.dead):
+                return
+            await self._runtime.sleep(PAUSE)
 
     @property
     def _own_round(self) -> int:
