@@ -57,11 +57,11 @@ def test_the_program_of_init_learns_and_saves_its_model(capsys) -> None:
 def test_a_failing_program_is_shown_with_its_arguments_and_traceback(capsys) -> None:
     Path("helper.py").write_text("import sys\nARGUMENTS = sys.argv")
     Path("mine.py").write_text("import helper\nraise ValueError(helper.ARGUMENTS)")
-    assert main(["run", "--peers", "1", "--plain", "mine.py", "--lr", "3", "--peers", "7"]) == 1
+    assert main(shlex.split("run --peers 1 --plain mine.py --data d/{part} --peers 7")) == 1
     shown = capsys.readouterr()
     assert shown.out.startswith("All copies work in this directory")
     assert 'File "mine.py", line 2' in shown.out
-    assert "peer-1 failed: ValueError: ['mine.py', '--lr', '3', '--peers', '7']" in shown.err
+    assert "peer-1 failed: ValueError: ['mine.py', '--data', 'd/1', '--peers', '7']" in shown.err
 
 
 @pytest.mark.thorough

@@ -236,7 +236,10 @@ def _write_for_sites(
 def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
     """Write a program beside the configuration, unless there is one; return the lines to print."""
     program = configuration.with_name(PROGRAM)
-    first = f"{program} was there already, and is unchanged."
+    first = (
+        f"{program} was there already, and is unchanged. If it has flags, adapt these commands, "
+        "so that the YAML files reach config= of attach."
+    )
     if not program.exists():
         _write_new(str(program), Path(__file__).with_name(f"{PROGRAM}.txt").read_text("utf-8"))
         first = f"Put your model and data into {program}."

@@ -49,12 +49,12 @@ def run(arguments: Namespace) -> int:
             with ChildProcesses(dirs.run) as group, Display(swarm, console) as display:
                 node = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
                 files = _write_overrides(dirs, labels, node.next_line(FIRST_LINE_TIMEOUT))
-                for label, file in zip(labels, files, strict=True):
+                for part, (label, file) in enumerate(zip(labels, files, strict=True), 1):
                     copies[label] = group.start(
                         label,
                         "p2pfl_torrent.cli.program_copy",
                         arguments.program,
-                        *arguments.arguments,
+                        *(word.replace("{part}", str(part)) for word in arguments.arguments),
                         environment=_environment(file, len(labels)),
                     )
                 _show_progress(copies, node, dirs.run, display)
