@@ -115,7 +115,7 @@ def test_exact_values_that_were_too_slow_are_not_tried_in_every_round():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("coding_seconds", "choice"), [(0, "layers"), (10, "exact values")])
+@pytest.mark.parametrize(("coding_seconds", "choice"), [(0, "layers"), (7, "exact values")])
 def test_links_that_look_slow_on_a_busy_processor_get_a_try(coding_seconds, choice, monkeypatch):
     monkeypatch.setattr(Planner, "finish_coding", lambda *_: None)  # it takes no virtual time
     run = probed([RATE] * 4, rounds=2, rates=[FAST] * 4)

@@ -48,6 +48,7 @@ def describe_rate(rate: float) -> str:
 
 MIN_SPARE_SECONDS = 1.0  # a shorter time may be all latency
 SPARE_SHARE = 0.05  # of the training time; with the way back, an exchange gets a tenth
+CODINGS = 1.5  # each way: layers cost an update's coding at its owner, its leads and its checkers
 FAR_SLOWER = 1.5  # times the seconds that the median member needs
 EXACT_SHARE = 0.25  # of the time until the deadline; checking and spreading take as long again each
 SPREAD_SHARE = 2 * EXACT_SHARE  # of that time, in which exact values should reach every member
@@ -60,7 +61,7 @@ def spare_seconds(training_seconds: float) -> float:
 
 def exact_seconds(seen: Observations, training_seconds: float) -> float:
     """Return how long exact values may take one way, for layers not to be worth their coding."""
-    return spare_seconds(training_seconds) + seen.coding_seconds
+    return spare_seconds(training_seconds) + CODINGS * seen.coding_seconds
 
 
 def was_quick(seen: Observations, training_seconds: float, exchange_seconds: float) -> bool:
@@ -322,7 +323,7 @@ class ExactFiles(NamedTuple):
     are_needed: bool = False
 
 
-def layers_end(chunk: ChunkArrivals) -> float:
+def layers_end(chunk: ChunkArrivals, seen: Observations) -> float:
     """Return when a lead stops waiting for layers. It waits for the first file of every update."""
     slow = [each for each in chunk.all if not each.has_ended]
     if not slow:
@@ -330,7 +331,8 @@ def layers_end(chunk: ChunkArrivals) -> float:
     if chunk.layout.compression.progressive_share or any(each.first == math.inf for each in slow):
         return math.inf
     patience = max(spare_seconds(chunk.training_seconds), FAR_SLOWER * _usual_seconds(chunk))
-    return max(each.began for each in slow) + patience
+    # A busy processor alone can delay layers by as long as their coding took.
+    return max(each.began for each in slow) + max(patience, seen.coding_seconds)
 
 
 def idle_from(chunk: ChunkArrivals) -> float:

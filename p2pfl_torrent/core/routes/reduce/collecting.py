@@ -83,7 +83,7 @@ class LayerCollector(Collector):
         if not has_all:
             return layers | self._exact_while_waiting(now), False
         is_interrupted = any(map(self._is_interrupted, observed.others))
-        has_layers = not is_interrupted and state.poll_timer(rules.layers_end(observed), now)
+        has_layers = not is_interrupted and state.poll_timer(rules.layers_end(observed, seen), now)
         if self._exact is None:
             seconds = state.clock.seconds_to_plan_for(now)
             self._exact = rules.choose_exact_files(observed, seen, seconds, has_layers=has_layers)
