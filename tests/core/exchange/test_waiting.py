@@ -93,9 +93,17 @@ def test_only_an_open_swarm_lets_a_member_take_the_place_of_another(is_open):
 def test_a_peer_follows_an_earlier_version_that_has_gone_on():
     pace = after_loss()
     pace.set_activity("b", Activity(3, Task.TRAINING), 1)
+    assert not pace.absences.follow_later_round(1)
     assert not pace.absences.follow_later_round(29)
     assert pace.absences.follow_later_round(30)
     assert limit(pace, 30) == 0
+
+
+def test_a_peer_that_wakes_in_an_old_round_waits_for_news_before_it_follows():
+    pace = after_loss()
+    pace.set_activity("b", Activity(3, Task.TRAINING), 100)
+    assert not pace.absences.follow_later_round(100)
+    assert pace.absences.follow_later_round(110)
 
 
 def test_stances_fit_into_a_record():
