@@ -1,4 +1,4 @@
-"""What a program validates and saves is the swarm's model, or its user is told."""
+"""A program gets a warning if it validates or saves a model that is not the swarm's."""
 
 import contextlib
 import warnings
