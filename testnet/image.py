@@ -171,8 +171,9 @@ def write_context(
     texts = _package_texts(packages) if packages else _texts()
     with tarfile.open(fileobj=file, mode="w|") as tar:
         _add_folder(tar, "wheelhouse")
-        for wheel in sorted(wheelhouse.glob("*.whl")) if wheelhouse is not None else ():
-            tar.add(wheel, f"wheelhouse/{wheel.name}", filter=_anonymous)
+        if wheelhouse is not None:
+            for wheel in sorted(wheelhouse.glob("*.whl")):
+                tar.add(wheel, f"wheelhouse/{wheel.name}", filter=_anonymous)
         for name, content in sorted(texts.items()):
             content = content + label if name == "Dockerfile" else content
             entry = tarfile.TarInfo(name)

@@ -429,8 +429,9 @@ class FleetLauncher:
             known_faults = len(self.state.faults)
             events = follower.poll()
             for fault in self.state.faults[known_faults:]:
-                for name in fault.peers if fault.what == "start" else ():
-                    self._supervisor.started(name, now)
+                if fault.what == "start":
+                    for name in fault.peers:
+                        self._supervisor.started(name, now)
             for name, event in events:
                 self._supervisor.handle_event(name, event)
                 ended.handle_event(name, event)

@@ -106,8 +106,9 @@ class ProgressOutput:
                 progress.handle_event(RoundFinished(report), 0.0)
 
     def _handle_events(self, progress: PeerProgress, seconds: float) -> None:
-        for event in self._events.drain() if self._events is not None else ():
-            progress.handle_event(self._with_advice(event), seconds)
+        if self._events is not None:
+            for event in self._events.drain():
+                progress.handle_event(self._with_advice(event), seconds)
 
     def _with_advice(self, event: PeerEvent) -> PeerEvent:
         """Add to a wait what the user can do about it, the first time that there is something."""

@@ -90,13 +90,14 @@ def _draw_learning(figure: Figure, run: RunSummary, what: str) -> None:
         ("before", "each peer's own model", OWN, "o"),
         ("after", "merged model", MERGED, "s"),
     ):
-        for peer in run.peers.values() if len(run.peers) <= MAX_LINES else ():
-            scores = {
-                number: value
-                for number, report in sorted(peer.reports.items())
-                if (value := score(report, f"{what}_{when}")) is not None
-            }
-            axes.plot(list(scores), list(scores.values()), color=colour, lw=0.7, alpha=0.45)
+        if len(run.peers) <= MAX_LINES:
+            for peer in run.peers.values():
+                scores = {
+                    number: value
+                    for number, report in sorted(peer.reports.items())
+                    if (value := score(report, f"{what}_{when}")) is not None
+                }
+                axes.plot(list(scores), list(scores.values()), color=colour, lw=0.7, alpha=0.45)
         if not (means := run.means(f"{what}_{when}")):
             continue
         marks = mark if len(means) <= 30 else ""

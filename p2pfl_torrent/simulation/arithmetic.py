@@ -329,7 +329,9 @@ class Arithmetic:
         if before is None or not self._layout.compression.needs_base:
             return
         for (owner, earlier), chunks in self._carried.items():
-            for chunk in chunks if earlier == round - 1 else ():
+            if earlier != round - 1:
+                continue
+            for chunk in chunks:
                 is_again = self._own.get((owner, round)) in counted[chunk]
                 if is_again and self._own[owner, earlier] in before[chunk]:
                     raise WrongValues(f"a change of chunk {chunk} by {owner} has counted twice")

@@ -84,8 +84,9 @@ class Absences:
         self._forget(roster.revoked | (roster.left - roster.away))
         found = (each for member, each in self._absences.items() if member not in roster.live)
         recent = [each for each in found if now < each.lost_at + AGREEMENT_SECONDS]
-        for absence in recent if len(recent) > len(roster.live) else ():
-            absence.is_own_outage = absence.losses == 1
+        if len(recent) > len(roster.live):
+            for absence in recent:
+                absence.is_own_outage = absence.losses == 1
         self._by_short_id = {short_id(member): member for member in sorted(roster.away)}
         self._replaced -= roster.live.keys()
 

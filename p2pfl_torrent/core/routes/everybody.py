@@ -152,10 +152,9 @@ class EverybodyRoute(Route):
             before = {**{peer: each.first_round for peer, each in absences.items()}, **before}
         ahead = filter(self._is_ahead, before.keys() & roster.live.keys())
         self._gone_ahead.update(peer for peer in ahead if before[peer] <= self.exchange.round)
-        for known in list(self.registry) if self._caught_up_round else ():
-            effects += self._skip_if_merged(
-                known.manifest.update
-            )  # newcomers may have announced it
+        if self._caught_up_round:  # newcomers may have announced an update
+            for known in list(self.registry):
+                effects += self._skip_if_merged(known.manifest.update)
         return effects
 
     def announced(self, message: Have | Availability) -> list[TransferEffect]:

@@ -501,8 +501,9 @@ class CommitteeRoute(Route):
 
     def begin_exchange(self, now: float) -> bool:
         self._planner.published_at = now
-        for state in self.levels if self._restored_round < self.exchange.round else ():
-            state.watch_members(now)
+        if self._restored_round < self.exchange.round:
+            for state in self.levels:
+                state.watch_members(now)
         self._review_all()
         return self._result.is_complete
 

@@ -88,8 +88,9 @@ class Committees:
         rest = [
             [each for each in ranked if each != leads[k]] for k, ranked in enumerate(self._ranked)
         ]
-        for chunk, checker in _share_out(rest, is_balanced).items() if balances_roles else ():
-            rest[chunk].sort(key=checker.__ne__)
+        if balances_roles:
+            for chunk, checker in _share_out(rest, is_balanced).items():
+                rest[chunk].sort(key=checker.__ne__)
         self._members = [
             tuple(each.peer for each in (leads[chunk], *others)) if chunk in leads else ()
             for chunk, others in enumerate(rest)
@@ -147,12 +148,13 @@ def _share_out(
     led: defaultdict[Candidate, list[int]] = defaultdict(list)
     for chunk, first in enumerate(choices):
         takes, reached = dict.fromkeys(first, chunk), list(first)
-        for member in reached if is_balanced else ():
-            for passed_on in sorted(led[member]):
-                for other in choices[passed_on]:
-                    if other not in takes:
-                        takes[other] = passed_on
-                        reached.append(other)
+        if is_balanced:
+            for member in reached:
+                for passed_on in sorted(led[member]):
+                    for other in choices[passed_on]:
+                        if other not in takes:
+                            takes[other] = passed_on
+                            reached.append(other)
         taker = min(reached, key=lambda each: (len(led[each]) + 1) / each.weight, default=None)
         while taker is not None:
             taken = takes[taker]

@@ -74,10 +74,14 @@ class Forwarding:
 
     def announce_layers(self, state: RoundState, job: AverageChunks) -> list[TransferEffect]:
         """Let the checkers fetch the layers of a job, while this peer averages them as the lead."""
+        if job.level is not Level.GROUP:
+            return []
         files: defaultdict[tuple[PeerId, UpdateId], list[int]] = defaultdict(list)
-        for task in job.tasks if job.level is Level.GROUP else ():
+        for task in job.tasks:
             lead, *checkers = state.committees.of(task.chunk)[:2]
-            for checker, update in product(checkers if lead == state.local else (), task.depths):
+            if lead != state.local:
+                continue
+            for checker, update in product(checkers, task.depths):
                 manifest = state.registry[update].manifest
                 files[checker, update] += manifest.files(task.chunk, task.depths[update])
         return self._announce_now(files)

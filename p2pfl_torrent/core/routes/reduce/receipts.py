@@ -54,7 +54,9 @@ def unused_bytes(exchange: ExchangeState) -> int:
     """Return the bytes of this round's updates that arrived, but are in no average signed here."""
     registry, used = exchange.registry, Counter[UpdateId]()
     for averages in _group_averages(registry, exchange.round):
-        for chunk, sources in averages.sources.items() if averages.owner == exchange.local else ():
+        if averages.owner != exchange.local:
+            continue
+        for chunk, sources in averages.sources.items():
             for known in filter(None, map(registry.get, sources)):
                 update = known.manifest
                 files = update.files(chunk, averages.depths[chunk].get(update.update, EXACT))

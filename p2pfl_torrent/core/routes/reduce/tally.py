@@ -102,9 +102,11 @@ class Tally:
         """
         seen = set(confirmed.signatures)
         for average in self._averages[chunk]:
+            if average is confirmed:
+                continue
             left_out = set(confirmed.sources) - set(average.sources)
             is_part = set(average.sources) < set(confirmed.sources)
-            for peer in average.signatures if average is not confirmed else ():
+            for peer in average.signatures:
                 if peer in seen:
                     yield peer, "it signed two different averages"
                 elif average.has_inputs_of(confirmed):
