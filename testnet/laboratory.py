@@ -25,7 +25,7 @@ from testnet.network import namespaces
 from testnet.network.command import run_command
 from testnet.network.namespaces import setup_script
 from testnet.processes import process_tags
-from testnet.sites import DEVICE, Site
+from testnet.sites import DEVICE, Router
 from testnet.testnet_errors import Unavailable
 
 PREFIX = "laboratory-"
@@ -56,7 +56,7 @@ class Laboratory:
 
     run_name: str
     holder: int
-    sites: Mapping[str, Site]
+    sites: Mapping[str, Router]
 
     def enter_command(self, host: str) -> tuple[str, ...]:
         """Return the words that run a command on a host or router when put before it."""
@@ -108,7 +108,7 @@ def laboratory(
     if why := why_no_laboratory():
         raise Unavailable(why)
     wanted = {
-        name: Site(
+        name: Router(
             sites.KINDS[kind], number, str(sites.PUBLIC[FIRST_ROUTER + number]),
             FORWARDED_PORT, forget_seconds,
         )
@@ -154,7 +154,7 @@ def _uplink_commands(address: str) -> list[str]:
     ]
 
 
-def _internet_script(wanted: Mapping[str, Site]) -> str:
+def _internet_script(wanted: Mapping[str, Router]) -> str:
     """Return the script that creates all namespaces, and the switch between the public ones."""
     lines = [
         "link add switch type bridge mcast_snooping 0",

@@ -19,7 +19,7 @@ from testnet.network.command import add_system_tools, run_command
 from testnet.network.namespaces import unshare_command
 from testnet.plans.gpu import Gpu, MigSlice
 from testnet.processes.cgroups import hierarchies
-from testnet.sites import DEVICE, PUBLIC, Site, SiteKind
+from testnet.sites import DEVICE, PUBLIC, Router, SiteKind
 from testnet.testnet_errors import TestnetError, Unavailable
 
 NAMESPACE_TOOLS = ("ip", "tc", "nsenter", "unshare", "setsid", "sysctl")
@@ -195,7 +195,7 @@ def why_no_sites() -> str:
     if shutil.which("nft") is None:
         return "NAT and firewalls need nft: install nftables."
     strictest = SiteKind(ipv6=True, forgets=True, only_443=True, only_tls=True)
-    router = Site(strictest, 1, str(PUBLIC[1]), 0).router_script([])
+    router = Router(strictest, 1, str(PUBLIC[1]), 0).router_script([])
     if not _succeeds(f"ip link add {DEVICE} type bridge && ip link set {DEVICE} up\n{router}"):
         return "NAT and firewalls need IPv6, Linux 5.16 and nftables 1.0.1 or later."
     return ""

@@ -79,7 +79,7 @@ def public_ipv6_commands(ipv4: str) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class Router:
     """A router with hosts behind it, which are numbered from 1.
 
     Attributes:
@@ -96,7 +96,7 @@ class Site:
     forget_seconds: int = FORGET_SECONDS
 
     @property
-    def router_address(self) -> str:
+    def private_address(self) -> str:
         """Return the router's private IPv4 address."""
         return str(self._lan[1])
 
@@ -122,7 +122,7 @@ class Site:
         """
         lines = [f"link add {LAN} type bridge mcast_snooping 0", f"link set {LAN} up"]
         if self.kind.ipv4:
-            lines.append(f"address add {self.router_address}/{LAN_PREFIX} dev {LAN}")
+            lines.append(f"address add {self.private_address}/{LAN_PREFIX} dev {LAN}")
         if self.kind.ipv6:
             lines += public_ipv6_commands(self.public_address)
             lines.append(f"address add {self._lan6[1]}/64 dev {LAN} nodad")
@@ -143,7 +143,7 @@ class Site:
         if self.kind.ipv4:
             lines += [
                 f"address add {self.host_address(host)}/{LAN_PREFIX} dev {DEVICE}",
-                f"route add default via {self.router_address}",
+                f"route add default via {self.private_address}",
             ]
         if self.kind.ipv6:
             lines += [

@@ -158,21 +158,21 @@ class NetnsBackend(ProcessBackend):
 
     def _create_sites(self) -> None:
         """Turn the namespace of each peer with a site into a router, and put a host behind it."""
-        routers = {peer.name: site for peer in self.plan.peers if (site := peer.router)}
+        routers = {peer.name: router for peer in self.plan.peers if (router := peer.router)}
         if not routers:
             return
         holder = self.holder_pid()
         self._open_internet(holder, routers)
-        for node, site in routers.items():
-            script = site.router_script([namespace_file(holder, _host_behind(node))])
+        for node, router in routers.items():
+            script = router.router_script([namespace_file(holder, _host_behind(node))])
             run_command([*self._inside(holder, node), "sh", "-s"], stdin=script)
             host = self._inside(holder, _host_behind(node))
             self._pin_congestion(host)
             segments = wires.segments_option(self._link(node), self.plan.shaping)
-            run_command([*host, "sh", "-s"], stdin=site.host_script(1))
+            run_command([*host, "sh", "-s"], stdin=router.host_script(1))
             batch("ip", host, [f"link set {DEVICE} {segments}"])
 
-    def _open_internet(self, holder: int, routers: Mapping[str, sites.Site]) -> None:
+    def _open_internet(self, holder: int, routers: Mapping[str, sites.Router]) -> None:
         """Add the hosts' namespaces, and let every site reach the bootstrap node."""
         switch, bootstrap = self._switch(holder), self._inside(holder, BOOTSTRAP)
         batch("ip", switch, [f"netns add {_host_behind(node)}" for node in routers])
@@ -181,7 +181,7 @@ class NetnsBackend(ProcessBackend):
         if not self.plan.has_ipv6:
             return
         lines = [f"address add {sites.IPV6_GATEWAY}/64 dev bridge nodad"]
-        lines += [line for site in routers.values() for line in site.internet_commands()]
+        lines += [line for router in routers.values() for line in router.internet_commands()]
         run_command([*switch, "sh", "-s"], stdin=setup_script(lines, ipv6=True))
         run_command([*switch, "sysctl", "-q", "-w", "net.ipv6.conf.all.forwarding=1"])
         lines = sites.public_ipv6_commands(self.plan.bootstrap)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from testnet.sites import KINDS, Site
+from testnet.sites import KINDS, Router
 
 Shaping = Literal["netem", "queue", "rates", "none"]
 """How links are shaped: ``netem`` (htb for rates, netem for delay and loss), ``queue`` (htb, and a
@@ -96,9 +96,9 @@ class PeerPlan:
     mounts: tuple[str, ...] = ()
 
     @property
-    def router(self) -> Site | None:
+    def router(self) -> Router | None:
         """Return the site whose only host is this peer; None if it has none."""
-        return Site(KINDS[self.site], self.number, self.address, self.port) if self.site else None
+        return Router(KINDS[self.site], self.number, self.address, self.port) if self.site else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,7 @@ def test_two_peers_find_each_other_and_nothing_leaves_the_site(
 
 
 def start_router(lab: Laboratory, programs: Programs, *quirks: str) -> ChildProcess:
-    addresses = (lab.sites["home"].router_address, lab.public_address("home"))
+    addresses = (lab.sites["home"].private_address, lab.public_address("home"))
     router = programs.start("home", ROOT / "tests/sites/gateway.py", *addresses, *quirks)
     line_with(router, "up")
     return router
