@@ -27,11 +27,11 @@ from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.model.chunking import Layout, encode_plain_chunk
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId
+from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes, make_manifest
 from p2pfl_torrent.core.transfer.messages import Message, encode_message
 from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
 from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
-from p2pfl_torrent.simulation.simulated_updates import sign_update
+from p2pfl_torrent.simulation.simulated_network import sign_as
 from testnet.link_namespaces import LinkRates
 
 EQUAL: Device = ("equal", LinkRates(20e6, 20e6))
@@ -154,11 +154,21 @@ def publish_equal_updates(world: SimulatedNetwork) -> None:
     layout = world.layout
     noise = noise_weights(layout.spec, np.random.default_rng(0))
     files = [encode_plain_chunk(layout, chunk.index, noise) for chunk in layout.chunks]
+    blocks = [block_hashes(data, layout.block_size) for data in files]
     for peer, node in world.nodes.items():
-        ranks = world.rng.sample(range(len(files)), len(files))
-        manifest = sign_update(
-            world, node, 1, files, base_hash=bytes(32), num_samples=10, ranks=ranks
+        manifest = make_manifest(
+            layout=layout,
+            swarm=world.genesis.swarm_id,
+            round=1,
+            owner=peer,
+            base_hash=bytes(32),
+            num_samples=10,
+            sizes=[len(data) for data in files],
+            ranks=world.rng.sample(range(len(files)), len(files)),
+            blocks=blocks,
+            sign=sign_as(peer),
         )
+        node.keep(manifest, files)
         world.feed(peer, ev.UpdateReady(manifest))
 
 
