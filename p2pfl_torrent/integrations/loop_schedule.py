@@ -55,17 +55,19 @@ class LoopSchedule(ExchangeSchedule):
         rounds = peer.config.federate.total_round_num
         self._total = total_steps or rounds * (steps_per_round or 1)
         self._divides_evenly = steps_per_round is None
-        if (possible := math.ceil(self._total / (steps_per_round or 1))) < rounds:
+        possible = math.ceil(self._total / (steps_per_round or 1))
+        other_rounds = (
+            f"pass rounds={possible} at every site (in a swarm's file, federate.total_round_num)"
+        )
+        if possible < rounds:
             raise ConfigError(
-                f"The loop would end in round {possible} of the swarm's {rounds}: raise "
-                f"total_steps{', lower steps_per_round' if steps_per_round else ''}, or pass "
-                f"rounds={possible} at every site."
+                f"The loop would end in round {possible} of the swarm's {rounds}: raise total_steps"
+                f"{', lower steps_per_round' if steps_per_round else ''}, or {other_rounds}."
             )
         if steps_per_round and possible > rounds:
             raise ConfigError(
                 f"The swarm's last round would end at step {rounds * steps_per_round} of the "
-                f"loop's {self._total}: leave out steps_per_round, or pass rounds={possible} at "
-                "every site."
+                f"loop's {self._total}: leave out steps_per_round, or {other_rounds}."
             )
         self._plan = peer if isinstance(peer, PeerPlan) else None
         source = peer.config if isinstance(peer, PeerPlan) else peer

@@ -84,7 +84,7 @@ def test_the_last_round_ends_with_the_last_step(options, ends):
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        ({"total_steps": 2, "rounds": 3}, "would end in round 2 of the swarm's 3"),
+        ({"total_steps": 2, "rounds": 3}, "would end in round 2 of the swarm's 3.*total_round_num"),
         ({"total_steps": 8, "steps_per_round": 4, "rounds": 3}, "or pass rounds=2"),
         ({"total_steps": 9, "steps_per_round": 4, "rounds": 2}, "would end at step 8 of the"),
         ({"total_steps": 0}, "total_steps is 0"),
@@ -211,7 +211,9 @@ def test_loops_with_their_own_count_lose_no_training_in_a_restart(tmp_path, roun
 def test_a_loop_that_restarts_after_the_last_round_still_comes_to_its_last_step(tmp_path):
     options = {"total_steps": 6, "rounds": 2, "storage__state_dir": str(tmp_path)}
     round_ends(alone(**options))
-    with pytest.warns(P2PFLWarning, match=r"All 2 rounds of this run are done.* raise rounds="):
+    with pytest.warns(
+        P2PFLWarning, match=r"All 2 rounds of this run are done.* raise rounds=.* start over"
+    ):
         site = alone(steps_done=3, **options)
     assert (site.steps_done, site.step(), site.step()) == (3, 6, 7)
 
