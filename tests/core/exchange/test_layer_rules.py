@@ -1,0 +1,46 @@
+"""How long a lead waits for the layers of a slow member."""
+
+import math
+
+import pytest
+
+from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals, Observations
+from p2pfl_torrent.core.adaptation.rules import layers_end
+from p2pfl_torrent.core.model.chunking import cut_evenly
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+
+LAYOUT = cut_evenly(ModelSpec((TensorSpec("w", "F32", (50, 50)),)), num_chunks=1, block_size=1024)
+BEGAN = 100.0
+
+
+def arrival(first, last):
+    """Return an update whose first and last layers have taken these seconds."""
+    return Arrival(None, (), LAYOUT.num_layers, BEGAN, BEGAN + first, BEGAN + last)
+
+
+def wait_for(slow, *, usual=0.1, training=0.0, coding=0.0):
+    updates = [arrival(0.1, usual), arrival(0.1, usual), slow]
+    chunk = ChunkArrivals(LAYOUT, updates, updates, training, is_last_round=False)
+    return layers_end(chunk, Observations(coding_seconds=coding)) - BEGAN
+
+
+@pytest.mark.parametrize(
+    ("seconds", "expected"),
+    [
+        ({}, 1),
+        ({"usual": 4}, 6),
+        ({"usual": 4, "training": 200}, 10),
+        ({"usual": 4, "training": 200, "coding": 12}, 12),
+    ],
+    ids=["latency", "the other members", "the training", "the coding"],
+)
+def test_the_longest_allowance_counts(seconds, expected):
+    assert wait_for(arrival(0.1, math.inf), **seconds) == pytest.approx(expected)
+
+
+def test_the_first_layer_is_always_awaited():
+    assert wait_for(arrival(math.inf, math.inf)) == math.inf
+
+
+def test_the_wait_ends_when_all_layers_are_here():
+    assert wait_for(arrival(0.1, 2), coding=12) == -math.inf
