@@ -1,4 +1,4 @@
-"""Settings for all tests: hypothesis, keys, threads, bytecode, garbage, marks, Ctrl-C, Windows."""
+"""Settings for all tests: hypothesis, clocks, keys, threads, bytecode, garbage, marks, Ctrl-C."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import inspect
 import os
 import signal
 import sys
+import time
 from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 import p2pfl_torrent.overlay  # noqa: F401 - on Python 3.14, libp2p cannot be imported before it
+from tests.skipping_clock import SkippingClock
 
 if sys.platform == "win32":
     pytest_plugins = ["tests.environments.windows_skips"]
@@ -40,6 +42,21 @@ sys.dont_write_bytecode = False
 # interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture
+def skipping_clock() -> SkippingClock:
+    """A clock that skips the time in which all peers wait. A test must name it as a parameter."""
+    return SkippingClock()
+
+
+@pytest.fixture
+def processor_clock() -> SkippingClock:
+    """A skipping clock that stands still while trio's thread lacks the processor.
+
+    So no answer is late on a busy machine, and a test can rely on the product's short time-outs.
+    """
+    return SkippingClock(time.thread_time)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from ipaddress import ip_interface
 
 import pytest
@@ -14,7 +13,7 @@ from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 from p2pfl_torrent.core.peers import is_hidden
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.libp2p_messages import write_message
-from p2pfl_torrent.overlay.reach import circuits, nat_traversal, relay_reservations, relay_server
+from p2pfl_torrent.overlay.reach import circuits, nat_traversal, relay_server
 from p2pfl_torrent.overlay.reach.autonat import MAX_TESTS_PER_MINUTE, AutonatClient, serve_autonat
 from p2pfl_torrent.overlay.reach.circuits import RelayRefusedError
 from p2pfl_torrent.overlay.reach.observed_address import request_observation
@@ -53,12 +52,10 @@ async def test_hidden_peers_talk_through_a_relay_and_then_through_the_other() ->
 
 
 async def test_a_peer_reserves_again_when_its_address_is_gone(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, processor_clock
 ) -> None:
     interfaces = {ip_interface("127.0.0.1/8")}
-    monkeypatch.setattr(nat_traversal, "POLL_INTERVAL", 0.01)
     monkeypatch.setattr(nat_traversal, "local_interfaces", lambda: frozenset(interfaces))
-    monkeypatch.setattr(relay_reservations, "FIRST_RETRY", 0.01)
     async with a_relay() as relay, a_hidden_peer(relay) as (host, traversal):
         before = host.path_to(relay.host.peer_id)
         interfaces.clear()
@@ -66,10 +63,7 @@ async def test_a_peer_reserves_again_when_its_address_is_gone(
         await until(lambda: traversal.relays == (relay.host.peer_id,))
 
 
-async def test_peers_that_dial_each_other_at_once_share_one_circuit(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(circuits, "CROSSING_TIMEOUT", PATIENCE)
+async def test_peers_that_dial_each_other_at_once_share_one_circuit(processor_clock) -> None:
     async with (
         a_relay() as relay,
         a_hidden_peer(relay) as (ours, our_traversal),
@@ -115,11 +109,8 @@ async def test_circuits_are_accepted_only_from_configured_relays() -> None:
 
 @pytest.mark.thorough
 async def test_a_circuit_is_closed_when_it_is_unused_or_its_relay_is_silent(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, processor_clock
 ) -> None:
-    monkeypatch.setattr(circuits, "CHECK_INTERVAL", 1 / 64)
-    monkeypatch.setattr(circuits, "UNUSED_TIMEOUT", 0.25)
-    monkeypatch.setattr(circuits, "RELAY_SILENCE", 0.5)
     async with (
         a_relay() as relay,
         a_hidden_peer(relay) as (ours, _),
@@ -135,9 +126,7 @@ async def test_a_circuit_is_closed_when_it_is_unused_or_its_relay_is_silent(
         await until(lambda: ours.path_to(theirs.peer_id) is None)
 
 
-async def test_an_unused_circuit_makes_room_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(circuits, "CHECK_INTERVAL", 0.01)
-    monkeypatch.setattr(circuits, "UNUSED_TIMEOUT", PATIENCE)
+async def test_an_unused_circuit_makes_room_for_another(processor_clock) -> None:
     async with (
         a_relay(RelayLimits(circuits_per_peer=1)) as relay,
         a_hidden_peer(relay) as (ours, our_traversal),
@@ -146,7 +135,7 @@ async def test_an_unused_circuit_makes_room_for_another(monkeypatch: pytest.Monk
     ):
         await ours.connect(first.peer_id, at_first.addrs, PATIENCE)
         await until(lambda: any(our_traversal.circuits._unused_for.values()))
-        with suppress(DialError):  # on a busy machine, the relay may free the place too late
+        with trio.fail_after(circuits.UNUSED_TIMEOUT / 2):  # before it would be closed anyway
             await ours.connect(second.peer_id, at_second.addrs, PATIENCE)
         assert first.peer_id not in ours.connected_peers()
 

@@ -9,7 +9,6 @@ from libp2p.utils import encode_varint_prefixed
 from trio.testing import MockClock
 
 from p2pfl_torrent.overlay.libp2p_messages import MAX_MESSAGE, read_message, write_message
-from p2pfl_torrent.overlay.reach import relay_server
 from p2pfl_torrent.overlay.reach.circuits import RelayRefusedError
 from p2pfl_torrent.overlay.reach.fair_rate import FairRate
 from p2pfl_torrent.overlay.reach.relay_server import CIRCUIT_WINDOW, HOP, RelayLimits
@@ -67,9 +66,8 @@ async def test_an_idle_circuit_ends() -> None:
 
 @pytest.mark.parametrize("is_source_removed", [True, False])
 async def test_a_circuit_ends_when_one_of_its_peers_is_no_longer_a_member(
-    monkeypatch: pytest.MonkeyPatch, is_source_removed: bool
+    is_source_removed: bool, processor_clock
 ) -> None:
-    monkeypatch.setattr(relay_server, "MEMBER_CHECK_INTERVAL", 0.01)
     async with a_relay() as relay:
         (target, _), (other, arrivals) = await relay.target(), await relay.target()
         source = await relay.client()

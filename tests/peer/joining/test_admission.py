@@ -392,20 +392,20 @@ async def test_a_revoked_peer_is_disconnected_by_all_members_and_refused_by_new_
 
 @pytest.mark.thorough
 async def test_a_renewed_invitation_is_used_without_a_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, processor_clock
 ) -> None:
     """The first peer reads it at the regular check, the second when its old one ends."""
     async with a_closed_swarm(2, tmp_path) as (members, stop):
         first, second = members
-        monkeypatch.setattr(admission_controller, "RENEWAL_SECONDS", 0.0)
         new = renew(tmp_path / "1", first.id)
+        await trio.sleep(admission_controller.RENEWAL_SECONDS / 2)  # `until` waits for the rest
         await until(lambda: second.node.local.admission.machine.credential(first.id) == new)
 
-        monkeypatch.setattr(admission_controller, "RENEWAL_SECONDS", TEST_TIMEOUT)
         new = renew(tmp_path / "2", second.id)
         later = time.time() + HOUR + CLOCK_TOLERANCE + 1
         monkeypatch.setattr(admission_controller, "time", SimpleNamespace(time=lambda: later))
-        await until(lambda: first.node.local.admission.machine.credential(second.id) == new)
+        with trio.fail_after(admission_controller.RENEWAL_SECONDS / 2):
+            await until(lambda: first.node.local.admission.machine.credential(second.id) == new)
         await until(
             lambda: all(
                 len(member.swarm_member.connection.neighbourhood.members) == 2 for member in members

@@ -8,17 +8,14 @@ import trio
 from p2pfl_torrent import JoinError, WaitingForMembers
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import combine_sources
-from p2pfl_torrent.peer.joining import early_start, swarm_discovery
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.peer.consortium import init, on_free_ports, running, site
 from tests.peer.swarms import Member, all_done, at_once, until
 
 
 @pytest.fixture(autouse=True)
-def folder_and_short_pauses(tmp_path, monkeypatch):
+def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(swarm_discovery, "RETRY_PAUSE", 0.01)
-    monkeypatch.setattr(early_start, "LONGEST_PAUSE", 0.1)
 
 
 def site_without_address(keys):
@@ -32,7 +29,7 @@ def has_reported(member, text):
 
 
 @pytest.mark.thorough
-async def test_a_site_that_cannot_be_dialled_waits_for_the_other():
+async def test_a_site_that_cannot_be_dialled_waits_for_the_other(processor_clock):
     south, north = site_without_address({}), site("north")
     async with running(south):
         await until(lambda: has_reported(south, "Connection refused"))
@@ -50,14 +47,14 @@ async def test_a_site_that_cannot_be_dialled_waits_for_the_other():
     ],
     ids=["time", "attempts"],
 )
-async def test_it_stops_at_the_limit_that_is_set(keys, message):
+async def test_it_stops_at_the_limit_that_is_set(keys, message, processor_clock):
     with pytest.raises(JoinError, match=message):
         await site_without_address(keys).take_part(at_once)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["new", "b"])
-async def test_a_site_waits_while_another_is_in_the_previous_run(name):
+async def test_a_site_waits_while_another_is_in_the_previous_run(name, processor_clock):
     init("a", "b")
     first = [site(each) for each in "ab"]
     async with running(*first):

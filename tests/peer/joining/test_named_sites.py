@@ -20,7 +20,6 @@ from p2pfl_torrent import (
     WaitingForMembers,
 )
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.peer.joining import refusals
 from p2pfl_torrent.store import load_account
 from tests.peer.consortium import init, on_free_ports, running, site
 from tests.peer.swarms import Member, all_done, at_once, until
@@ -32,7 +31,6 @@ OUTDATED = {"federate.secure_sums": False, "federate.start_weights": "first"}
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(refusals, "ADAPTING_SECONDS", 0.1)
 
 
 async def refused(first: Member, second: Member) -> tuple[str, str]:
@@ -47,7 +45,7 @@ async def refused(first: Member, second: Member) -> tuple[str, str]:
     return str(error.value), absent.partition(". ")[2]
 
 
-async def test_a_site_without_secure_sums_is_told_only_that():
+async def test_a_site_without_secure_sums_is_told_only_that(processor_clock):
     init(*NAMES, options="--secure-sums")
     north = site("north")
     assert await refused(north, site("east", OUTDATED)) == (
@@ -60,21 +58,21 @@ async def test_a_site_without_secure_sums_is_told_only_that():
     assert [names[peer] for peer in north.events_of(WaitingForMembers)[0].missing] == [*NAMES[1:]]
 
 
-async def test_if_the_outdated_site_starts_first_nobody_is_advised_to_protect_less():
+async def test_if_the_outdated_site_starts_first_nobody_is_advised_to_protect_less(processor_clock):
     init(*NAMES, options="--secure-sums")
     error, reported = await refused(site("east", OUTDATED), site("north"))
     assert "Keep this site's settings, which protect more: ask east to start again" in error
     assert "Its settings protect more: stop this site" in reported
 
 
-async def test_other_start_weights_are_reported_on_both_sides():
+async def test_other_start_weights_are_reported_on_both_sides(processor_clock):
     init(*NAMES, options="--secure-sums")
     error, reported = await refused(site("north"), site("east", seed=2))
     assert "the model's weights differ from those of north, which started" in error
     assert reported.startswith("east was refused: it has other start weights")
 
 
-async def test_the_file_of_another_run_is_reported_on_both_sides():
+async def test_the_file_of_another_run_is_reported_on_both_sides(processor_clock):
     init("north", "east")
     error, reported = await refused(site("north", {"swarm.name": "ward-2"}), site("east"))
     assert error.startswith("north refused: It runs the swarm 'ward-2', not 'swarm'")

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 import trio
 
 from p2pfl_torrent.core.lifecycle.lifecycle import QUICK_DOWNLOAD
 from p2pfl_torrent.core.user_events import RoundStarted
 from p2pfl_torrent.protocols import piece_protocol
-from tests.peer.skipping_clock import SkippingClock
 from tests.peer.swarms import LAYERS, Member, all_done, at_once, config, swarm, until
 
 BEGINS, ENDS, TOTAL = 2, 6, 9  # the rounds in which the download begins and ends, and the last
@@ -25,15 +22,11 @@ WITH_PATCHES = {
 WITHOUT_PATCHES = {"exact": {"federate": {"mode": "reduce"}}, "swarm": {"federate": {}}}
 
 
-@pytest.fixture
-def clock():
-    """Counts only the time in which trio's thread runs, so no answer is late on a busy machine."""
-    return SkippingClock(time.thread_time)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_PATCHES | WITHOUT_PATCHES)
-async def test_a_newcomer_catches_up_after_a_download_of_several_rounds(name, clock, monkeypatch):
+async def test_a_newcomer_catches_up_after_a_download_of_several_rounds(
+    name, processor_clock, monkeypatch
+):
     sections = dict((WITH_PATCHES | WITHOUT_PATCHES)[name])
     sections["federate"] = sections["federate"] | {"total_round_num": TOTAL}
     request_pieces, has_begun = piece_protocol.request_pieces, trio.Event()

@@ -15,7 +15,6 @@ from p2pfl_torrent.cli import main
 from p2pfl_torrent.overlay.libp2p_messages import write_message
 from p2pfl_torrent.overlay.reach import relay_server
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
-from p2pfl_torrent.peer.network import connectivity
 from tests.overlay.hosts import LOOPBACK
 from tests.overlay.relays import a_relay
 
@@ -79,9 +78,8 @@ async def test_doctor_names_the_limit_of_a_relay(limit, state, text, tmp_path, m
     assert text in found["text"]
 
 
-async def test_peers_name_the_limit_that_keeps_them_apart(monkeypatch) -> None:
+async def test_peers_name_the_limit_that_keeps_them_apart(monkeypatch, processor_clock) -> None:
     limit_relays(monkeypatch, data=128 << 10)
-    monkeypatch.setattr(connectivity, "UNREACHABLE_AFTER", 0.0)
     async with trio.open_nursery() as nursery:
         send, receive = trio.open_memory_channel(1)
         nursery.start_soon(serve_bootstrap, LOOPBACK, None, send.send_nowait)

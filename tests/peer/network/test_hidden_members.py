@@ -173,11 +173,7 @@ async def test_edges_move_to_a_direct_connection(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.slow
 @pytest.mark.quiet
-async def test_members_that_cannot_reach_each_other_say_what_to_do(
-    skipping_clock,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(connectivity, "UNREACHABLE_AFTER", 0.0)
+async def test_members_that_cannot_reach_each_other_say_what_to_do(skipping_clock) -> None:
     federate = {"join_timeout": 16.0}
     async with bootstrap_nodes(1, 0) as nodes, trio.open_nursery() as nursery:
         members = [hidden_member(number, list(nodes), federate=federate) for number in (1, 2)]

@@ -21,9 +21,10 @@ def probes(monkeypatch):
     return found
 
 
-async def test_all_members_know_the_measured_uplinks_before_their_first_update(probes, monkeypatch):
+async def test_all_members_know_the_measured_uplinks_before_their_first_update(
+    probes, monkeypatch, processor_clock
+):
     monkeypatch.setattr(uplink_meter, "MIN_MODEL_BYTES", 0)
-    monkeypatch.setattr(uplink_meter, "REPORT_SECONDS", 60)  # however busy the machine is
     weights = []
 
     async def note_weights(member, round):
