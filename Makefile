@@ -17,8 +17,8 @@ unexport PYTHONDONTWRITEBYTECODE
 TORCH_ARGS ?=
 ARGS ?=
 PYTEST := $(BIN)/python -m pytest -rfEs
-# Two processes share the tests, a file at a time, except for slow ones that need a quiet machine.
-SHARED := --numprocesses 2 --dist loadfile
+# Several processes share the tests, a file at a time, except for slow ones that need a quiet machine.
+SHARED := $(PYTEST) --dist loadfile
 ALONE := slow and (quiet or netns or docker)
 LATER := slow or thorough
 # All chosen tests may be slow, or none: pytest's exit code is 5 then.
@@ -43,23 +43,27 @@ $(DEMO_STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 	@$(INSTALL) -e '.[demo,docker,plots]'
 	@touch $@
 
+# Collecting the tests compiles all that they import. Otherwise each process of the first run would.
 $(STAMP): $(DEMO_STAMP)
 	@echo "Installing the packages for tests and development"
 	@$(INSTALL) -e '.[demo,dev,docker,plots,tensorboard]'
-	@echo "Installing and compiling the kernels"
-	@$(BIN)/python scripts/install_kernels.py
+	@echo "Compiling the kernels and the tests"
+	@$(PYTEST) --collect-only -p no:cacheprovider >/dev/null 2>&1 & \
+		$(BIN)/python scripts/install_kernels.py && wait
 	@touch $@
 
 demo: $(DEMO_STAMP)  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)
 	$(BIN)/p2pfl-torrent demo --peers 6 --rounds 8 $(ARGS)
 
+# A third process uses the time in which real peers wait. Property tests try a quarter of their examples.
 test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)
-	$(PYTEST) $(SHARED) -m "not ($(LATER))" $(ARGS) $(OR_NONE)
+	TEST_EXAMPLES=$${TEST_EXAMPLES:-25} $(SHARED) --numprocesses 3 -m "not ($(LATER))" $(ARGS) $(OR_NONE)
 
+test-all: export TEST_EXAMPLES ?= 100
 test-all: test test-slow test-alone  ## those, then the rest: further cases, fleets, kills, learning runs
 
 test-slow: setup
-	$(PYTEST) $(SHARED) -m "($(LATER)) and not ($(ALONE))" $(ARGS) $(OR_NONE)
+	$(SHARED) --numprocesses 2 -m "($(LATER)) and not ($(ALONE))" $(ARGS) $(OR_NONE)
 
 test-alone: setup
 	$(PYTEST) -m "$(ALONE)" $(ARGS) $(OR_NONE)

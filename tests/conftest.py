@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import p2pfl_torrent.overlay  # noqa: F401 - on Python 3.14, libp2p cannot be imported before it
+from tests.example_counts import scaled
 from tests.skipping_clock import SkippingClock
 
 if sys.platform == "win32":
@@ -21,7 +22,9 @@ if sys.platform == "win32":
 
 # No deadline, as a busy machine can be slow. In CI, hypothesis tries the same examples every time,
 # so that a failure is always caused by the change.
-settings.register_profile("here", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "here", max_examples=scaled(100), deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.register_profile("ci", settings.get_profile("here"), derandomize=True, print_blob=True)
 settings.load_profile("ci" if os.environ.get("CI") else "here")
 
@@ -69,8 +72,8 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
-        gc.collect()
         gc.freeze()
+        gc.set_threshold(20_000)  # new objects between two passes; most are gone by then
         gc.enable()
 
 

@@ -188,9 +188,11 @@ def _become(request: dict[str, Any], streams: list[int]) -> list[str]:
 def main() -> None:
     """Import the modules, and run requested programs in forks."""
     ending = ForkExit()
+    gc.disable()  # the imports leave little garbage
     for module in PRELOADED:
         importlib.import_module(module)
     gc.freeze()  # keep memory shared: garbage collection in a fork would write to all objects
+    gc.enable()
     module, *arguments = _serve(socket.socket(fileno=int(sys.argv[1])))
     sys.path[0] = ""
     ending.run(module, arguments)

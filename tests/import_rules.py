@@ -8,6 +8,7 @@ same for the packages in `core`. Imports inside functions and under TYPE_CHECKIN
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,6 +20,8 @@ VAGUE_NAMES = frozenset({"common", "helper", "helpers", "manager", "managers", "
 UNSAFE_LOADERS = frozenset(
     {"cPickle", "cloudpickle", "dill", "joblib", "marshal", "pickle", "shelve"}
 )
+# Only a file with one of these words can run code from data, so no other needs to be parsed.
+UNSAFE_WORDS = re.compile(rf"\b(allow_pickle|eval|exec|load|{'|'.join(UNSAFE_LOADERS)})\b")
 
 # The parts of the standard library without files, clocks, randomness and logging.
 PURE_STDLIB = frozenset(
@@ -184,9 +187,9 @@ def everywhere_violations(root: Path, folders: tuple[str, ...]) -> list[Violatio
         for part in relative.with_suffix("").parts:
             if VAGUE_NAMES & set(part.lower().split("_")):
                 found.append(Violation(where, 1, f"the name {part} does not say what it contains"))
-        tree = ast.parse(path.read_text(encoding="utf-8"), filename=str(path))
-        for line, what in _unsafe_loading(tree, relative.parent.parts):
-            found.append(Violation(where, line, what))
+        if UNSAFE_WORDS.search(source := path.read_text(encoding="utf-8")):
+            for line, what in _unsafe_loading(ast.parse(source, where), relative.parent.parts):
+                found.append(Violation(where, line, what))
     return found
 
 
@@ -215,7 +218,7 @@ def import_circle(root: Path) -> list[str]:
 
 def imports(tree: ast.AST, containing: tuple[str, ...]) -> Iterator[Import]:
     """Yield all imports of a module in the package ``containing``, including nested ones."""
-    for node in ast.walk(tree):
+    for node in _statements(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 bound = alias.asname or alias.name.split(".")[0]
@@ -226,6 +229,14 @@ def imports(tree: ast.AST, containing: tuple[str, ...]) -> Iterator[Import]:
             for alias in node.names:
                 bound = alias.asname or alias.name
                 yield Import(node.lineno, module, alias.name, bound, max(0, node.level - 1))
+
+
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the statements at any depth. It skips expressions, which are most of a tree."""
+    for block in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, block, ()):
+            yield child
+            yield from _statements(child)
 
 
 def _module_violations(

@@ -76,6 +76,7 @@ def test_the_first_commands_of_a_new_user_work(installed: Path, tmp_path: Path) 
     assert "20 peers" in run(installed, tmp_path, "testnet", "plan", "seed", "--clients", "20")
 
 
+@pytest.mark.thorough
 def test_the_description_for_package_indexes_has_no_relative_links(installed: Path) -> None:
     [about] = installed.glob("*.dist-info/METADATA")
     text = about.read_text(encoding="utf-8")

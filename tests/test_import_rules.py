@@ -75,6 +75,10 @@ def test_a_circle_of_imports_is_found(tmp_path: Path, source: str) -> None:
     [
         ("core/a.py", "import json\nimport trio\n", 2, "may not import trio"),
         ("core/a.py", "def f():\n    import torch\n", 2, "may not import torch"),
+        ("core/a.py", "try: f()\nexcept E: import torch\n", 2, "may not import torch"),
+        ("core/a.py", "try: f()\nfinally: import torch\n", 2, "may not import torch"),
+        ("core/a.py", "if x: f()\nelse: import torch\n", 2, "may not import torch"),
+        ("core/a.py", "match x:\n    case 1: import torch\n", 2, "may not import torch"),
         ("core/a.py", "import time\n", 1, "sans-IO"),
         ("core/a.py", "from pathlib import Path\n", 1, "sans-IO"),
         ("core/a.py", "import logging\n", 1, "sans-IO"),

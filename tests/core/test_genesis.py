@@ -23,6 +23,7 @@ from p2pfl_torrent.core.genesis import (
     encode_terms,
 )
 from p2pfl_torrent.core.model.aggregators import AggregationTerms
+from tests.example_counts import scaled
 
 TOPOLOGY = TopologyTerms("mesh", 3, 2, (), ())
 ROUNDS = RoundTerms(
@@ -86,7 +87,7 @@ def test_random_bytes_raise_remote_protocol_errors(noise: bytes) -> None:
 
 @pytest.mark.thorough
 @given(st.data())
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 def test_a_changed_byte_is_refused_or_changes_the_swarm_id(data: st.DataObject) -> None:
     changed = bytearray(GENESIS.encode())
     index = data.draw(st.integers(0, len(changed) - 1))

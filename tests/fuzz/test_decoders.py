@@ -7,6 +7,7 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.example_counts import scaled
 from tests.fuzz.decoders import CORPUS, DECODERS, inputs
 
 
@@ -35,7 +36,7 @@ async def test_decoder_accepts_valid_and_rejects_invalid_inputs(name: str) -> No
         decoder(kept)
 
     @given(modified_inputs(name))
-    @settings(max_examples=60)
+    @settings(max_examples=scaled(60))
     def decode_or_reject(data: bytes) -> None:
         decoder(data)
 

@@ -20,12 +20,13 @@ from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec, model
 from p2pfl_torrent.store import Checkpoints, StoreError
 from p2pfl_torrent.system.files import read_at
 from tests.core.small_models import finite_arrays, same_bits, specs
+from tests.example_counts import scaled
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (40, 10)), TensorSpec("n", "I64", ())))
 
 
 @given(specs, st.integers(0, 9))
-@settings(max_examples=30)
+@settings(max_examples=scaled(30))
 def test_weights_are_loaded_bit_for_bit(
     tmp_path_factory: pytest.TempPathFactory, spec: ModelSpec, seed: int
 ) -> None:
@@ -171,7 +172,7 @@ def test_slices_in_any_order_make_the_same_file(tmp_path: Path) -> None:
 
 
 @given(specs, st.integers(0, 9), st.randoms(use_true_random=False))
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 def test_slices_in_any_order_make_the_same_hash(
     tmp_path_factory: pytest.TempPathFactory, spec: ModelSpec, seed: int, random: Random
 ) -> None:

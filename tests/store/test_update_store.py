@@ -31,6 +31,7 @@ from p2pfl_torrent.core.transfer.manifest import (
 from p2pfl_torrent.store import DamagedError, Store, StoreError, quarantine, update_files
 from p2pfl_torrent.store.update_store import CHUNKS_PER_TRANSACTION
 from tests.core.small_models import finite_arrays, same_bits
+from tests.example_counts import scaled
 
 SWARM = b"\x01" * 32
 LAYOUT = cut_model(
@@ -192,7 +193,7 @@ def test_a_mapped_chunk_outlives_its_file(store: Store) -> None:
 
 
 @given(st.data())
-@settings(max_examples=25)
+@settings(max_examples=scaled(25))
 def test_verified_blocks_are_those_that_were_written(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:

@@ -22,6 +22,7 @@ def missing_names(module: str, system: str) -> frozenset[str]:
     return frozenset(anywhere - _names(module, system))
 
 
+@cache
 def _names(module: str, system: str) -> set[str]:
     stubs = Path(find_spec("mypy").origin).parent / "typeshed" / "stdlib"
     path = stubs / module / "__init__.pyi" if (stubs / module).is_dir() else stubs / f"{module}.pyi"

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from tests.core.swarm_world import World, terms
+from tests.example_counts import scaled
 
 NAMES = "abcdef"
 RING = ["ab", "bc", "cd", "de", "ef", "fa"]
@@ -49,7 +50,7 @@ def chaos(seed: int, *, gossip: bool, deaths: int, rounds: int) -> World:
 
 
 @pytest.mark.thorough
-@settings(max_examples=25, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(25), suppress_health_check=[HealthCheck.too_slow])
 @given(st.integers(0, 2**32), st.booleans(), st.integers(0, 2))
 def test_rounds_stay_correct_under_faults(seed: int, gossip: bool, deaths: int) -> None:
     world = chaos(seed, gossip=gossip, deaths=deaths, rounds=3)

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.manifest_requests import HEDGE_AFTER
 from tests.core.swarm_world import World, exchanging
+from tests.example_counts import scaled
 
 B = PeerId("b")
 UNKNOWN = b"u" * 32
@@ -354,7 +355,7 @@ def with_real_updates(world: World, message: m.Message) -> m.Message:
 
 
 @pytest.mark.thorough
-@settings(max_examples=80, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(80), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.booleans(), hostile(), st.floats(0, 20)), max_size=40))
 def test_nothing_that_a_peer_sends_raises_or_is_stored(
     script: list[tuple[bool, m.Message, float]],

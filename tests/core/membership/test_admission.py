@@ -29,6 +29,7 @@ from p2pfl_torrent.core.membership.credentials import (
 )
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from tests.example_counts import scaled
 
 AUTHORITIES = ("authority a", "authority b")
 PEERS = [PeerId(f"peer {number}") for number in range(4)]
@@ -198,7 +199,7 @@ actions = st.one_of(
 
 
 @pytest.mark.thorough
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(st.lists(actions, max_size=25))
 def test_every_admitted_peer_has_a_valid_invitation(
     events: list[tuple[str, PeerId, int, int, str]],

@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.peers import PeerId
 from tests.core.member_network import MemberNetwork, Node, mesh, star
+from tests.example_counts import scaled
 
 NAMES = "abcdefg"
 PEACE = 120.0  # seconds without faults within which all peers must agree
@@ -110,4 +111,4 @@ class Chaos(RuleBasedStateMachine):
 
 
 TestChaos = Chaos.TestCase
-TestChaos.settings = settings(max_examples=40, stateful_step_count=25, deadline=None)
+TestChaos.settings = settings(max_examples=scaled(40), stateful_step_count=25, deadline=None)

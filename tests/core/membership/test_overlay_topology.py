@@ -21,6 +21,7 @@ from p2pfl_torrent.core.membership.overlay_topology import (
     validate_topology,
 )
 from p2pfl_torrent.core.peers import PeerId
+from tests.example_counts import scaled
 
 SEED_GRAPH = ((1, (2, 3, 4)), (2, (1, 5)), (3, (1, 4, 5)), (4, (1, 3)), (5, (2, 3)))
 
@@ -140,7 +141,7 @@ def test_a_mesh_has_a_smaller_diameter_than_a_ring() -> None:
 
 
 @given(size=st.integers(1, 80), arity=st.integers(1, 6), seed=st.integers(0, 1000))
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 def test_a_tree_has_its_arity_and_parents_joined_first(size: int, arity: int, seed: int) -> None:
     roster = roster_of(size, seed)
     tree = to_networkx(neighbours(roster, terms("tree", arity=arity), seed))

@@ -41,6 +41,7 @@ from p2pfl_torrent.core.model.tiles import TILE
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import finite_arrays, same_bits, specs
+from tests.example_counts import scaled
 
 Files = dict[tuple[UpdateId, int], bytes]
 
@@ -93,7 +94,7 @@ weights_of = st.lists(
 
 @pytest.mark.thorough
 @given(specs, weights_of, st.randoms(use_true_random=False), st.data())
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 def test_order_of_arrival_changes_no_bit(
     spec: ModelSpec, weights: list[float], chance: object, data: st.DataObject
 ) -> None:
@@ -118,7 +119,7 @@ def test_order_of_arrival_changes_no_bit(
     st.integers(0, 1000),
     st.sets(st.integers(0, 5)),
 )
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 def test_chunk_is_renormalised_over_the_owners_that_delivered_it(
     weights: list[float], dtype: str, seed: int, absent: set[int]
 ) -> None:
@@ -269,7 +270,7 @@ def test_file_that_is_not_a_chunk_leaves_the_start_value() -> None:
 
 
 @given(specs, st.data())
-@settings(max_examples=30)
+@settings(max_examples=scaled(30))
 def test_aggregate_can_overwrite_the_start(spec: ModelSpec, data: st.DataObject) -> None:
     swarm = Swarm(spec, [1.0, 3.0])
     for chunk in swarm.layout.chunks:

@@ -33,6 +33,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import finite_arrays, merge_plan, same_bits, specs
 from tests.core.small_registries import WORLD, make_registry, update
+from tests.example_counts import scaled
 
 FLOATS = ["F64", "F32", "F16", "BF16"]
 RULES = [
@@ -91,7 +92,7 @@ def sources_of(
     st.sampled_from([None, 0.0, -0.0, np.nan, np.inf, -np.inf]),
     st.data(),
 )
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 def test_streaming_gives_the_same_bits_as_tiles(
     spec: ModelSpec,
     weights: list[float],
@@ -165,7 +166,7 @@ def test_recycled_chunk_is_its_change_added_to_the_start(dtype: str) -> None:
 
 @pytest.mark.parametrize("name", RULES)
 @given(fill=st.sampled_from(["last", "recycle", "renormalise", "round_start"]), data=st.data())
-@settings(max_examples=12)
+@settings(max_examples=scaled(12))
 def test_every_rule_gives_the_same_bits_for_any_order_of_arrival(
     name: str, fill: str, data: st.DataObject
 ) -> None:

@@ -27,6 +27,7 @@ from p2pfl_torrent.core.model.chunking import (
 )
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, ModelSpec, TensorSpec
 from tests.core.small_models import finite_arrays, same_bits, specs
+from tests.example_counts import scaled
 
 layouts = st.builds(
     lambda spec, chunks, block: cut_model(spec, num_chunks=chunks, block_size=block),
@@ -89,7 +90,7 @@ def test_chunk_can_be_decoded_here_and_by_safetensors(layout: Layout, seed: int)
 
 
 @given(layouts, st.integers(0, 5), st.data())
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 def test_file_with_another_header_or_length_is_refused(
     layout: Layout, seed: int, data: st.DataObject
 ) -> None:

@@ -24,6 +24,7 @@ from p2pfl_torrent.core.model.chunking_by_architecture import (
 )
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from tests.core.small_models import specs
+from tests.example_counts import scaled
 
 CUT = ("cnn", "transformer", "hybrid", "large")
 families = st.sampled_from(get_args(Family))
@@ -108,7 +109,7 @@ def test_grouped_tensors_can_be_in_any_order(
     st.integers(1, 3000),
     st.integers(2, 5),
 )
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 def test_chunk_sizes_are_in_the_range(
     family: Family, sides: list[tuple[int, int]], chunks: int, together: int
 ) -> None:
@@ -136,7 +137,7 @@ def test_chunk_sizes_are_in_the_range(
     chunks=st.integers(1, 60),
     fused=st.booleans(),
 )
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 def test_head_has_its_queries_keys_and_values_in_one_chunk(
     heads: int, width: int, inputs: int, chunks: int, fused: bool
 ) -> None:

@@ -30,6 +30,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpe
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import finite_arrays, same_bits, specs
+from tests.example_counts import scaled
 
 SLICE_CODECS = [name for name, codec in CODECS.items() if not codec.is_layered]
 COMPRESSIONS = [
@@ -70,7 +71,7 @@ def one(dtype: str, *shape: int) -> ModelSpec:
 
 @pytest.mark.thorough
 @given(specs, compressions, st.integers(1, 5), st.integers(0, 99))
-@settings(max_examples=80)
+@settings(max_examples=scaled(80))
 def test_decoded_model_has_its_dtypes_and_shapes(
     spec: ModelSpec, compression: Compression, chunks: int, seed: int
 ) -> None:
@@ -88,7 +89,7 @@ def test_decoded_model_has_its_dtypes_and_shapes(
 
 @pytest.mark.thorough
 @given(specs, compressions, st.integers(1, 5))
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 def test_file_has_the_size_of_the_layout(
     spec: ModelSpec, compression: Compression, chunks: int
 ) -> None:
@@ -187,7 +188,7 @@ def test_chunk_with_an_invalid_scale_is_left_out_and_its_owner_named() -> None:
 
 @pytest.mark.thorough
 @given(st.sampled_from(COMPRESSIONS[1:]), st.integers(0, 10_000), st.binary(min_size=1, max_size=8))
-@settings(max_examples=200)
+@settings(max_examples=scaled(200))
 def test_any_invalid_file_is_a_remote_protocol_error(
     compression: Compression, place: int, noise: bytes
 ) -> None:

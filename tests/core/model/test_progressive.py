@@ -16,6 +16,7 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from tests.core.small_models import finite_arrays, same_bits, specs
+from tests.example_counts import scaled
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors/progressive.json").read_text("utf-8"))
 MIXED = ModelSpec(
@@ -68,7 +69,7 @@ def test_an_average_with_layers_of_version_1_is_read():
 
 
 @given(specs, st.sampled_from([1, 5, 12, EXACT]))
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 def test_any_model_keeps_its_dtypes_and_shapes(spec, depth):
     layout = averages_of(spec)
     arrays, start = finite_arrays(spec, 1), finite_arrays(spec, 2)

@@ -30,6 +30,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import merge_plan, same_bits
 from tests.core.small_registries import WORLD, update
+from tests.example_counts import scaled
 
 Floats = npt.NDArray[np.float32]
 
@@ -88,7 +89,7 @@ def everything(count: int) -> list[list[bool]]:
 
 
 @given(masks, st.integers(0, 99))
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 def test_median_and_trimmed_mean_equal_numpys(mask: list[list[bool]], seed: int) -> None:
     updates = values(len(mask), seed)
     median, _ = merge(updates, mask, make_aggregator("fedmedian"))
@@ -109,7 +110,7 @@ def test_median_and_trimmed_mean_equal_numpys(mask: list[list[bool]], seed: int)
 
 
 @given(masks, st.integers(0, 99), st.integers(0, 3))
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 def test_krum_chooses_the_closest_updates(
     mask: list[list[bool]], seed: int, byzantine: int
 ) -> None:
@@ -359,7 +360,7 @@ def test_integers_of_unweighted_rules_take_the_lower_median() -> None:
 
 
 @given(st.integers(0, 3000), st.integers(0, 9))
-@settings(max_examples=30)
+@settings(max_examples=scaled(30))
 def test_distances_are_sums_of_squares(size: int, seed: int) -> None:
     rng = np.random.default_rng(seed)
     a, b = rng.standard_normal((2, size)).astype(np.float32)

@@ -24,6 +24,7 @@ from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import merge_plan, same_bits
+from tests.example_counts import scaled
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (8, 2)), TensorSpec("n", "I64", (3,))))
 LAYOUT = cut_model(SPEC, num_chunks=4, block_size=64)
@@ -69,7 +70,7 @@ masks = st.lists(
 
 @pytest.mark.parametrize("kind", KINDS)
 @given(st.lists(masks, min_size=1, max_size=3), st.integers(0, 99))
-@settings(max_examples=25)
+@settings(max_examples=scaled(25))
 def test_rounds_follow_the_papers_formulas(
     kind: str, rounds: list[list[list[bool]]], seed: int
 ) -> None:

@@ -36,6 +36,7 @@ from p2pfl_torrent.core.transfer.manifest import (
 )
 from p2pfl_torrent.overlay.identity import Identity, verify
 from tests.core.small_models import finite_arrays, specs
+from tests.example_counts import scaled
 
 OWNER = Identity(b"\x07" * 32)
 SWARM = b"\x01" * 32
@@ -89,7 +90,7 @@ def table_of(manifest: Manifest) -> bytes:
 
 
 @given(specs, st.integers(1, 9), st.integers(16, 100))
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 def test_a_manifest_is_decoded_as_it_was_encoded(spec: ModelSpec, chunks: int, block: int) -> None:
     layout = cut_model(spec, num_chunks=chunks, block_size=block)
     manifest = manifest_of(layout)
@@ -147,7 +148,7 @@ fields = st.recursive(
 
 @pytest.mark.thorough
 @given(st.lists(fields, max_size=9), st.lists(fields, max_size=4))
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 def test_other_valid_msgpack_is_refused(header: list[object], table: list[object]) -> None:
     """The owner signs the data itself, so only the schema can refuse it."""
     raw = msgspec.msgpack.encode(header)

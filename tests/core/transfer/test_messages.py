@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.transfer import messages as m
+from tests.example_counts import scaled
 
 hashes = st.binary(min_size=32, max_size=32)
 numbers = st.integers(0, 0xFFFFFFFF)
@@ -81,7 +82,7 @@ def test_message_types_have_consecutive_numbers() -> None:
 
 @pytest.mark.thorough
 @given(control | pieces, st.data())
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 def test_a_changed_byte_gives_another_valid_message_or_is_refused(
     message: m.Message, data: st.DataObject
 ) -> None:

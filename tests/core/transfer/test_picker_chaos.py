@@ -21,6 +21,7 @@ from p2pfl_torrent.core.transfer.messages import (
 )
 from p2pfl_torrent.core.transfer.picker import BlockRequest, Picker, PickerPolicy, VerifiedPiece
 from tests.core.picker_pictures import BLOCK, holder_rate, layout_of, manifest_of, num_holders
+from tests.example_counts import scaled
 
 NAMES = ("p0", "p1", "p2", "p3")
 BLOCKS = [1, 4, 2, 9, 3, 1]
@@ -316,4 +317,4 @@ class Chaos(RuleBasedStateMachine):
 
 
 TestChaos = Chaos.TestCase
-TestChaos.settings = settings(max_examples=120, stateful_step_count=60, deadline=None)
+TestChaos.settings = settings(max_examples=scaled(120), stateful_step_count=60, deadline=None)

@@ -12,6 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.messages import Request
 from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy, UploadQueue
+from tests.example_counts import scaled
 
 
 def request(number: int) -> Request:
@@ -278,4 +279,4 @@ class Fairness(RuleBasedStateMachine):
 
 
 TestFairness = Fairness.TestCase
-TestFairness.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestFairness.settings = settings(max_examples=scaled(60), stateful_step_count=40, deadline=None)

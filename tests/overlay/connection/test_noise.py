@@ -22,6 +22,7 @@ from p2pfl_torrent.overlay.connection.encryptor import (
     SharedBuffers,
 )
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
+from tests.example_counts import scaled
 from tests.overlay.links import Collected, seal, sessions, wire
 
 PATIENCE = 10.0
@@ -89,7 +90,7 @@ async def test_no_data_is_lost_between_read_and_pump() -> None:
 @given(
     cuts=st.lists(st.integers(1, 399), max_size=6), sizes=st.lists(st.integers(0, 90), max_size=6)
 )
-@settings(max_examples=30)
+@settings(max_examples=scaled(30))
 async def test_data_does_not_depend_on_how_the_network_splits_it(
     cuts: list[int], sizes: list[int]
 ) -> None:
@@ -111,7 +112,7 @@ async def test_data_does_not_depend_on_how_the_network_splits_it(
 
 
 @given(garbage=st.binary(min_size=18, max_size=400))
-@settings(max_examples=30)
+@settings(max_examples=scaled(30))
 async def test_garbage_raises_session_broken(garbage: bytes) -> None:
     async with sessions() as (near, far):
         await wire(near).send_all(garbage)

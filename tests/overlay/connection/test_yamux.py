@@ -50,6 +50,7 @@ from p2pfl_torrent.overlay.limits import (
     STALL_TIMEOUT,
     UNUSED_STREAM_TIMEOUT,
 )
+from tests.example_counts import scaled
 from tests.overlay.links import Collected, admit, conns, seal, sessions, wire
 
 PEER = ID(b"somebody")
@@ -203,7 +204,7 @@ garbage_part = st.one_of(
 @pytest.mark.thorough
 @given(parts=st.lists(garbage_part, max_size=30))
 @example(parts=[header(DATA, 0, 1, 13), bytes(13)])  # to a stream opened by this side
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 async def test_garbage_raises_session_broken_and_holds_little_memory(parts: list[bytes]) -> None:
     conn = a_conn()
     own = [await conn.open_stream() for _ in range(2)]
@@ -220,7 +221,7 @@ async def test_garbage_raises_session_broken_and_holds_little_memory(parts: list
 
 
 @given(garbage=st.binary(min_size=12, max_size=200).filter(lambda text: text[0] != 0))
-@settings(max_examples=20)
+@settings(max_examples=scaled(20))
 async def test_garbage_closes_the_connection(garbage: bytes) -> None:
     async with sessions() as (near, far):
         conn = YamuxConn(far, far.remote_peer, admit)
