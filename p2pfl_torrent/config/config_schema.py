@@ -688,7 +688,7 @@ class ChunkSection:
         "auto",
         "how chunks are ranked: `auto`, `change`, `delta`, `l2_norm`, `magnitude`, `snip`, "
         "`fisher`, `adaptive`, `random`, or one that the program registered; `magnitude`, `snip` "
-        "and `fisher` need `Peer(..., gradients=GradientStats(model, optimizer))`. `auto` is "
+        "and `fisher` need the argument `gradients=GradientStats(model, optimizer)`. `auto` is "
         "`change`; with gradients, `magnitude` for a CNN, `fisher` for a Transformer, `adaptive` "
         "for a hybrid, `l2_norm` below 10 million values, `snip` above 100 million",
         "needs no gradients; docs/reference/modes.md compares them",

@@ -127,6 +127,9 @@ class Site:
 
         That is so at the start of a round, and after the last. It is not after a round that had too
         few members, nor with ``federate.overlap`` between the first step and the last.
+
+        It stays true if part of this site's update came too late for the round, although the model
+        then keeps that change for the next round. ``evaluate`` scores the average without it.
         """
         self._schedule.trust_validation()
         return self._schedule.has_aggregate

@@ -58,7 +58,7 @@ class HookedOptimizer(Protocol):
 
 
 class GradientStats:
-    """Collects gradient statistics for each chunk. Pass it to ``Peer(..., gradients=...)``.
+    """Collects gradient statistics for each chunk. Pass it to `attach` as ``gradients=``.
 
     Args:
         model: the peer's model.
