@@ -390,7 +390,7 @@ async def test_a_revoked_peer_is_disconnected_by_all_members_and_refused_by_new_
     assert [report.closed_by for report in first.reports] == ["complete"] * 2
 
 
-@pytest.mark.thorough
+@pytest.mark.slow
 async def test_a_renewed_invitation_is_used_without_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, processor_clock
 ) -> None:

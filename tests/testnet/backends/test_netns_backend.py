@@ -19,7 +19,7 @@ from testnet.plans.plan import LinkShape
 from testnet.processes import process_tags
 from testnet.testnet_errors import BackendError, Unavailable
 from tests.testnet import fleets
-from tests.testnet.waiting import eventually
+from tests.testnet.waiting import eventually, new_lines
 
 ROOT = Path(__file__).parents[3]
 RUN = f"test-netns-{os.getpid()}"
@@ -66,7 +66,7 @@ def serve(one: NetnsBackend, node: str) -> None:
     process = fleets.process(one.run_dir, node, "tests.testnet.echo", "serve", PYTHONPATH=str(ROOT))
     before = process.log.read_text() if process.log.exists() else ""
     one.start(node, process)
-    eventually(lambda: process.log.read_text() != before, f"{node} is up")
+    new_lines(process.log, before)
 
 
 def ask(one: NetnsBackend, node: str, address: str, count: int = 5) -> list[str]:

@@ -21,7 +21,7 @@ from testnet.processes import process_tags
 from testnet.runs.run_directory import RunDir
 from testnet.testnet_errors import BackendError
 from tests.testnet import fleets
-from tests.testnet.waiting import eventually
+from tests.testnet.waiting import eventually, new_lines
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="processes are found in /proc")
 
@@ -54,7 +54,7 @@ def start(backend: ProcessBackend, node: str, module: str = "waits") -> Path:
     process = fleets.process(backend.run_dir, node, module, "a b")
     before = process.log.read_text() if process.log.exists() else ""
     backend.start(node, process)
-    eventually(lambda: process.log.read_text() != before, f"{node} is up")
+    new_lines(process.log, before)
     return process.log
 
 

@@ -25,7 +25,7 @@ from testnet.processes import process_tags
 from testnet.runs.run_directory import RunDir
 from testnet.testnet_errors import BackendError, Unavailable
 from tests.testnet import fleets
-from tests.testnet.waiting import eventually
+from tests.testnet.waiting import eventually, new_lines
 
 needs_ray = pytest.mark.skipif(find_spec("ray") is None, reason="the extra ray is not installed")
 pytestmark = [
@@ -88,8 +88,7 @@ def start(backend: RayBackend, node: str) -> str:
     process = replace(process, environment=gpu.environment(GpuShare("7", 250, 0.2, "cooperative")))
     before = process.log.read_text() if process.log.exists() else ""
     backend.start(node, process)
-    eventually(lambda: process.log.read_text() != before, f"{node} is up")
-    return process.log.read_text().removeprefix(before)
+    return new_lines(process.log, before)
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from testnet.processes import cgroups
 from testnet.processes.cgroups import Cgroups, Hierarchies, hierarchies
 from testnet.testnet_errors import BackendError, Unavailable
 from tests.testnet import fleets
-from tests.testnet.waiting import eventually
+from tests.testnet.waiting import eventually, new_lines
 
 RUN = f"test-cgroups-{os.getpid()}"
 LIMITS = Limits(cpus=0.1, memory=96 << 20, pids=30)
@@ -65,7 +65,7 @@ def backend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Process
 def start(backend: ProcessBackend, module: str) -> Path:
     process = fleets.process(backend.run_dir, "peer-1", module)
     backend.start("peer-1", process)
-    eventually(process.log.read_text, f"{module} is up")
+    new_lines(process.log)
     return process.log
 
 

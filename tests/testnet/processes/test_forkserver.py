@@ -18,7 +18,7 @@ from testnet.processes import forkserver, process_tags
 from testnet.processes.cgroups import hierarchies
 from testnet.testnet_errors import BackendError, TestnetError, Unavailable
 from tests.testnet import fleets
-from tests.testnet.waiting import eventually
+from tests.testnet.waiting import eventually, new_lines
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="processes are found in /proc")
 
@@ -67,8 +67,7 @@ def start(backend: ProcessBackend, node: str, argument: str = "wait") -> str:
     process = fleets.process(backend.run_dir, node, "waits", argument, "x y", MINE=node)
     before = process.log.read_text() if process.log.exists() else ""
     backend.start(node, process)
-    eventually(lambda: "powers" in process.log.read_text()[len(before) :], f"{node} is up")
-    return process.log.read_text()[len(before) :]
+    return new_lines(process.log, before, until="powers")
 
 
 def test_forks_have_their_own_tags_and_exit_codes(backend: ProcessBackend) -> None:
