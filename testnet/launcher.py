@@ -308,7 +308,7 @@ class FleetLauncher:
         if 0 < len(self.links) < len(self.state.peers):
             self.console.print(f"{of_all(len(self.links), len(self.state.peers))} were measured")
         print_results(self.console, self.state, self.outcome, read_records(self.run))
-        hints = [f"`p2pfl-torrent report {self.run.name}` draws the run"]
+        hints = [f"`p2pfl-torrent report {self.run.name}` writes a page about it"]
         if self.job.workload.program:
             hints.append(f"The program's files are in {self.run.node_folder('*') / node.WORK}")
         if any((self.run.node_folder(n) / overlays.CHANGED).exists() for n in self.state.peers):

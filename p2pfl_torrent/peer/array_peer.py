@@ -26,7 +26,7 @@ from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.start_weights import continue_previous_run
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
-from p2pfl_torrent.peer.joining.swarm_search import NEW_DIRECTORY, SwarmSearch
+from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local_peer import LocalPeer
@@ -249,7 +249,8 @@ class ArrayPeer:
             message = (
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "
-                f"federate.total_round_num at every peer. To start over, {NEW_DIRECTORY}."
+                "federate.total_round_num at every peer, along with the loop's length. To start "
+                "over, give every peer a new storage.state_dir, and copy its identity.key into it."
                 f"{stays if linger else ''}"
             )
             warn_user(SiteNames(self.config).in_text(message))

@@ -25,7 +25,7 @@ INTERVAL = 0.25  # seconds between two updates of the status
 JOINING = "joins the swarm"
 EXCHANGING = "shares its update"
 SUMMING = "waits for the other members' values"
-LEAVING = "uploads what the other members still need"
+LEAVING = "stays in case others still need the model"
 UNTRAINED = (
     "round {}: the model has not changed since the round began, so this site contributes nothing. "
     "Check that your loop trains in every round, and the same model object that the peer was given."

@@ -283,8 +283,10 @@ def _relayed(run: RunSummary) -> Iterator[str]:
     totals = [samples[-1] for peer in run.peers.values() if (samples := list(peer.samples))]
     relayed = sum(last.relayed_down for last in totals)
     if relayed:
+        # Only the relayed bytes include handshakes and gossip, which outweigh a tiny model.
         received = max(relayed, sum(last.bytes_down + last.control_down for last in totals))
-        yield f"{size(relayed)} went through relays, {relayed / received:.0%} of the traffic."
+        share = relayed / received
+        yield f"{size(relayed)} went through relays, at most {share:.0%} of the traffic."
 
 
 def _absent(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:

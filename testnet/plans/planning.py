@@ -213,7 +213,7 @@ class _Planner:
         if not wanted or self.fleet.workload.given_keys(1).get("task.device") == "cpu":
             return {}
         if not self.machine.gpus:
-            self.note("All peers train on processors: this machine has no GPU.")
+            self.note("All peers train on the CPU: this machine has no GPU.")
             return {}
         made = gpu.allocate_gpus(wanted, self.machine.gpus, self._gpu_enforcement())
         self._note_gpus(wanted, made)

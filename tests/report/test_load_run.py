@@ -266,7 +266,8 @@ def test_relayed_traffic_is_described(tmp_path: Path) -> None:
     with RunLogWriter(tmp_path / "peer-1") as log:
         log.write(Left("finished"), BEGAN)
         log.write_sample(Sample(BEGAN, 1, 3900, 0, 100, 0, 0.5, relayed_down=1000))
-    assert "1.0 kB went through relays, 25% of the traffic." in highlights(load_run(tmp_path))
+    expected = "1.0 kB went through relays, at most 25% of the traffic."
+    assert expected in highlights(load_run(tmp_path))
 
 
 def test_a_peer_that_never_joined(tmp_path: Path) -> None:

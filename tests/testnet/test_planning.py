@@ -83,7 +83,7 @@ def test_plans_never_exceed_the_machine_and_name_what_is_missing(
         assert peer.limits.memory <= memory
         assert peer.limits.cpus == asked.cpus or told(made, f"{peer.device} should have")
         assert peer.limits.memory == asked.memory or told(made, f"{peer.device} should have")
-        assert peer.gpu is not None or told(made, "train on processors")
+        assert peer.gpu is not None or told(made, "train on the CPU")
         assert (
             peer.gpu is None
             or round(asked.gpu * 1000) == peer.gpu.thousandths
@@ -176,7 +176,7 @@ def test_congestion_control_must_be_available() -> None:
 def test_peers_that_train_on_processors_get_no_gpu() -> None:
     made = plan(a_fleet(task={"device": "cpu"}), a_machine(gpus=simulated_gpus(2)))
     assert all(peer.gpu is None for peer in made.peers)
-    assert not told(made, "train on processors")
+    assert not told(made, "train on the CPU")
 
 
 def test_peers_with_a_share_use_the_gpu() -> None:

@@ -238,7 +238,7 @@ def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
     program = configuration.with_name(PROGRAM)
     first = (
         f"{program} was there already, and is unchanged. If it has flags, adapt these commands, "
-        "so that the YAML files reach config= of attach."
+        "so that the YAML files reach config= of attach, for example through a flag --swarm."
     )
     if not program.exists():
         _write_new(str(program), Path(__file__).with_name(f"{PROGRAM}.txt").read_text("utf-8"))
