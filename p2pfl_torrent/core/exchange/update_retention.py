@@ -44,23 +44,29 @@ def expired(
 
 
 def superseded(
-    registry: UpdateRegistry, close: CloseRound, num_chunks: int, carried: UpdateId | None
+    registry: UpdateRegistry,
+    close: CloseRound,
+    num_chunks: int,
+    carried: UpdateId | None,
+    members: Iterable[PeerId],
 ) -> list[UpdateId]:
     """The updates and averages whose files a closed round makes useless before they expire.
 
     Once two members have signed the average of every chunk, a slower member takes these averages,
-    and needs no update. If the round has missed no member, none needs earlier averages either.
+    and needs no update. If every member has published in it, none needs earlier averages either.
     Manifests stay, since they show what has counted.
 
     Args:
         carried: this peer's update, if a part of it is carried over. A restart reads it again.
+        members: the live ones. One that has sat the round out may still be in the round before.
     """
     if close.averages is None or len(close.averages) < num_chunks or close.unconfirmed:
         return []
+    have_all_published = not close.missing and set(members) <= set(registry.publishers(close.round))
 
     def is_useless(manifest: Manifest) -> bool:
         if manifest.has_averages:
-            return manifest.round < close.round and not close.missing
+            return manifest.round < close.round and have_all_published
         return manifest.round <= close.round and manifest.update != carried
 
     stored = (known.manifest for known in registry if known.has_files)

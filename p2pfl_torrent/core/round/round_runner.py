@@ -300,8 +300,8 @@ class RoundRunner:
         )
 
     def _delete_superseded(self, close: ev.CloseRound, carried: UpdateId | None) -> None:
-        num_chunks = len(self._plan.layout.chunks)
-        self._delete_files(superseded(self.context.registry, close, num_chunks, carried))
+        num_chunks, members = len(self._plan.layout.chunks), self._machine.route.group
+        self._delete_files(superseded(self.context.registry, close, num_chunks, carried, members))
 
     def _delete_files(self, updates: list[UpdateId]) -> None:
         if updates:

@@ -48,8 +48,14 @@ def three_rounds():
 )
 def test_only_files_that_nobody_can_need_are_superseded(changes, carried, expected) -> None:
     registry, ids = three_rounds()
-    found = superseded(registry, replace(CLOSE, **changes), 1, ids.get(carried))
+    found = superseded(registry, replace(CLOSE, **changes), 1, ids.get(carried), ["anna"])
     assert found == [ids[name] for name in expected]
+
+
+def test_earlier_averages_stay_for_a_member_that_has_sat_the_round_out() -> None:
+    registry, ids = three_rounds()
+    assert ids["averages 1"] in superseded(registry, CLOSE, 1, None, ["anna"])
+    assert ids["averages 1"] not in superseded(registry, CLOSE, 1, None, ["anna", "ben"])
 
 
 def test_averages_stay_until_every_member_has_published_in_a_later_round() -> None:

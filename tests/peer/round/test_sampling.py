@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from dataclasses import replace
 
 import pytest
 import torch
 
 from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.core.exchange import exchange_machine
+from p2pfl_torrent.core.exchange.sampling import draw_members
+from p2pfl_torrent.core.lifecycle.gathering import Step
+from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.report.highlights import highlights
 from p2pfl_torrent.report.load_run import load_run
 from tests.peer.sites import NOISE, Sites, are_equal, mean, nudge
+from tests.peer.swarms import until
 
 
 @pytest.mark.thorough
@@ -109,3 +115,25 @@ def test_auto_forms_no_groups():
     config = PeerConfig.from_mapping(keys)
     assert (config.federate.sample, config.federate.mode) == (0.1, "reduce")
     assert config.topology_type() == "full"
+
+
+@pytest.mark.thorough
+async def test_a_site_that_no_round_waits_for_gets_the_final_model(tmp_path, monkeypatch):
+    """It is drawn for neither round, and begins when the others have ended both."""
+    sites = Sites(tmp_path, 3, {"federate": {"mode": "auto", "sample": 2}})
+    next_step, late = JoinProcedure._next_step, sites.ids[1]
+
+    def draw_the_others(terms, round, members):
+        draw = draw_members(terms, round, set(members) - {late})
+        return replace(draw, runners_up=frozenset([late]), members=frozenset(members))
+
+    async def begin_late(self, gatherer):
+        step = await next_step(self, gatherer)
+        if step is not Step.WAIT and self._life.machine.local == late:
+            await until(lambda: 2 in sites.running[0].reports and 2 in sites.running[2].reports)
+        return step
+
+    monkeypatch.setattr(exchange_machine, "draw_members", draw_the_others)
+    monkeypatch.setattr(JoinProcedure, "_next_step", begin_late)
+    first, *others = await sites.run(torch.nn.Linear(8, 8))
+    assert all(are_equal(site.final, first.final) for site in others)
