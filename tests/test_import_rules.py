@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,33 @@ def test_every_package_follows_its_rules() -> None:
 def test_no_file_has_a_vague_name_or_runs_code_from_data() -> None:
     found = everywhere_violations(ROOT, FOLDERS)
     assert not found, "\n".join(map(str, found))
+
+
+def foreign_private_names(source: str) -> set[str]:
+    """Return the private attributes that the source uses on other objects than ``self``."""
+    return {
+        node.attr
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Attribute)
+        and node.attr.startswith("_")
+        and not node.attr.endswith("__")
+        and ast.unparse(node.value) not in ("self", "super()")
+    }
+
+
+def test_no_schedule_uses_a_private_name_of_a_peer() -> None:
+    assert foreign_private_names("self._peer._print(super()._text).__exit__()") == {"_print"}
+    of_other_libraries = {
+        "flower.py": {"_call", "_registered_funcs"},
+        "lightning_progress.py": {"_batches_that_stepped"},
+        "logged_losses.py": {"_globalstep_last_logged", "_total_loss_scalar"},
+        "program_end.py": {"_current_frames"},
+        "sample_counts.py": {"_sampler"},
+    }
+    package = ROOT / "p2pfl_torrent"
+    for file in (*package.glob("integrations/*.py"), package / "peer" / "distributed_peer.py"):
+        found = foreign_private_names(file.read_text(encoding="utf-8"))
+        assert found <= of_other_libraries.get(file.name, set()), f"{file.name}: use ScheduleLink"
 
 
 def test_packages_of_the_same_layer_do_not_import_each_other() -> None:

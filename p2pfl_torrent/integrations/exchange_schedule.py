@@ -23,6 +23,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.wording import counted
 
 PEER_OPTIONS = ("evaluate", "calibration", "on_address", "show_progress", "same")
@@ -117,6 +118,10 @@ class ExchangeSchedule:
             )
         return self._peer
 
+    @property
+    def _link(self) -> ScheduleLink:
+        return self.peer.schedule_link
+
     # --- the beginning -----------------------------------------------------------------------
 
     def begin(self, training: Training) -> None:
@@ -131,8 +136,8 @@ class ExchangeSchedule:
         if self._joins:
             self._check_steps_left(1, training.total)
             self._join()
-        self.peer._origins.trainer = TrainerPhase.RUNNING
-        self._result_warnings = self.peer._result_warnings
+        self._link.set_phase(TrainerPhase.RUNNING)
+        self._result_warnings = self._link.result_warnings
         try:
             self._rounds = self.peer.rounds()
             self._begin_round(is_first=True)
@@ -147,16 +152,16 @@ class ExchangeSchedule:
     def _print_plan(self) -> None:
         rounds, steps = self.config.federate.total_round_num, self.planned_steps
         first, last = self._steps_until(1), steps - self._steps_until(rounds - 1)
-        self.peer._print(
+        self._link.print(
             f"plan: {counted(steps, 'step')} in {counted(rounds, 'round')} of "
             f"{'' if first == last else 'up to '}{counted(max(first, last), 'step')}"
         )
         if self.config.bittorrent.enable and (self.config.federate.overlap or steps > rounds):
             which = "the last round" if self.config.federate.overlap else "a round"
-            self.peer._print(f"  the model is the swarm's only at the end of {which}")
+            self._link.print(f"  the model is the swarm's only at the end of {which}")
         if self.step_count:
             skipped = self.step_count - self._training.step
-            self.peer._print(
+            self._link.print(
                 f"  continues with steps {self.step_count + 1} to {self._round_end} in round "
                 f"{self._round}" + (f", and skips {counted(skipped, 'step')}" if skipped else "")
             )
@@ -192,7 +197,7 @@ class ExchangeSchedule:
             )
         if isinstance(peer, Peer):
             try:
-                peer._model.arrays()
+                self._link.check_model()
             except ConfigError as error:
                 raise ConfigError(
                     f"{error} The model was rebuilt after the peer was created, for instance with "
@@ -345,7 +350,7 @@ class ExchangeSchedule:
         self.reports.append(report := self.peer.exchange(self._count_samples(), metrics))
         is_shared, federate = self.config.bittorrent.enable, self.config.federate
         is_solo = is_shared and (report.solo or (report.alone and report.members == 1))
-        if is_solo and report.next_round == report.round and self.peer._give_up_round():
+        if is_solo and report.next_round == report.round and self._link.give_up_round():
             self.is_over, self._has_own_training = True, False
             model = f"the model of round {report.round - 1}, which may lack their updates"
             self._warn_of_result(
@@ -412,7 +417,7 @@ class ExchangeSchedule:
         """
         self._unregister()
         if self._peer is not None:
-            self._peer._origins.trainer = TrainerPhase.ENDED
+            self._link.set_phase(TrainerPhase.ENDED)
         if self._joins and self._peer is not None:
             peer, self._peer = self._peer, None
             cause = cause or sys.exc_info()[1] or SystemExit()

@@ -95,7 +95,7 @@ class LoopSchedule(ExchangeSchedule):
     def _make_peer(self) -> Peer | DistributedPeer:
         assert self._plan is not None
         peer = self._plan.make_peer()
-        peer._checkpoint_round = self._checkpoint_round()
+        peer.schedule_link.expect_checkpoint(self._checkpoint_round())
         return peer
 
     def _checkpoint_round(self) -> int:
@@ -107,7 +107,7 @@ class LoopSchedule(ExchangeSchedule):
         """Keep a checkpoint from within the current round, or warn that its training is lost."""
         step, round = self._training.step, self._checkpoint_round()
         is_trained = not self.is_over and round >= self._round
-        if is_trained and self.peer._has_checkpoint(round):
+        if is_trained and self._link.has_checkpoint(round):
             self._has_own_training = True
             return
         super()._restore_start()
@@ -130,7 +130,7 @@ class LoopSchedule(ExchangeSchedule):
     def _missed_steps(self, round: int) -> int:
         """A longer loop moves the ends of past rounds, but its checkpoint has missed no step."""
         missed = super()._missed_steps(round)
-        return 0 if missed > 0 and self.peer._follows_checkpoint(round) else missed
+        return 0 if missed > 0 and self._link.follows_checkpoint(round) else missed
 
     def _check_late_start(self, round: int) -> None:
         if self.step_count >= self.planned_steps:
@@ -148,7 +148,7 @@ class LoopSchedule(ExchangeSchedule):
 
     def begin(self, training: Training) -> None:
         super().begin(training)
-        self.peer._origins.trainer = TrainerPhase.NONE  # the calling line identifies a sum
+        self._link.set_phase(TrainerPhase.NONE)  # the calling line identifies a sum
         if self.config.bittorrent.enable and not self.is_over:
             self._validation = ValidationCheck(
                 training.model, checks_within_rounds=self._is_unaware
@@ -199,10 +199,7 @@ class LoopSchedule(ExchangeSchedule):
             return
         self._has_left = True
         self._unregister()
-        if isinstance(self.peer, DistributedPeer):
-            self.peer._leave_swarm()
-        else:
-            self.peer.__exit__(None, None, None)
+        self._link.leave()
 
     def end(self) -> None:
         """Leave in order, with a warning if rounds are left; at once during an exception."""

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from p2pfl_torrent.config import ConfigSource, SiteNames
+from p2pfl_torrent.config import ConfigSource
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
@@ -18,14 +18,13 @@ from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.call_origins import CallOrigins
-from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
-from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
-from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
+from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
+from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.peer_runner import run_peer
-from p2pfl_torrent.peer.program_sensor import ProgramSensor
-from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING, ProgressOutput
+from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
 
@@ -68,32 +67,25 @@ class AsyncPeer:
         show_progress: bool = False,
         same: Mapping[str, Any] | None = None,
     ) -> None:
-        config = read_config(config, show_progress=show_progress)
-        self._origins = CallOrigins()
-        feed = EventFeed(SiteNames(config))
-        self._model = LocalModel(
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._parts = PeerParts(
             config,
             model,
+            lambda: self._token,
             evaluate=evaluate,
             optimizer=optimizer,
             calibration=calibration,
-            same=same,
+            gradients=gradients,
             controls=controls,
-            emit=feed.emit,
+            on_address=on_address,
+            show_progress=show_progress,
+            same=same,
         )
-        self._inner = ArrayPeer(
-            config,
-            self._model.spec,
-            self._model.copy(),
-            on_address,
-            gradients,
-            self._model.architecture,
-            feed,
-            ProgramSensor(),
-        )
+        self._model = self._parts.model
+        self._inner = self._parts.inner
+        self._output = self._parts.output
+        self._origins = CallOrigins()
         self._stack = AsyncExitStack()
-        self._token: trio.lowlevel.TrioToken | None = None
-        self._output = ProgressOutput(self._inner, lambda: self._token, is_on=show_progress)
 
     async def __aenter__(self) -> AsyncPeer:
         self._origins.enter_block()
@@ -102,10 +94,7 @@ class AsyncPeer:
         try:
             with self._output.shown(JOINING):
                 await self._stack.enter_async_context(run_peer(self._inner))
-            inner = self._inner
-            await trio.to_thread.run_sync(
-                self._model.begin, inner.round, inner.start_weights(), inner.own_controls()
-            )
+            await trio.to_thread.run_sync(self._parts.load_start)
             self._inner.feed.warnings.issue()
         except BaseException as error:
             # The block is never entered, so __aexit__ will not be called.
@@ -158,10 +147,7 @@ class AsyncPeer:
         """
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = await trio.to_thread.run_sync(self._model.score)
-        arrays = await trio.to_thread.run_sync(self._model.arrays)
-        if samples and self.is_drawn:
-            self._model.check_update(arrays)
-            self._output.check_training(partial(self._model.is_as_loaded, arrays))
+        arrays = await trio.to_thread.run_sync(self._parts.read_update, samples)
         self._inner.feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.
         with self._output.shown(EXCHANGING), keeping_subnormals():

@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 import trio
 from outcome import Error, Outcome, Value
 
-from p2pfl_torrent.config import ConfigSource, PeerConfig, SiteNames
+from p2pfl_torrent.config import ConfigSource, PeerConfig
 from p2pfl_torrent.core.errors import PeerStoppedError as PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
@@ -21,14 +21,14 @@ from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.call_origins import CallOrigins
-from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
-from p2pfl_torrent.peer.inputs import metric_values, read_config, sample_count, training_steps
+from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
+from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.peer_runner import run_peer
-from p2pfl_torrent.peer.program_sensor import ProgramSensor
-from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING, ProgressOutput
+from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
+from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
 T = TypeVar("T")
@@ -91,46 +91,36 @@ class Peer:
         show_progress: bool = False,
         same: Mapping[str, Any] | None = None,
     ) -> None:
-        config = read_config(config, show_progress=show_progress)
-        self._origins = CallOrigins()
-        feed = EventFeed(SiteNames(config))
-        self._model = self._make_local_model(
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._parts = PeerParts(
             config,
             model,
+            lambda: self._token,
+            self._make_local_model,
             evaluate=evaluate,
             optimizer=optimizer,
             calibration=calibration,
-            same=same,
+            gradients=gradients,
             controls=controls,
-            emit=feed.emit,
+            on_address=on_address,
+            show_progress=show_progress,
+            same=same,
         )
-        self._inner = ArrayPeer(
-            config,
-            self._model.spec,
-            self._model.copy(),
-            on_address,
-            gradients,
-            self._model.architecture,
-            feed,
-            ProgramSensor(),
-        )
+        self._model = self._parts.model
+        self._inner = self._parts.inner
+        self._output = self._parts.output
+        self._origins = CallOrigins()
         self._thread = threading.Thread(target=self._run, name="p2pfl-torrent", daemon=True)
         self._ready = _Flag()
         self._ended = _Flag()
         self._is_ending = False
         self._calls: trio.Nursery | None = None
-        self._token: trio.lowlevel.TrioToken | None = None
         self._stop = trio.Event()
         self._scope = trio.CancelScope()
         self._error: BaseException | None = None
         self._progress_at = 0.0
-        self._has_controls = controls is not None
-        self._checkpoint_round = 0  # in which the user's checkpoint was saved; 0 if unknown
-        self._has_kept_checkpoint = False
-        self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
-        self._checks_moving_average = show_progress and config.bittorrent.enable
-        self._result_warnings = feed.warnings.about_result
-        self._output = ProgressOutput(self._inner, lambda: self._token, is_on=show_progress)
+        leave = partial(self.__exit__, None, None, None)
+        self.schedule_link = ScheduleLink(self._parts, self._origins, leave)
 
     def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
         return LocalModel(config, model, **options)
@@ -223,7 +213,7 @@ class Peer:
                 while not self._ready.wait(SIGNAL_LATENCY):
                     self._issue_warnings()  # joining can take a day
             if self._error is None:
-                self._load_start()
+                self._parts.load_start()
             self._issue_warnings()
         except BaseException:  # such as Ctrl-C; the block is not entered, so no __exit__ follows
             self._end(self._scope.cancel)
@@ -232,17 +222,6 @@ class Peer:
             _wait(self._ended)
             raise self._error
         return self
-
-    def _load_start(self) -> None:
-        """Load the round's start weights, unless the training goes on from a checkpoint."""
-        inner, start = self._inner, self._inner.start_weights()
-        if self._checkpoint_round == inner.round:
-            self._has_kept_checkpoint = self._can_continue() or self._model.has_weights(start)
-        elif 0 < self._checkpoint_round < inner.round and self._model.has_weights(start):
-            self._round_after_checkpoint = inner.round
-        self._model.begin(
-            inner.round, start, inner.own_controls(), is_trained=self._has_kept_checkpoint
-        )
 
     def __exit__(
         self,
@@ -345,13 +324,7 @@ class Peer:
         self._running_token()
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = self._model.score()
-        arrays = self._model.arrays()
-        if samples and self.is_drawn:
-            self._model.check_update(arrays)
-            self._output.check_training(partial(self._model.is_as_loaded, arrays))
-            if self._checks_moving_average:
-                self._checks_moving_average = False
-                self._model.check_moving_average()
+        arrays = self._parts.read_update(samples)
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._call(self._inner.exchange, arrays, samples, values)
@@ -413,34 +386,7 @@ class Peer:
             Whether the model was changed.
         """
         self._running_token()
-        if (final := self._inner.final_weights) is not None:  # a temporary state directory is gone
-            return self._model.restore(final.weights, None)
-        return self._model.restore(self._inner.start_weights(), self._inner.own_controls())
-
-    def _can_continue(self) -> bool:
-        """Whether the training can go on from a checkpoint of the current round."""
-        if self._has_controls:  # they need all steps of the round, which no checkpoint records
-            return False
-        return self._inner.member.has_same_start
-
-    def _has_checkpoint(self, round: int) -> bool:
-        """Whether the model holds a checkpoint of this round from which the training can go on."""
-        if round != self._inner.round:
-            return False
-        return self._has_kept_checkpoint or (self._can_continue() and self._model.is_changed())
-
-    def _follows_checkpoint(self, round: int) -> bool:
-        """Whether this round starts from the weights that the model had before joining."""
-        return round == self._round_after_checkpoint
-
-    def _give_up_round(self) -> bool:
-        """Load the last aggregate if the others have left for good; return whether they have."""
-        if is_deserted := self._inner.member.is_deserted:
-            self._model.reset(self._inner.start_weights(), self._inner.own_controls())
-        return is_deserted
-
-    def _print(self, text: str) -> None:
-        self._output.print(text)
+        return self._parts.restore_weights()
 
     def _call_soon(self, function: Callable[..., object], *args: object) -> None:
         try:

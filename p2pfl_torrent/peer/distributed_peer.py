@@ -17,11 +17,12 @@ from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
+from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
 from p2pfl_torrent.peer.call_origins import CallOrigins
-from p2pfl_torrent.peer.first_rank import FirstRankPeer, check_config, rank_tasks
+from p2pfl_torrent.peer.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.site_ranks import SiteRanks
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
@@ -62,16 +63,14 @@ class DistributedPeer:
         config = read_config(config, show_progress=show_progress)
         self._origins = CallOrigins()
         self._config, self._model = config, model
-        self._peer: Peer  # at rank 0 only
+        self._peer: WrappedPeer  # at rank 0 only
         self._is_running = False  # whether this is rank 0, and its peer is in the swarm
         self._group = RankGroup() if count_ranks() > 1 else None
         self._ranks: SiteRanks | None = None
         self._statistics: PeerStatistics | None = None
         self._is_drawn = True
-        self._checkpoint_round = 0  # as in `Peer`
-        self._result_warnings: list[str] = []  # only those of rank 0 are printed
         self._summed = ""  # a hash of the values that this rank has last passed to `sum`
-        make: Callable[..., Peer] = partial(Peer, config, model)
+        make: Callable[..., WrappedPeer] = partial(WrappedPeer, config, model)
 
         def create() -> None:
             check_config(self._config)
@@ -83,7 +82,6 @@ class DistributedPeer:
                 on_address=on_address,
                 show_progress=show_progress,
             )
-            self._result_warnings = self._peer._result_warnings
 
         with self._closed_on_error():
             if self._group is not None:
@@ -101,12 +99,13 @@ class DistributedPeer:
                 self._ranks = SiteRanks(self._group, tasks)
                 make = partial(FirstRankPeer, self._ranks, config, spread)
             self._call("DistributedPeer", create, None)
+        parts = self._peer.parts if self._group is None or self._group.is_first else None
+        self.schedule_link = ScheduleLink(parts, self._origins, self._leave_swarm, self._call)
 
     def __enter__(self) -> DistributedPeer:
         self._origins.enter_block()
 
         def join() -> None:
-            self._peer._checkpoint_round = self._checkpoint_round
             self._peer.__enter__()
             self._is_running = True
 
@@ -209,7 +208,7 @@ class DistributedPeer:
                     "The ranks of this site passed different values to sum: add them up with "
                     "torch.distributed.all_reduce first, and pass the result at every rank."
                 )
-            return self._peer._sum(arguments)
+            return self._peer.sum_arguments(arguments)
 
         self._summed = arguments.digest()
         return arguments.convert(self._call("sum", run, Result), self._config)
@@ -217,19 +216,6 @@ class DistributedPeer:
     def restore_weights(self) -> bool:
         """As ``Peer.restore_weights``."""
         return self._call("restore_weights", lambda: self._peer.restore_weights(), bool)
-
-    def _has_checkpoint(self, round: int) -> bool:
-        return self._call("attach", lambda: self._peer._has_checkpoint(round), bool)
-
-    def _follows_checkpoint(self, round: int) -> bool:
-        return self._call("attach", lambda: self._peer._follows_checkpoint(round), bool)
-
-    def _give_up_round(self) -> bool:
-        return self._call("exchange", lambda: self._peer._give_up_round(), bool)
-
-    def _print(self, text: str) -> None:
-        if self._is_running:
-            self._peer._print(text)
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """As ``Peer.progress`` at rank 0; does nothing at other ranks."""

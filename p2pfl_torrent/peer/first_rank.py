@@ -13,6 +13,7 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
 from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.norm_layers import recalibrate
@@ -23,7 +24,9 @@ from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.site_ranks import SiteRanks, Task
+from p2pfl_torrent.peer.sum_result import SumArguments
 from p2pfl_torrent.peer.swarm_member import FinalWeights
 from p2pfl_torrent.wording import some_of
 
@@ -68,7 +71,20 @@ def rank_tasks(
     }
 
 
-class FirstRankPeer(Peer):
+class WrappedPeer(Peer):
+    """The `Peer` inside a `DistributedPeer`."""
+
+    @property
+    def parts(self) -> PeerParts:
+        """The peer's parts, for the site's `ScheduleLink`."""
+        return self._parts
+
+    def sum_arguments(self, arguments: SumArguments) -> Result:
+        """As ``sum``, with checked arguments, and a result that can be sent to the other ranks."""
+        return self._sum(arguments)
+
+
+class FirstRankPeer(WrappedPeer):
     """A `Peer` of ``SpreadModel.whole``. Call its methods in ``SiteRanks.call`` only."""
 
     def __init__(

@@ -5,12 +5,13 @@ import warnings
 
 import pytest
 import torch
+import trio
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.checkpoint import checkpoint
 
 import p2pfl_torrent
-from p2pfl_torrent import P2PFLWarning, attach, join
+from p2pfl_torrent import AsyncPeer, P2PFLWarning, attach, join
 from p2pfl_torrent.integrations.validation_check import BEFORE_STEP, WITHIN_ROUND, ValidationCheck
 from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from p2pfl_torrent.learning.moving_averages import outside_average
@@ -213,6 +214,23 @@ def test_a_moving_average_is_warned_of_and_named_in_the_last_line(monkeypatch):
         together(program, rounds=1)
     assert "moving average (AveragedModel) is not exchanged" in messages[0]
     assert last_lines == [messages]
+
+
+@pytest.mark.thorough
+def test_an_async_peer_warns_of_a_moving_average(monkeypatch):
+    monkeypatch.setattr("p2pfl_torrent.peer.progress_output.repeat_at_exit", lambda lines: None)
+
+    async def program(number, model, options):
+        (average := AveragedModel(model)).update_parameters(model)
+        config = join(model, **options).config
+        announce = options.get("on_address")
+        async with AsyncPeer(config, model, on_address=announce, show_progress=not number) as peer:
+            await peer.exchange(1)
+        del average
+
+    with recorded_warnings() as messages:
+        together(lambda *arguments: trio.run(program, *arguments), rounds=1)
+    assert "moving average (AveragedModel) is not exchanged" in messages[0]
 
 
 @pytest.mark.slow

@@ -1,0 +1,120 @@
+"""The parts of a peer with a torch model, and the steps that `Peer` and `AsyncPeer` share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import trio
+
+from p2pfl_torrent.config import ConfigSource, SiteNames
+from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.learning.gradient_stats import GradientStats
+from p2pfl_torrent.learning.scaffold import Scaffold
+from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.inputs import read_config
+from p2pfl_torrent.peer.local.local_model import LocalModel
+from p2pfl_torrent.peer.program_sensor import ProgramSensor
+from p2pfl_torrent.peer.progress_output import ProgressOutput
+
+
+class PeerParts:
+    """Creates a peer's parts, and moves weights between the swarm and the user's model.
+
+    Its methods block, so call them outside trio's thread.
+
+    Args:
+        token: returns the token of the peer's trio run; None before that has begun.
+        make_model: creates the `LocalModel`.
+        options: further arguments of `LocalModel`. The others are those of ``Peer``.
+
+    Attributes:
+        checkpoint_round: the round in which the user's checkpoint was saved; 0 if unknown.
+    """
+
+    def __init__(
+        self,
+        config: ConfigSource,
+        model: Module,
+        token: Callable[[], trio.lowlevel.TrioToken | None],
+        make_model: Callable[..., LocalModel] = LocalModel,
+        *,
+        gradients: GradientStats | None,
+        controls: Scaffold | None,
+        on_address: Callable[[str], object] | None,
+        show_progress: bool,
+        **options: Any,
+    ) -> None:
+        config = read_config(config, show_progress=show_progress)
+        feed = EventFeed(SiteNames(config))
+        self.model = make_model(config, model, controls=controls, emit=feed.emit, **options)
+        self.inner = ArrayPeer(
+            config,
+            self.model.spec,
+            self.model.copy(),
+            on_address,
+            gradients,
+            self.model.architecture,
+            feed,
+            ProgramSensor(),
+        )
+        self.output = ProgressOutput(self.inner, token, is_on=show_progress)
+        self.checkpoint_round = 0
+        self._has_controls = controls is not None
+        self._has_kept_checkpoint = False
+        self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
+        self._checks_moving_average = show_progress and config.bittorrent.enable
+
+    def load_start(self) -> None:
+        """Load the round's start weights, unless the training goes on from a checkpoint."""
+        inner = self.inner
+        start = inner.start_weights()
+        if self.checkpoint_round == inner.round:
+            self._has_kept_checkpoint = self._can_continue() or self.model.has_weights(start)
+        elif 0 < self.checkpoint_round < inner.round and self.model.has_weights(start):
+            self._round_after_checkpoint = inner.round
+        self.model.begin(
+            inner.round, start, inner.own_controls(), is_trained=self._has_kept_checkpoint
+        )
+
+    def read_update(self, samples: int) -> dict[str, Array]:
+        """Return the tensors to exchange, and check them if they will be shared."""
+        arrays = self.model.arrays()
+        if samples and self.inner.is_drawn:
+            self.model.check_update(arrays)
+            self.output.check_training(partial(self.model.is_as_loaded, arrays))
+            if self._checks_moving_average:
+                self._checks_moving_average = False
+                self.model.check_moving_average()
+        return arrays
+
+    def restore_weights(self) -> bool:
+        """As ``Peer.restore_weights``."""
+        if (final := self.inner.final_weights) is not None:  # a temporary state directory is gone
+            return self.model.restore(final.weights, None)
+        return self.model.restore(self.inner.start_weights(), self.inner.own_controls())
+
+    def has_checkpoint(self, round: int) -> bool:
+        """Whether the model holds a checkpoint of this round from which the training can go on."""
+        if round != self.inner.round:
+            return False
+        return self._has_kept_checkpoint or (self._can_continue() and self.model.is_changed())
+
+    def follows_checkpoint(self, round: int) -> bool:
+        """Whether this round starts from the weights that the model had before joining."""
+        return round == self._round_after_checkpoint
+
+    def give_up_round(self) -> bool:
+        """Load the last aggregate if the others have left for good; return whether they have."""
+        if is_deserted := self.inner.member.is_deserted:
+            self.model.reset(self.inner.start_weights(), self.inner.own_controls())
+        return is_deserted
+
+    def _can_continue(self) -> bool:
+        """Whether the training can go on from a checkpoint of the current round."""
+        if self._has_controls:  # they need all steps of the round, which no checkpoint records
+            return False
+        return self.inner.member.has_same_start

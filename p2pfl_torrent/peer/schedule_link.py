@@ -1,0 +1,80 @@
+"""What the schedules of `attach` and the callbacks need from a peer beyond its public methods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+from p2pfl_torrent.core.value_sums.origins import TrainerPhase
+from p2pfl_torrent.peer.call_origins import CallOrigins
+from p2pfl_torrent.peer.peer_parts import PeerParts
+
+T = TypeVar("T")
+
+SiteCall = Callable[[str, Callable[[], Any], Any], Any]
+"""Runs a function at rank 0 and returns its result at every rank, as ``SiteRanks.call``."""
+
+
+class ScheduleLink:
+    """A schedule's access to a `Peer` or a `DistributedPeer`. It is not for users' programs.
+
+    Every rank makes the same calls, and gets the same answers.
+
+    Args:
+        parts: None at ranks other than 0.
+        call: by default, the site has one process.
+
+    Attributes:
+        leave: leaves the swarm in order. ``restore_weights`` still works afterwards.
+        result_warnings: what the program's last line repeats. Only rank 0 prints it.
+    """
+
+    def __init__(
+        self,
+        parts: PeerParts | None,
+        origins: CallOrigins,
+        leave: Callable[[], None],
+        call: SiteCall = lambda name, function, kind: function(),
+    ) -> None:
+        self._parts = parts
+        self._origins = origins
+        self._call = call
+        self.leave = leave
+        self.result_warnings = [] if parts is None else parts.inner.feed.warnings.about_result
+
+    def set_phase(self, phase: TrainerPhase) -> None:
+        """Record whether a trainer runs, which tells the sums in its hooks from the others."""
+        self._origins.trainer = phase
+
+    def print(self, text: str) -> None:
+        """Print a line at rank 0, if progress is shown."""
+        if self._parts is not None:
+            self._parts.output.print(text)
+
+    def expect_checkpoint(self, round: int) -> None:
+        """Declare, before joining, that the model holds a checkpoint from this round."""
+        if self._parts is not None:
+            self._parts.checkpoint_round = round
+
+    def check_model(self) -> None:
+        """Raise ConfigError if the model no longer has the tensors that the peer exchanges."""
+        self._ask("attach", lambda parts: bool(parts.model.arrays()), bool)
+
+    def has_checkpoint(self, round: int) -> bool:
+        """As ``PeerParts.has_checkpoint``."""
+        return self._ask("attach", lambda parts: parts.has_checkpoint(round), bool)
+
+    def follows_checkpoint(self, round: int) -> bool:
+        """As ``PeerParts.follows_checkpoint``."""
+        return self._ask("attach", lambda parts: parts.follows_checkpoint(round), bool)
+
+    def give_up_round(self) -> bool:
+        """As ``PeerParts.give_up_round``."""
+        return self._ask("exchange", PeerParts.give_up_round, bool)
+
+    def _ask(self, name: str, function: Callable[[PeerParts], T], kind: Any) -> T:
+        def run() -> T:
+            assert self._parts is not None, "only rank 0 runs this"
+            return function(self._parts)
+
+        return cast("T", self._call(name, run, kind))
