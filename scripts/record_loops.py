@@ -120,13 +120,13 @@ def run_until_killed() -> None:
 LOOPS = {"loop-closed": run_until_closed, "loop-killed": run_until_killed}
 
 
-def record(name: str, archive: Path) -> None:
-    """Run one of ``LOOPS`` in a process of its own, and pack its directory."""
+def record(run: Callable[[], None], archive: Path, sites: str = "abc") -> None:
+    """Run sites, each named by a letter, in a process of their own, and pack their directory."""
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
-        command("init", "--site=a", "--site=b", "--site=c", f"--rounds={ROUNDS}", "--yes")
+        command("init", *(f"--site={name}" for name in sites), f"--rounds={ROUNDS}", "--yes")
         Path("train.py").unlink()
-        process = multiprocessing.get_context("spawn").Process(target=LOOPS[name])
+        process = multiprocessing.get_context("spawn").Process(target=run)
         process.start()
         process.join()
         assert process.exitcode in (0, -signal.SIGKILL)
@@ -139,7 +139,7 @@ def main(arguments: list[str]) -> None:
     folder = Path(arguments[0]).resolve()
     folder.mkdir(parents=True, exist_ok=True)
     for name in arguments[1:] or LOOPS:
-        record(name, folder / f"{name}.tar.xz")
+        record(LOOPS[name], folder / f"{name}.tar.xz")
 
 
 if __name__ == "__main__":

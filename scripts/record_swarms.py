@@ -86,6 +86,7 @@ SWARMS: Mapping[str, Sections] = {
     "noise": NOISE,
     "secure-noise": {**SECURE, **NOISE},
     "killed": {},
+    "killed-scaffold": {"federate": {"aggregator": "scaffold"}},
     "killed-int8": {"chunk": {"compression": "int8"}},
     "auto": {"federate": {"mode": "auto", "client_num": 3}},
     "auto-layers": LAYERS,

@@ -52,6 +52,11 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
     assert len({of_peer[-1].model_hash for of_peer in reports}) == 1
     if "noise" in archive.name:  # the account includes the recorded rounds
         assert {of_peer[-1].privacy.updates for of_peer in reports} == {TOTAL_ROUNDS}
+    if archive.match("*-0eb914d9/*scaffold*"):  # the results with which that release continues
+        final = load_file(first_state_dir(tmp_path) / "checkpoints" / "round-6.safetensors")
+        assert final["0.weight"] == pytest.approx(-31)
+        assert final["0.weight:c"] == pytest.approx(23 / 3)
+        assert final["1.running_mean"] == pytest.approx(-4573.9536)
     for path, after in logged_rounds(tmp_path).items():
         assert after[-len(rounds) :] == rounds
         assert set(after).issuperset(logged.get(path, []))  # a killed peer may have logged fewer
