@@ -424,6 +424,13 @@ class FederateSection:
         "already, and none are sent",
         "needs no agreement; choose `same` with `secure_sums` or noise",
     )
+    drift_correction: Literal["off", "on", "auto"] = shared_key(
+        "off",
+        "`on` keeps each site from drifting towards its own data. It needs `optimizer=`, doubles "
+        "the traffic, and keeps two more copies of the trained weights on the device. `auto` is "
+        "`on` unless another setting conflicts; `off` suits sites with similar data",
+        "plain FedAvg; docs/how-to/good-model.md says what it gains",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -744,11 +751,12 @@ class ChunkSection:
         "weights hardly shrink by it",
         Bounds(0, MAX_ZSTD_LEVEL),
     )
-    norm_policy: Literal["average", "local", "recalibrate"] = shared_key(
+    norm_policy: Literal["average", "local", "recalibrate", "restate", "auto"] = shared_key(
         "average",
-        "whether normalisation layers are averaged, stay `local`, or are averaged and then "
-        "recalibrated on your data",
-        "plain FedAvg; `local` helps if data differ much",
+        "normalisation layers: `average` them, keep them `local`, or `recalibrate` them on your "
+        "data. `restate` makes one BatchNorm fit sites with unlike data; it needs `optimizer=`, "
+        "and no more traffic. `auto` is `restate` unless another setting conflicts",
+        "plain FedAvg; docs/how-to/good-model.md compares them",
     )
 
 

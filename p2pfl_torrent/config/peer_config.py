@@ -32,7 +32,7 @@ from p2pfl_torrent.config.open_keys import (
 from p2pfl_torrent.config.privacy_settings import privacy_terms, privacy_warnings, secure_sum_terms
 from p2pfl_torrent.config.sections import Sections, aggregation_terms
 from p2pfl_torrent.config.site_settings import missing_members
-from p2pfl_torrent.config.stages import unread_keys
+from p2pfl_torrent.config.stages import DRIFT_KEY, is_in_force, unread_keys, yielded_corrections
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
@@ -52,6 +52,7 @@ from p2pfl_torrent.core.model.chunking import (
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.compression import Compression
+from p2pfl_torrent.core.model.control_variates import with_controls
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
@@ -171,7 +172,7 @@ class PeerConfig(Sections):
             has_limit: False for a swarm that was started before uniform chunks had a largest size.
             is_even: False for a swarm in the mode ``reduce`` whose terms lack ``EVEN_CUT``.
         """
-        spec = make_aggregator(self.federate.aggregator).update_spec(spec)
+        spec = update_spec(self, spec)
         for_members = 0
         if MODES[self.federate.mode].has_committees:
             # Exact averages in groups need many chunks, to pass through the levels in a stream.
@@ -295,6 +296,7 @@ class PeerConfig(Sections):
             compared=spec.compared,
             metrics=metric_terms(self),
             start_weights=federate.start_weights,
+            drift_correction=is_in_force(self, DRIFT_KEY),
         )
         return terms.within_bounds()
 
@@ -309,6 +311,7 @@ class PeerConfig(Sections):
             or compression.delta
             or aggregator.optimizer is not None
             or aggregator.has_controls
+            or is_in_force(self, DRIFT_KEY)
             or aggregator.choose is not None
             or self.federate.clip_norm > 0
             or self.bittorrent.fill == "recycle"
@@ -321,6 +324,13 @@ class PeerConfig(Sections):
 
 ConfigSource = PeerConfig | str | os.PathLike[str] | Mapping[str, Any]
 """A configuration, the path of a YAML file, or a dictionary with nested or dotted keys."""
+
+
+def update_spec(config: PeerConfig, model: ModelSpec) -> ModelSpec:
+    """Return the tensors that peers exchange: the model, and control variates if there are any."""
+    if is_in_force(config, DRIFT_KEY):
+        return with_controls(model, has_shares=True)
+    return make_aggregator(config.federate.aggregator).update_spec(model)
 
 
 def keys_from_environment(variable: str) -> dict[str, Any]:
@@ -417,6 +427,7 @@ def _convert(kind: type[PeerConfig], data: object) -> tuple[dict[str, Any], Peer
 def config_warnings(config: PeerConfig) -> Iterator[str]:
     """Yield a warning for each setting that does less than a user may expect."""
     yield from unread_keys(config, make_aggregator(config.federate.aggregator))
+    yield from yielded_corrections(config)
     yield from learning_warnings(config)
     yield from privacy_warnings(config)
     yield from _robustness_warnings(config)

@@ -13,7 +13,7 @@ from operator import attrgetter
 
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.model.aggregators import Aggregator, terms_read_by
+from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator, terms_read_by
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
 
@@ -36,6 +36,10 @@ class Need(Enum):
     WHOLE_FILES = "files that are read whole, not layer by layer"
     EVERY_MEMBER = "every member's values in the average"
     SAME_MEMBERS = "the same members to train in every round"
+    PLAIN_MEAN = "the mean of the members' values, weighted by their samples"
+    CURRENT_VALUES = "updates without changes from earlier rounds"
+    OWN_CONTROLS = "the control variates for itself"
+    FREE_WEIGHTS = "a training that does not compare the weights with those of the round's start"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,9 +87,25 @@ READ_BY = {
 WRITTEN_BY_INIT = (("federate.secure_absent", 0),)  # for whoever turns on secure sums later
 
 
+DRIFT_KEY = "federate.drift_correction"
+NORM_KEY = "chunk.norm_policy"
+
+_IN_STEP = (Need.COMMON_MODEL, Need.TIMELY_MODEL, Need.SAME_MEMBERS)
+_CORRECTIONS = {
+    DRIFT_KEY: Stage(
+        f"{DRIFT_KEY}: on",
+        dict.fromkeys((*_IN_STEP, Need.PLAIN_MEAN, Need.CURRENT_VALUES, Need.OWN_CONTROLS), True),
+        {Need.ONLY_PARAMETERS: True},
+    ),
+    NORM_KEY: Stage(f"{NORM_KEY}: restate", dict.fromkeys((*_IN_STEP, Need.FREE_WEIGHTS), True)),
+}
+"""The corrections for unlike data. With the value ``auto``, each yields to all other stages."""
+
+
 def check_stages(config: Sections, aggregator: Aggregator) -> None:
     """Raise ConfigError if one setting needs what another prevents."""
     stages = list(_stages(config, aggregator))
+    stages += [stage for key, stage in _CORRECTIONS.items() if is_demanded(config, key)]
     for stage in stages:
         for need in (need for need, applies in stage.needs.items() if applies):
             for other in stages:
@@ -94,6 +114,40 @@ def check_stages(config: Sections, aggregator: Aggregator) -> None:
                         f"{stage.setting} needs {need.value}, and so does not work with "
                         f"{other.setting}: change one of them."
                     )
+
+
+def is_demanded(config: Sections, key: str) -> bool:
+    """Whether ``DRIFT_KEY`` or ``NORM_KEY`` turns its correction on, and is not ``auto``."""
+    return f"{key}: {attrgetter(key)(config)}" == _CORRECTIONS[key].setting
+
+
+def is_in_force(config: Sections, key: str) -> bool:
+    """Whether the swarm makes the correction of ``DRIFT_KEY`` or ``NORM_KEY``."""
+    if attrgetter(key)(config) == "auto":
+        return not conflicting_setting(config, key)
+    return is_demanded(config, key)
+
+
+def yielded_corrections(config: Sections) -> Iterator[str]:
+    """Yield one warning if ``auto`` leaves out a correction, or both."""
+    keys = [key for key in _CORRECTIONS if attrgetter(key)(config) == "auto"]
+    if causes := {key: cause for key in keys if (cause := conflicting_setting(config, key))}:
+        plain = (f"{key}: {attrgetter(key)(Sections())}" for key in causes)
+        yield (
+            f"Because of {' and '.join(dict.fromkeys(causes.values()))}, auto means "
+            f"{' and '.join(plain)}, so sites with unlike data may get a worse model. To accept "
+            "that, write it in place of auto."
+        )
+
+
+def conflicting_setting(config: Sections, key: str) -> str:
+    """Return the first setting with which a correction does not work; empty if there is none."""
+    correction = _CORRECTIONS[key]
+    for other in _stages(config, make_aggregator(config.federate.aggregator)):
+        is_prevented = any(map(other.prevents.get, correction.needs))
+        if is_prevented or any(map(other.needs.get, correction.prevents)):
+            return other.setting
+    return ""
 
 
 def unread_keys(config: Sections, aggregator: Aggregator) -> Iterator[str]:
@@ -153,6 +207,7 @@ def _encode(config: Sections) -> Iterator[Stage]:
         Need.READABLE_VALUES: not codec.is_exact,
     }
     prevents = dict.fromkeys((Need.DENSE_VALUES, Need.WHOLE_FILES), codec.is_layered)
+    prevents[Need.CURRENT_VALUES] = codec.keeps_unsent
     yield Stage(f"chunk.compression: {codec.name}", needs, prevents, codec.reads)
     if chunk.delta:  # a masked update is a change in any case
         yield Stage("chunk.delta", {Need.COMMON_MODEL: True})
@@ -208,12 +263,18 @@ def _combine(config: Sections, aggregator: Aggregator) -> Iterator[Stage]:
             Need.WEIGHTS: not aggregator.is_weighted,
             Need.ONLY_PARAMETERS: aggregator.has_controls,
             Need.EVERY_MEMBER: chooses,
+            Need.PLAIN_MEAN: not aggregator.is_weighted or aggregator.combine is not None,
+            Need.OWN_CONTROLS: aggregator.has_controls,
+            Need.FREE_WEIGHTS: aggregator.has_controls or aggregator.name == "fedprox",
         },
         reads=tuple(f"federate.{term}" for term in terms_read_by(federate.aggregator)),
     )
     if federate.clip_norm:
-        yield Stage("federate.clip_norm", {Need.SINGLE_VALUES: True, Need.DENSE_VALUES: True})
+        needs = {Need.SINGLE_VALUES: True, Need.DENSE_VALUES: True}
+        yield Stage("federate.clip_norm", needs, {Need.PLAIN_MEAN: True})
     if federate.importance_weighting:
-        yield Stage("federate.importance_weighting", {Need.WEIGHTS: True})
+        yield Stage("federate.importance_weighting", {Need.WEIGHTS: True}, {Need.PLAIN_MEAN: True})
     if config.bittorrent.fill == "recycle":
-        yield Stage("bittorrent.fill: recycle", {Need.COMMON_MODEL: True})
+        yield Stage(
+            "bittorrent.fill: recycle", {Need.COMMON_MODEL: True}, {Need.CURRENT_VALUES: True}
+        )

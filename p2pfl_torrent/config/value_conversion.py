@@ -28,6 +28,8 @@ def coerce(value: object, hint: Any) -> object:
         return _as_number(value, hint)
     if hint is str:
         return str(value) if type(value) is int else value
+    if "on" in get_args(hint) and isinstance(is_on := coerce(value, bool), bool):
+        return "on" if is_on else "off"  # other readers of YAML take these words for booleans
     if not isinstance(value, str):
         return value
     if hint is bool:

@@ -171,6 +171,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         metrics: None, if none are shared, is not encoded.
         start_weights: "same" if every peer must bring the initial weights; "first", if the first
             peer sends them, is not encoded.
+        drift_correction: whether updates have mean gradients; False is not encoded.
     """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -194,6 +195,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     start_weights: Literal["first", "same"] = "first"
     compared: tuple[tuple[str, str], ...] = ()
     metrics: MetricTerms | None = None
+    drift_correction: bool = False
 
     def with_schedule(self, rounds: RoundTerms) -> Terms:
         """Return a copy with the number of rounds and the time-outs of ``rounds``."""

@@ -139,6 +139,7 @@ class ExchangeSchedule:
         self._link.set_phase(TrainerPhase.RUNNING)
         self._result_warnings = self._link.result_warnings
         try:
+            self.peer.schedule_link.use_optimizer(training.optimizer)
             self._rounds = self.peer.rounds()
             self._begin_round(is_first=True)
             self._has_finished_before = self.is_over

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, Literal, cast
+from typing import Any, Literal, cast, get_args
 
 import torch
 from torch import nn
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.learning.wrappers import name_unwrapper
 
-NormPolicy = Literal["average", "local", "recalibrate"]
+NormPolicy = Literal["average", "local", "recalibrate", "restate", "auto"]
 """What happens to norm layers:
 
 - ``average``: they are exchanged like all other tensors, buffers included;
 - ``local``: they are not exchanged (FedBN, Li et al., ICLR 2021). This helps if the peers' inputs
   look different, but the peers then have no common model;
 - ``recalibrate``: weights are averaged. Running statistics are not exchanged, but recomputed with
-  the merged weights by `recalibrate`.
+  the merged weights by `recalibrate`;
+- ``restate`` and ``auto``: they are exchanged, and a peer corrects BatchNorm while its site trains.
 """
 
 RUNNING_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
@@ -35,20 +38,43 @@ def is_norm(module: nn.Module) -> bool:
     return next(module.children(), None) is None and _is_named_as_norm(module)
 
 
-def _is_named_as_norm(module: nn.Module) -> bool:
+def _is_named_as_norm(module: nn.Module, kinds: Sequence[str] = _NORM_KINDS) -> bool:
     names = [cls.__name__ for cls in type(module).__mro__]
     names.append(getattr(module, "original_name", ""))  # of modules that TorchScript compiled
-    return any(kind in name for name in names for kind in _NORM_KINDS)
+    return any(kind in name for name in names for kind in kinds)
+
+
+def batch_norms(model: nn.Module) -> dict[str, nn.Module]:
+    """Return a model's BatchNorm layers, by the prefix of their tensors' names."""
+    unwrapped = name_unwrapper(model)
+    return {
+        unwrapped(f"{path}.".removeprefix(".")): module
+        for path, module in model.named_modules()
+        if _is_named_as_norm(module, ["BatchNorm"]) and hasattr(module, "eps")
+    }
+
+
+def exchanged_norms(model: nn.Module, spec: ModelSpec, tensors: Sequence[str]) -> dict[str, float]:
+    """Return the ``eps`` of each of ``batch_norms`` whose tensors of these names are exchanged."""
+    vectors = {t.name: t.shape for t in spec.tensors if t.is_float and len(t.shape) == 1}
+    found = {}
+    for prefix, module in batch_norms(model).items():
+        shapes = {vectors.get(prefix + name) for name in tensors}
+        if len(shapes) == 1 and None not in shapes:
+            found[prefix] = float(cast(Any, module).eps)
+    return found
 
 
 def local_tensors(model: nn.Module, policy: NormPolicy) -> dict[str, torch.Tensor]:
     """Return the tensors that this policy excludes from the exchange, by their paths."""
-    if policy not in ("average", "local", "recalibrate"):
-        raise ConfigError(f"Unknown norm_policy {policy!r}: choose average, local or recalibrate.")
+    if policy not in get_args(NormPolicy):
+        raise ConfigError(
+            f"Unknown norm_policy {policy!r}: choose average, local, recalibrate, restate or auto."
+        )
     excluded: dict[str, torch.Tensor] = {}
     for prefix, module in model.named_modules(remove_duplicate=False):
         # A norm layer may have children, such as an activation or parametrizations.
-        if policy != "average" and _is_named_as_norm(module):
+        if policy in ("local", "recalibrate") and _is_named_as_norm(module):
             # state_dict() would copy tensors, run hooks and include the children.
             own = {**module._parameters, **module._buffers}
             if isinstance(inner := getattr(module, "parametrizations", None), nn.Module):

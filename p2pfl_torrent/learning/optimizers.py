@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from torch import optim
+from torch.utils.hooks import RemovableHandle
 
 from p2pfl_torrent.learning.wrappers import unwrap_optimizer
 
@@ -29,6 +30,25 @@ def all_optimizers(given: object) -> list[Any]:
         for each in _members(given):
             visit(each)
     return list(found.values())
+
+
+def stepping_optimizers(given: object) -> list[Any]:
+    """Return the optimizers whose ``step`` sees the final gradients: those inside all wrappers.
+
+    Inside Opacus, the gradients have their noise. ``ZeroRedundancyOptimizer`` counts as no wrapper,
+    because the optimizer in it has only one rank's parameters.
+    """
+    found = all_optimizers(given)
+    shards = [each.optim for each in found if _is_zero_redundancy(each) and hasattr(each, "optim")]
+    return [
+        each
+        for each in found
+        if _is_zero_redundancy(each) or (len(all_optimizers(each)) == 1 and each not in shards)
+    ]
+
+
+def _is_zero_redundancy(optimizer: object) -> bool:
+    return any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
 
 
 def _members(value: object) -> Iterator[object]:
@@ -61,7 +81,7 @@ def reset_optimizers(given: object) -> None:
             state["sum"].fill_(adagrad.defaults["initial_accumulator_value"])
 
 
-def call_before_updates(optimizer: Any, function: Callable[[Any], object]) -> None:
+def call_before_updates(optimizer: Any, function: Callable[[Any], object]) -> RemovableHandle:
     """Call ``function(optimizer)`` in each step, when the gradients exist and are not used yet.
 
     A step with a closure, as in Lightning, computes the gradients itself. The function then
@@ -88,7 +108,8 @@ def call_before_updates(optimizer: Any, function: Callable[[Any], object]) -> No
             return (args[0], followed, *args[2:]), kwargs
         return args, {**kwargs, "closure": followed}
 
-    unwrap_optimizer(optimizer).register_step_pre_hook(hook)
+    handle: RemovableHandle = unwrap_optimizer(optimizer).register_step_pre_hook(hook)
+    return handle
 
 
 def gradient_scale(optimizer: object) -> torch.Tensor | None:

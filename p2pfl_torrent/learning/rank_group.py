@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.learning.gloo_group import connect_ranks
 
 # The swarm has deadlines of its own, and a rank that dies closes its connections.
@@ -71,6 +74,21 @@ class RankGroup:
         data = bytearray(message if self.is_first else int(size))
         self.broadcast(torch.frombuffer(data, dtype=torch.uint8))
         return bytes(data)
+
+    def share_arrays(self, arrays: Iterable[tuple[str, Array]]) -> Iterator[tuple[str, Array]]:
+        """Yield the named arrays that rank 0 passes, one at a time. Every rank must take all."""
+        if self.is_first:
+            for name, array in arrays:
+                self.share(json.dumps([name, array.shape, array.dtype.str]).encode())
+                self.broadcast(torch.from_numpy(array).contiguous())
+                yield name, array
+            self.share(b"null")
+            return
+        while (header := json.loads(self.share())) is not None:
+            name, shape, dtype = header
+            array = np.empty(shape, dtype)
+            self.broadcast(torch.from_numpy(array))
+            yield name, array
 
     def broadcast(self, tensor: torch.Tensor) -> None:
         """Overwrite a contiguous CPU tensor with that of rank 0."""

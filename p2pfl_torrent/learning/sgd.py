@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 
 class SGD:
@@ -23,7 +25,7 @@ class SGD:
         self._lr = lr
         self._momentum = momentum
         self._velocity: dict[int, torch.Tensor] = {}  # by the parameter's index
-        self._pre_hooks: list[Callable[..., None]] = []
+        self._optimizer_step_pre_hooks: OrderedDict[int, Callable[..., None]] = OrderedDict()
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -35,14 +37,16 @@ class SGD:
         for parameter in self._parameters:
             parameter.grad = None
 
-    def register_step_pre_hook(self, hook: Callable[..., None]) -> None:
+    def register_step_pre_hook(self, hook: Callable[..., None]) -> RemovableHandle:
         """Call ``hook(optimizer, args, kwargs)`` before every step, as torch's optimizers do."""
-        self._pre_hooks.append(hook)
+        handle = RemovableHandle(self._optimizer_step_pre_hooks)
+        self._optimizer_step_pre_hooks[handle.id] = hook
+        return handle
 
     @torch.no_grad()
     def step(self) -> None:
         """Update the parameters that have a gradient."""
-        for hook in self._pre_hooks:
+        for hook in self._optimizer_step_pre_hooks.values():
             hook(self, (self,), {})
         for index, parameter in enumerate(self._parameters):
             if parameter.grad is not None:

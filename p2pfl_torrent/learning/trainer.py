@@ -139,6 +139,11 @@ class Trainer:
         if self.on_merge == "reset":
             self._optimizer.reset()
 
+    @property
+    def optimizer(self) -> SGD:
+        """The optimizer, which stays the same in all rounds."""
+        return self._optimizer
+
     def gradient_stats(self, *, with_samples: bool) -> GradientStats:
         """Return gradient statistics of this training, for importance by gradients.
 

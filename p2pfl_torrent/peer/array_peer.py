@@ -12,7 +12,7 @@ from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.core.errors import JoinError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.model.tensors import Array, ModelSpec
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
@@ -201,23 +201,24 @@ class ArrayPeer:
         return None if self._member is None else self._member.final_weights
 
     def start_weights(self) -> dict[str, Array]:
-        """Return the weights to train the current round from, with the swarm's control variates."""
-        return self.member.start_weights()
-
-    def own_controls(self) -> Arrays | None:
-        """This peer's control variates to train the current round with; None for zeros."""
-        return self.member.rounds.own_controls()
+        """Return the weights to train this round from, with control variates and own tensors."""
+        return self.member.start_weights() | self.member.rounds.own_tensors()
 
     async def exchange(
         self, arrays: dict[str, Array], num_samples: int, metrics: Mapping[str, float]
     ) -> ExchangeResult:
-        """Share an update and merge those of all members; see ``RoundRunner.run``."""
+        """Share an update and merge those of all members; see ``RoundRunner.run``.
+
+        The result's weights are those of ``start_weights``.
+        """
         self._exchanges += 1
         places = self.member.value_sums.places
         with places.exchanging():
             result = await self.member.exchange(arrays, num_samples, metrics)
         places.enter(self.round, Stage.EXCHANGED)
-        return result
+        if result.weights is None:
+            return result
+        return replace(result, weights=result.weights | self.member.rounds.own_tensors())
 
     async def sum(
         self,

@@ -91,6 +91,7 @@ class AsyncPeer:
         self._origins.enter_block()
         self._token = trio.lowlevel.current_trio_token()
         await self._stack.__aenter__()
+        self._stack.callback(self._model.corrections.close)
         try:
             with self._output.shown(JOINING):
                 await self._stack.enter_async_context(run_peer(self._inner))
@@ -155,7 +156,7 @@ class AsyncPeer:
         finished = partial(trio.from_thread.run_sync, self._inner.finished)
         with trio.CancelScope(shield=True):  # the next round has begun: the model needs its start
             report = await trio.to_thread.run_sync(
-                self._model.apply_result, result, before, finished
+                self._parts.apply_result, result, before, finished
             )
         self._output.show_round(report)
         self._inner.feed.warnings.issue()

@@ -55,9 +55,10 @@ class Peer:
             merge. It is called in the thread that calls ``exchange``, which also raises its errors.
             An error after the merge does not undo the round. The model's mode and running
             statistics, and torch's random state, are restored after each call.
-        optimizer: one, or a list of all; required by ``federate.on_merge: reset``. The peer also
-            warns if one has copies of the weights, with which it would undo each average, or trains
-            tensors outside the model.
+        optimizer: one, or a list of all; needed by ``federate.drift_correction``,
+            ``chunk.norm_policy: restate`` and ``federate.on_merge: reset``. The peer also warns if
+            one has copies of the weights, with which it would undo each average, or trains tensors
+            outside the model.
         calibration: batches, required by ``chunk.norm_policy: recalibrate``.
         gradients: `GradientStats` of the model and optimizer. Required by the importance methods
             ``magnitude``, ``snip`` and ``fisher``, and by ``adaptive`` if it uses one of them. With
@@ -248,6 +249,7 @@ class Peer:
 
     def _end(self, stop: Callable[[], object]) -> None:
         """Stop the network's thread, and wait until everything is closed."""
+        self._model.corrections.close()
         self._is_ending = True
         if self._token is not None:
             try:
@@ -328,7 +330,7 @@ class Peer:
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._call(self._inner.exchange, arrays, samples, values)
-        report = self._model.apply_result(
+        report = self._parts.apply_result(
             result, before, partial(self._call_soon, self._inner.finished)
         )
         self._output.show_round(report)

@@ -22,6 +22,7 @@ from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.rank_steps import RankSteps
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.site_ranks import SiteRanks
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
@@ -68,6 +69,7 @@ class DistributedPeer:
         self._group = RankGroup() if count_ranks() > 1 else None
         self._ranks: SiteRanks | None = None
         self._statistics: PeerStatistics | None = None
+        self._steps: RankSteps | None = None
         self._is_drawn = True
         self._summed = ""  # a hash of the values that this rank has last passed to `sum`
         make: Callable[..., WrappedPeer] = partial(WrappedPeer, config, model)
@@ -96,11 +98,18 @@ class DistributedPeer:
                 tasks = rank_tasks(spread, evaluate, optimizer, calibration)
                 meet = self._group.meet
                 tasks["same sum"] = lambda _: meet(self._summed)
-                self._ranks = SiteRanks(self._group, tasks)
-                make = partial(FirstRankPeer, self._ranks, config, spread)
+                self._steps = steps = RankSteps(spread.model, optimizer, self._group, self._run)
+                self._ranks = SiteRanks(self._group, tasks | steps.tasks())
+                make = partial(FirstRankPeer, self._ranks, config, spread, steps)
             self._call("DistributedPeer", create, None)
         parts = self._peer.parts if self._group is None or self._group.is_first else None
-        self.schedule_link = ScheduleLink(parts, self._origins, self._leave_swarm, self._call)
+        self.schedule_link = ScheduleLink(
+            parts, self._origins, self._leave_swarm, self._call, self._steps
+        )
+
+    def _run(self, task: str) -> None:
+        assert self._ranks is not None
+        self._ranks.run(task)
 
     def __enter__(self) -> DistributedPeer:
         self._origins.enter_block()
@@ -143,6 +152,8 @@ class DistributedPeer:
 
     def _close(self, error: BaseException | None) -> None:
         """Leave the swarm at once, and without the other ranks, which may be anywhere."""
+        if self._steps is not None:
+            self._steps.close()
         if self._group is not None:
             self._group.close()
         if self._is_running:

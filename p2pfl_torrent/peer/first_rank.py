@@ -25,6 +25,7 @@ from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_parts import PeerParts
+from p2pfl_torrent.peer.rank_steps import RankSteps
 from p2pfl_torrent.peer.site_ranks import SiteRanks, Task
 from p2pfl_torrent.peer.sum_result import SumArguments
 from p2pfl_torrent.peer.swarm_member import FinalWeights
@@ -88,13 +89,19 @@ class FirstRankPeer(WrappedPeer):
     """A `Peer` of ``SpreadModel.whole``. Call its methods in ``SiteRanks.call`` only."""
 
     def __init__(
-        self, ranks: SiteRanks, config: PeerConfig, spread: SpreadModel, **options: Any
+        self,
+        ranks: SiteRanks,
+        config: PeerConfig,
+        spread: SpreadModel,
+        steps: RankSteps,
+        **options: Any,
     ) -> None:
         self._site = ranks, spread
+        self._steps = steps
         super().__init__(config, spread.whole, **options)
 
     def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
-        return _SiteModel(*self._site, config, **options)
+        return _SiteModel(*self._site, config, steps=self._steps, **options)
 
 
 class _SiteModel(LocalModel):
@@ -150,8 +157,8 @@ class _SiteModel(LocalModel):
         self._run_on("gather", self.spec)
         return super()._hash()
 
-    def load(self, arrays: Arrays, own_controls: Arrays | None = None) -> None:
-        super().load(arrays, own_controls)
+    def _write(self, arrays: Arrays) -> None:
+        super()._write(arrays)
         self._run_on("scatter", self.spec)
 
     def end(self, final: FinalWeights, *, has_failed: bool) -> None:

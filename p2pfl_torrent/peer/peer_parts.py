@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -10,6 +10,8 @@ import trio
 
 from p2pfl_torrent.config import ConfigSource, SiteNames
 from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.round.round_runner import ExchangeResult
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import Module
@@ -76,9 +78,8 @@ class PeerParts:
             self._has_kept_checkpoint = self._can_continue() or self.model.has_weights(start)
         elif 0 < self.checkpoint_round < inner.round and self.model.has_weights(start):
             self._round_after_checkpoint = inner.round
-        self.model.begin(
-            inner.round, start, inner.own_controls(), is_trained=self._has_kept_checkpoint
-        )
+        self._close_if_over()
+        self.model.begin(inner.round, start, is_trained=self._has_kept_checkpoint)
 
     def read_update(self, samples: int) -> dict[str, Array]:
         """Return the tensors to exchange, and check them if they will be shared."""
@@ -91,11 +92,31 @@ class PeerParts:
                 self.model.check_moving_average()
         return arrays
 
+    def apply_result(
+        self,
+        result: ExchangeResult,
+        before: Mapping[str, float],
+        on_report: Callable[[RoundReport], object],
+    ) -> RoundReport:
+        """As ``LocalModel.apply_result``."""
+        self._close_if_over()
+        return self.model.apply_result(result, before, on_report)
+
+    def _close_if_over(self) -> None:
+        """End the corrections after the last round, so that the site can tune the model."""
+        if self.inner.round > self.inner.member.life.total:
+            self.model.corrections.close()
+
+    def follow_optimizer(self, *, is_new: bool) -> None:
+        """As ``SiteCorrections.follow_optimizer``, and issue its warnings."""
+        self.model.corrections.follow_optimizer(is_new=is_new)
+        self.inner.feed.warnings.issue()
+
     def restore_weights(self) -> bool:
         """As ``Peer.restore_weights``."""
         if (final := self.inner.final_weights) is not None:  # a temporary state directory is gone
-            return self.model.restore(final.weights, None)
-        return self.model.restore(self.inner.start_weights(), self.inner.own_controls())
+            return self.model.restore(final.weights)
+        return self.model.restore(self.inner.start_weights())
 
     def has_checkpoint(self, round: int) -> bool:
         """Whether the model holds a checkpoint of this round from which the training can go on."""
@@ -110,7 +131,8 @@ class PeerParts:
     def give_up_round(self) -> bool:
         """Load the last aggregate if the others have left for good; return whether they have."""
         if is_deserted := self.inner.member.is_deserted:
-            self.model.reset(self.inner.start_weights(), self.inner.own_controls())
+            self.model.corrections.close()
+            self.model.reset(self.inner.start_weights())
         return is_deserted
 
     def _can_continue(self) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
+from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
 from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.peer_parts import PeerParts
 
@@ -23,6 +24,7 @@ class ScheduleLink:
     Args:
         parts: None at ranks other than 0.
         call: by default, the site has one process.
+        steps: this rank's, if the site has several.
 
     Attributes:
         leave: leaves the swarm in order. ``restore_weights`` still works afterwards.
@@ -35,10 +37,12 @@ class ScheduleLink:
         origins: CallOrigins,
         leave: Callable[[], None],
         call: SiteCall = lambda name, function, kind: function(),
+        steps: CorrectedSteps | None = None,
     ) -> None:
         self._parts = parts
         self._origins = origins
         self._call = call
+        self._steps = steps if parts is None else parts.model.steps
         self.leave = leave
         self.result_warnings = [] if parts is None else parts.inner.feed.warnings.about_result
 
@@ -59,6 +63,11 @@ class ScheduleLink:
     def check_model(self) -> None:
         """Raise ConfigError if the model no longer has the tensors that the peer exchanges."""
         self._ask("attach", lambda parts: bool(parts.model.arrays()), bool)
+
+    def use_optimizer(self, optimizer: object) -> None:
+        """Correct the steps of a trainer's optimizers; with None, of those that the peer has."""
+        is_new = self._steps is not None and self._steps.use(optimizer)
+        self._ask("attach", lambda parts: parts.follow_optimizer(is_new=is_new), None)
 
     def has_checkpoint(self, round: int) -> bool:
         """As ``PeerParts.has_checkpoint``."""

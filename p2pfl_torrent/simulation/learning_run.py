@@ -291,8 +291,8 @@ class _LearningPeer(TrainingPeer):
         await self.sleep(self._learner.training_seconds(round))
         if not self._plan.terms.overlap and not self.life.needs_update:
             return model, 1  # the update from before a restart is published again
-        controls = self._rounds.own_controls()
-        trained, num_samples = train(self._learner, self._plan, round, model, controls)
+        own = self._rounds.own_tensors()
+        trained, num_samples = train(self._learner, self._plan, round, model, own)
         floats = (tensor for tensor in self._plan.layout.spec.tensors if tensor.is_float)
         if any(has_diverged(t.dtype, trained[t.name], model[t.name]) for t in floats):
             return model, 0  # `exchange` would refuse it, so this peer takes part without an update

@@ -7,6 +7,7 @@ from typing import Protocol, runtime_checkable
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.own_tensors import own_part
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import LastDelivered
@@ -17,7 +18,10 @@ class Learner(Protocol):
     """Trains one peer's model between two exchanges."""
 
     def train(self, round: int, start: Arrays) -> tuple[Arrays, int]:
-        """Return the trained weights and the number of samples."""
+        """Return the trained weights and the number of samples.
+
+        With corrections for unlike data, ``start`` and the result also have their tensors.
+        """
         ...
 
     def ranks(self, layout: Layout, trained: Arrays, last: LastDelivered) -> list[int]:
@@ -64,9 +68,9 @@ def check_learners(learners: Mapping[PeerId, Learner], plan: Plan) -> None:
 
 
 def train(
-    learner: Learner, plan: Plan, round: int, start: Arrays, controls: Arrays | None
+    learner: Learner, plan: Plan, round: int, start: Arrays, own: Arrays
 ) -> tuple[Arrays, int]:
     """Return the arrays that a peer publishes, and the number of samples."""
     if plan.aggregator.has_controls and isinstance(learner, CorrectedLearner):
-        return learner.train_corrected(round, start, controls)
-    return learner.train(round, start)
+        return learner.train_corrected(round, start, own_part(own) or None)
+    return learner.train(round, {**start, **own})

@@ -11,6 +11,7 @@ import numpy as np
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import AUTO, patience_of
+from p2pfl_torrent.config.peer_config import update_spec
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.exchange.exchange_events import UplinkMeasured
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
@@ -22,7 +23,6 @@ from p2pfl_torrent.core.exchange.waiting import (
 )
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_table import MemberTable
-from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
@@ -218,7 +218,7 @@ class SimulatedRun:
         self._rng = random.Random(f"{case.scenario} {case.seed}")
         self._config = config = case.config()
         model = ModelSpec(MODEL.tensors[: case.chunks])
-        spec = make_aggregator(config.federate.aggregator).update_spec(model)
+        spec = update_spec(config, model)
         cut = cut_model(spec, num_chunks=len(spec.tensors), block_size=BLOCK_SIZE)
         is_even = config.plan_layout(model).is_even
         self._layout = layout = config.with_stages(replace(cut, is_even=is_even))

@@ -68,6 +68,7 @@ def delete_swarm(state_dir: Path) -> None:
         "patches/*",
         "unsent/checkpoints/*",
         "controls/checkpoints/*",
+        "statistics/checkpoints/*",
         "changes/checkpoints/*",
         "remainder/checkpoints/*",
         "sums/*",

@@ -91,7 +91,7 @@ def test_local_excludes_norms_of_other_libraries_and_shared_ones() -> None:
 
 
 def test_unknown_policy_is_refused() -> None:
-    with pytest.raises(ConfigError, match="choose average, local or recalibrate"):
+    with pytest.raises(ConfigError, match="choose average, local, recalibrate, restate or auto"):
         describe(network(), norm_policy="fedbn")  # type: ignore[arg-type]
 
 

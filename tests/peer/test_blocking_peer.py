@@ -26,10 +26,10 @@ def alone(state_dir: Path, **network: list[str]) -> Peer:
 def test_an_error_while_loading_the_start_weights_stops_the_peer(tmp_path: Path) -> None:
     peer = alone(tmp_path)
 
-    def fail(arrays: object, own_controls: object = None) -> None:
+    def fail(arrays: object) -> None:
         raise KeyboardInterrupt
 
-    peer._model.load = fail  # type: ignore[method-assign]
+    peer._model._write = fail  # type: ignore[method-assign]
     with pytest.raises(KeyboardInterrupt), peer:
         raise AssertionError("must not get in")
     with alone(tmp_path):  # the state directory is free again

@@ -7,7 +7,7 @@ from argparse import Namespace
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
 from p2pfl_torrent.cli.demo_swarm import topology_name
@@ -30,6 +30,7 @@ from p2pfl_torrent.wording import describe_privacy_loss
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from p2pfl_torrent.learning.optimizers import Optimizers
     from p2pfl_torrent.learning.trainer import Trainer
     from p2pfl_torrent.peer import Peer
 
@@ -123,6 +124,7 @@ def _peer(
         config.with_values(federate__on_merge="keep"),  # the trainer resets its optimizer itself
         trainer.model,
         evaluate=task.evaluate,
+        optimizer=cast("Optimizers", trainer.optimizer),
         calibration=calibration,
         gradients=trainer.gradient_stats(
             with_samples=not config.chunk.importance_config.snip.use_cached

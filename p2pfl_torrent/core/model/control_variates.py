@@ -9,6 +9,8 @@ Peers exchange y and c_i'. Both are merged chunk by chunk by the weighted mean, 
 control variates is c in the next round. If all peers take part in every round with equal weights,
 this is the paper's algorithm with a global step size of 1. The paper keeps the last c_i of an
 absent peer forever; here it counts as long as the peer's last chunk replaces a missing one.
+
+``drift_correction`` computes the same tensors in another way.
 """
 
 from __future__ import annotations
@@ -18,14 +20,24 @@ from msgspec.structs import replace
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
 CONTROL_SUFFIX = ":c"  # follows the tensor's name in the name of its control variate
+SHARES = ":gradient_shares"  # see ``drift_correction``
 
 
-def with_controls(spec: ModelSpec) -> ModelSpec:
+def with_controls(spec: ModelSpec, *, has_shares: bool = False) -> ModelSpec:
     """Return the spec of a model and its control variates, which follow all its tensors.
 
     Each trained tensor has one: ``name:c``, in float64 for an F64 tensor and float32 for others.
+
+    Args:
+        has_shares: whether to add the buffer ``SHARES``, with a value for each control variate.
     """
-    return ModelSpec((*spec.tensors, *_controls(spec)), spec.aliases, spec.buffers)
+    added = _controls(spec)
+    buffers = spec.buffers
+    if has_shares:
+        added += (TensorSpec(SHARES, "F32", (len(added),)),)
+        buffers |= {SHARES}
+    names = frozenset(tensor.name for tensor in added)
+    return ModelSpec((*spec.tensors, *added), spec.aliases, buffers, controls=names)
 
 
 def _controls(spec: ModelSpec) -> tuple[TensorSpec, ...]:
@@ -39,14 +51,12 @@ def _controls(spec: ModelSpec) -> tuple[TensorSpec, ...]:
 
 
 def controls_spec(spec: ModelSpec) -> ModelSpec:
-    """Return only the control variates of a spec from ``with_controls``."""
-    names = {tensor.name for tensor in spec.tensors}
-    found = (t for t in spec.tensors if t.name.endswith(CONTROL_SUFFIX))
-    return ModelSpec(tuple(t for t in found if t.name.removesuffix(CONTROL_SUFFIX) in names))
+    """Return only the tensors that ``with_controls`` has added to a spec."""
+    return ModelSpec(tuple(tensor for tensor in spec.tensors if tensor.name in spec.controls))
 
 
 def without_controls(spec: ModelSpec) -> ModelSpec:
-    """Return only the model of a spec from ``with_controls``."""
-    names = {tensor.name for tensor in controls_spec(spec).tensors}
-    tensors = tuple(t for t in spec.tensors if t.name not in names)
-    return replace(spec, tensors=tensors)
+    """Return a spec without the tensors that ``with_controls`` has added."""
+    tensors = tuple(tensor for tensor in spec.tensors if tensor.name not in spec.controls)
+    buffers = spec.buffers - spec.controls
+    return replace(spec, tensors=tensors, buffers=buffers, controls=frozenset())

@@ -32,6 +32,7 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, TensorSlice, slice_of
 from p2pfl_torrent.core.model.compression import Compression
+from p2pfl_torrent.core.model.control_variates import SHARES
 from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.rounding_errors import (
     ROUNDING_SUFFIX,
@@ -208,11 +209,13 @@ def with_moments(spec: ModelSpec, optimizer: ServerOptimizer) -> ModelSpec:
     Each trained tensor has ``name:m`` and, with an adaptive optimizer, ``name:v``, in float64 for
     an F64 tensor and float32 for others. Tensors that are not trained take the plain mean.
     """
+    # Stored runs of a registered aggregator with both have moments of their control variates.
+    unstepped = spec.controls if SHARES in spec.controls else frozenset()
     moments = tuple(
         TensorSpec(tensor.name + suffix, _moment_dtype(tensor.dtype), tensor.shape)
         for suffix in optimizer.suffixes
         for tensor in spec.tensors
-        if spec.is_trained(tensor)
+        if spec.is_trained(tensor) and tensor.name not in unstepped
     )
     return ModelSpec((*spec.tensors, *moments), spec.aliases, spec.buffers)
 

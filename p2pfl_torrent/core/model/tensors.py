@@ -98,6 +98,8 @@ class ModelSpec(msgspec.Struct, frozen=True, array_like=True):
         compared: (subject, value) of what is not exchanged but must be equal at all peers, such as
             the hash of frozen weights. The fingerprint does not cover it either.
         frozen: names of the parameters that need no gradient; likewise.
+        controls: names of the control variates, which are coded like parameters, but take no step
+            of a server optimizer; likewise.
     """
 
     tensors: Annotated[tuple[TensorSpec, ...], msgspec.Meta(max_length=MAX_TENSORS)]
@@ -105,6 +107,7 @@ class ModelSpec(msgspec.Struct, frozen=True, array_like=True):
     buffers: frozenset[str] = frozenset()
     compared: tuple[tuple[str, str], ...] = ()
     frozen: frozenset[str] = frozenset()
+    controls: frozenset[str] = frozenset()
 
     @property
     def nbytes(self) -> int:

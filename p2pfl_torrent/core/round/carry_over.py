@@ -14,36 +14,11 @@ import numpy as np
 
 from p2pfl_torrent.core.exchange.route import Receipt
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, restore_frozen
-from p2pfl_torrent.core.model.chunking import slice_of, write_tensors
-from p2pfl_torrent.core.model.control_variates import controls_spec
+from p2pfl_torrent.core.model.chunking import slice_of
 from p2pfl_torrent.core.model.delayed_average import add_progress
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.round.context import Context, join_layers
 from p2pfl_torrent.core.transfer.manifest import Manifest
-
-
-class OwnControls:
-    """This peer's exact control variates, which are stored before the update is published."""
-
-    def __init__(self, context: Context) -> None:
-        self._storage = storage = context.storage
-        self._spec = controls_spec(context.plan.layout.spec)
-        is_kept = context.plan.aggregator.has_controls
-        self._kept = storage.kept("controls", self._spec) if is_kept else None
-
-    def load_before(self, round: int) -> Arrays | None:
-        """Return those to train a round with; None for zeros."""
-        return None if self._kept is None else self._kept.load_before(round)
-
-    async def save(self, round: int, update: Arrays) -> None:
-        """Store those of a round's update."""
-        if (kept := self._kept) is not None:
-
-            def save() -> None:
-                with kept.draft(round) as write:
-                    write_tensors(self._spec, update, write)
-
-            await self._storage.write(save)
 
 
 async def carry_over(

@@ -71,7 +71,7 @@ class LayerEncoder(Encoder):
 
         The ratio is large if training has a spike, or if the user has loaded other weights.
         """
-        norm = _change_norm(self._layout.spec, draft.arrays, draft.start)
+        norm = _change_norm(self._context.plan.model, draft.arrays, draft.start)
         if not norm:
             return 0.0
         kept = self._storage.kept("changes", _RECENT)

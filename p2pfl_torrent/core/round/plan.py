@@ -109,7 +109,7 @@ def make_plan(genesis: Genesis, layout: Layout) -> Plan:
         swarm=genesis.swarm_id,
         terms=terms,
         layout=layout,
-        model=without_controls(layout.spec) if aggregator.has_controls else layout.spec,
+        model=without_controls(layout.spec),
         state=state_spec(layout, aggregator.optimizer),
         aggregator=aggregator,
         has_common_model=mode.has_common_model,

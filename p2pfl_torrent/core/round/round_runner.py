@@ -39,14 +39,12 @@ class ExchangeResult:
 
     Attributes:
         weights: to train the next round from; None if the model stays as it is.
-        own_controls: this peer's control variates to train the next round with; None for zeros.
         aggregate: the weights that the report is about, if ``weights`` also contain changes of this
             peer that are in no average yet.
     """
 
     weights: dict[str, Array] | None
     report: RoundReport
-    own_controls: Arrays | None = None
     aggregate: dict[str, Array] | None = None
 
 
@@ -111,9 +109,9 @@ class RoundRunner:
         receipt = self._machine.route.receipt(own, None)
         return await carry_over(self.context, own, receipt, start, aggregate) or aggregate
 
-    def own_controls(self) -> Arrays | None:
-        """Return this peer's control variates to train the current round with; None for zeros."""
-        return self.updates.controls.load_before(self.round)
+    def own_tensors(self) -> dict[str, Array]:
+        """Return the tensors that this peer has kept to train the current round with."""
+        return self.updates.kept.load_before(self.round)
 
     async def do_job(self, job: ev.Job) -> None:
         """Carry out a job of the exchange machine, and pass the result to it."""
@@ -203,6 +201,7 @@ class RoundRunner:
         if isinstance(outcome, TakenState):
             close, report = None, reporter.report_taken(outcome, metrics)
         else:
+            await self._keep_as_received(outcome, start)
             merged = await self.merger.merge(outcome, self.base_hash, await self._model_check.run())
             close, report = outcome, reporter.report_merged(outcome, merged, metrics)
             await self._record_round(report, outcome, merged)
@@ -267,7 +266,7 @@ class RoundRunner:
             model_hash=self.base_hash.hex(),
             metrics=metrics,
         )
-        return ExchangeResult(self.start_weights(), report, self.own_controls())
+        return ExchangeResult(self.start_weights(), report)
 
     async def _check(self, arrays: Arrays, num_samples: int) -> None:
         if self._plan.reads_start:  # the file has lain on the disk during the training
@@ -278,6 +277,12 @@ class RoundRunner:
         """Protect, encode, sign and store this round's update; None if it cannot be masked."""
         offer = partial(self._machine.route.choose_offer, self.now())
         return await self.updates.make(self.round, self.base_hash, arrays, num_samples, offer)
+
+    async def _keep_as_received(self, close: ev.CloseRound, start: Arrays) -> None:
+        own = self._stored_update(close.round)
+        for contribution in close.contributions:
+            if own is not None and contribution.manifest.update == own.update:
+                await self.updates.kept.keep_as_received(contribution, start)
 
     async def _carry_over(
         self, start: Arrays, close: ev.CloseRound | None, report: RoundReport
@@ -294,10 +299,8 @@ class RoundRunner:
         if close is not None:
             self._delete_superseded(close, own.update if own and carried else None)
         if carried is None:
-            return ExchangeResult(aggregate, report, self.own_controls())
-        return ExchangeResult(
-            carried, report, self.own_controls(), aggregate if has_average else None
-        )
+            return ExchangeResult(aggregate, report)
+        return ExchangeResult(carried, report, aggregate if has_average else None)
 
     def _delete_superseded(self, close: ev.CloseRound, carried: UpdateId | None) -> None:
         num_chunks, members = len(self._plan.layout.chunks), self._machine.route.group
@@ -342,7 +345,7 @@ class RoundRunner:
         if is_over:
             shared = {} if self._plan.hides_updates else arrays  # others can download a checkpoint
             state = {**self._storage.checkpoint(round - 1), **shared}  # an optimizer's moments stay
-            await self.updates.controls.save(round, arrays)
+            await self.updates.kept.save_controls(round, arrays)
             fill = partial(write_tensors, self._plan.state, state)
             _, base_hash = await self._storage.write_checkpoint(round, fill)
         report = report_without_merging(
@@ -357,7 +360,7 @@ class RoundRunner:
         if is_over:
             await self._record_round(report, None, None)
             self.life.finish_alone(base_hash)
-        return ExchangeResult(weights, report, self.own_controls())
+        return ExchangeResult(weights, report)
 
     def _exchanged(self, state: Arrays) -> dict[str, Array]:
         return {tensor.name: state[tensor.name] for tensor in self._plan.layout.spec.tensors}

@@ -12,9 +12,9 @@ from p2pfl_torrent.core.model.compression import slice_format
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
 from p2pfl_torrent.core.model.tiles import all_finite
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
-from p2pfl_torrent.core.round.carry_over import OwnControls
 from p2pfl_torrent.core.round.context import Context, Storage
 from p2pfl_torrent.core.round.encoders import Draft, Encoder, Files, MaskEncoder, SliceEncoder
+from p2pfl_torrent.core.round.kept_tensors import KeptTensors
 from p2pfl_torrent.core.round.layer_encoder import LayerEncoder
 from p2pfl_torrent.core.transfer.manifest import (
     Manifest,
@@ -53,7 +53,7 @@ class UpdateMaker:
     """Makes this peer's updates.
 
     Attributes:
-        controls: this peer's control variates.
+        kept: the tensors that this peer keeps for its next round.
     """
 
     def __init__(self, context: Context) -> None:
@@ -62,7 +62,7 @@ class UpdateMaker:
         self._layout = context.plan.layout
         self._storage = context.storage
         self._encoder = _choose_encoder(context)
-        self.controls = OwnControls(context)
+        self.kept = KeptTensors(context)
 
     async def check(self, round: int, arrays: Arrays, num_samples: int) -> None:
         """Refuse to share what every other peer would refuse to average.
@@ -134,6 +134,7 @@ class UpdateMaker:
         """
         start, privacy = _StartWeights(self._storage, round), self._plan.terms.privacy
         draft = Draft(round, arrays, start, num_samples, choose_offer)
+        await self.kept.save_statistics(round, arrays)
         if privacy is not None:
             noisy = await self._add_noise(privacy, round, arrays, start)
             draft = draft._replace(arrays=noisy, num_samples=1)
@@ -143,7 +144,7 @@ class UpdateMaker:
             manifest = await self._sign(draft, files, base_hash)
         except CompressionError as error:
             raise UpdateError(f"{error} This update was not shared.") from error
-        await self.controls.save(round, arrays)
+        await self.kept.save_controls(round, arrays, num_samples)
         await self._storage.store_update(manifest, files.make)
         return manifest
 

@@ -19,6 +19,7 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
+from p2pfl_torrent.core.model.control_variates import SHARES
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec
 from p2pfl_torrent.core.model.tiles import float64_change, widened, write_rounded
 from p2pfl_torrent.core.secure_sums.masks import TILE_WORDS, WORD, Words
@@ -124,7 +125,17 @@ class FixedPoint:
                 np.clip(steps, -self.max_steps, self.max_steps, out=steps)
             words.view("<i4")[offset : offset + len(steps)] = steps
             offset += len(steps)
+            if tensor.name in self.layout.spec.controls and SHARES in self.layout.spec.controls:
+                # Mean gradients need no warning: their owner keeps what ``as_summed`` returns.
+                del rounding.lost[tensor.name], rounding.cut[tensor.name]
         return words
+
+    def as_summed(self, values: Array, before: Array, weight: int) -> Array:
+        """Return a parameter's values as a sum has them, with their change rounded and cut."""
+        change = float64_change(values.reshape(-1), before.reshape(-1))
+        with np.errstate(over="ignore"):
+            steps = np.rint(change * (weight / self.step)).clip(-self.max_steps, self.max_steps)
+        return _add_floats(before, steps, self.step / weight)
 
     def decode(self, chunk: int, total: Words, start: Arrays, owners: int) -> list[Array] | None:
         """Return the slices of a chunk's average; None if ``total`` is no sum of so many owners."""

@@ -15,12 +15,14 @@ from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
+from p2pfl_torrent.core.model.own_tensors import own_part
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.class_labels import class_labels
+from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
 from p2pfl_torrent.learning.input_checksum import InputChecksum
 from p2pfl_torrent.learning.measuring import measure
@@ -47,6 +49,8 @@ from p2pfl_torrent.peer.local.optimizer_checks import (
 )
 from p2pfl_torrent.peer.local.replaced_buffers import constant_warnings, replaced_buffers
 from p2pfl_torrent.peer.local.same_values import meanings
+from p2pfl_torrent.peer.local.site_corrections import SiteCorrections
+from p2pfl_torrent.peer.local.statistics_check import StatisticsCheck
 from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
@@ -81,8 +85,13 @@ class LocalModel:
         calibration: batches, required by ``chunk.norm_policy: recalibrate``: tensors, or tuples
             that begin with the input.
         controls: corrects the gradients, for ``federate.aggregator: scaffold``.
+        steps: corrects the optimizer's steps for unlike data; by default, in this process alone.
         same: values that must be equal at all sites.
         emit: takes warnings, in any thread.
+
+    Attributes:
+        steps: as the argument.
+        corrections: for unlike data.
 
     Raises:
         ConfigError: the configuration requires an argument that is missing.
@@ -97,6 +106,7 @@ class LocalModel:
         optimizer: Optimizers | None,
         calibration: Iterable[Any] | None,
         controls: Scaffold | None = None,
+        steps: CorrectedSteps | None = None,
         same: Mapping[str, Any] | None = None,
         emit: Callable[[WarningIssued], object] = log_event,
     ) -> None:
@@ -139,8 +149,11 @@ class LocalModel:
         self._resets_optimizer = config.federate.on_merge == "reset"
         self._calibration = calibration if config.chunk.norm_policy == "recalibrate" else None
         self._controls = controls
+        self.steps = steps or CorrectedSteps(self._trained, optimizer)
+        self.corrections = SiteCorrections(config, self._trained, self.spec, self.steps, emit)
+        self._statistics = StatisticsCheck(config, self._trained, self.spec)
         self._given = b""  # hash of the weights that the user last got from the peer
-        self._loaded: tuple[Arrays, Arrays | None] | None = None  # the arguments of that `load`
+        self._loaded: Arrays | None = None  # the argument of that `load`
         self._replaced: list[str] = []  # buffers that joining has changed, until the first update
 
     @property
@@ -196,19 +209,21 @@ class LocalModel:
         for warning in self._unshared.check(self.spec):
             self._emit(warning)
         if self._controls is None:
-            return arrays
+            return self.corrections.complete(arrays)
         if problem := self._controls.problem():
             self._emit(WarningIssued("scaffold", problem))
         return {**arrays, **self._controls.controls()}
 
     def check_update(self, trained: Arrays) -> None:
         """Warn of trained tensors that an update lacks, and of constants that joining replaced."""
+        self.corrections.check_update(trained)
+        self._statistics.record_update(trained)
         if self._optimizer is not None:
             for warning in outside_warnings(self._optimizer, self._trained, self.spec):
                 self._emit(warning)
         replaced, self._replaced = self._replaced, []
         if self._loaded is not None:
-            for warning in constant_warnings(replaced, self._loaded[0], trained):
+            for warning in constant_warnings(replaced, self._loaded, trained):
                 self._emit(warning)
 
     def check_moving_average(self) -> None:
@@ -225,7 +240,7 @@ class LocalModel:
         """Whether a result of ``arrays`` has the weights that this peer last put into the model."""
         if self._loaded is None:  # the last round had no average
             return model_hash(self.spec, arrays) == self._given
-        loaded, spec = self._loaded[0], self.spec
+        loaded, spec = self._loaded, self.spec
         # Running statistics change even without an optimizer's step.
         tensors = [each for each in spec.tensors if each.name not in spec.buffers] or spec.tensors
         by_size = sorted(tensors, key=lambda each: (each.name in spec.frozen, each.nbytes))
@@ -235,24 +250,18 @@ class LocalModel:
         """Return a copy of the exchanged tensors."""
         return copy_arrays(self.spec, to_arrays(self._exchanged, self.spec), self._state_dir)
 
-    def begin(
-        self, round: int, arrays: Arrays, own_controls: Arrays | None, *, is_trained: bool = False
-    ) -> None:
+    def begin(self, round: int, arrays: Arrays, *, is_trained: bool = False) -> None:
         """Write the weights with which this peer joins into the model.
 
         Args:
-            arrays: the weights, and the swarm's control variates if it has any.
-            own_controls: this peer's control variates; None for zeros.
+            arrays: the weights, the swarm's control variates, and this peer's own tensors.
             is_trained: the model was trained from these weights, and keeps its own.
         """
         buffers = tuple(each for each in self.spec.tensors if each.name in self.spec.buffers)
         own = to_arrays(self._exchanged, ModelSpec(buffers))
         self._replaced = replaced_buffers(self.spec, own, arrays)
-        if is_trained:
-            self.load({**arrays, **self.copy()}, own_controls)  # so that all ranks are equal
-            self._given, self._loaded = model_hash(self.spec, arrays), (arrays, own_controls)
-        else:
-            self.load(arrays, own_controls)
+        self._write(self.copy() if is_trained else arrays)  # in any case, so that all ranks agree
+        self._start_from(arrays, is_resumed=is_trained or round > 1)
         self._unshared.record(self.spec)
         if round == 1:
             self._check_ranges()
@@ -288,21 +297,22 @@ class LocalModel:
         """Whether the model has other weights than those from which its round starts."""
         return self._hash() != self._given
 
-    def restore(self, start: Arrays, own_controls: Arrays | None) -> bool:
+    def restore(self, start: Arrays) -> bool:
         """Write the weights that the user last got again; return whether the model had others.
 
-        Args: as ``begin``, for the current round. They are used after a round without an average.
+        Args:
+            start: the current round's tensors, for use after a round without an average.
         """
         if not self.is_changed():
             return False
         if self._loaded is None and model_hash(self.spec, start) != self._given:
             return False  # those weights were only in the model
-        self.reset(*self._loaded or (start, own_controls))
+        self.reset(self._loaded or start)
         return True
 
-    def reset(self, arrays: Arrays, own_controls: Arrays | None) -> None:
+    def reset(self, arrays: Arrays) -> None:
         """As ``load``, and recalibrate the norm layers if that is configured."""
-        self.load(arrays, own_controls)
+        self.load(arrays)
         self._recalibrate()
 
     def end(self, final: FinalWeights, *, has_failed: bool) -> None:
@@ -328,13 +338,21 @@ class LocalModel:
         else:
             self._emit(WarningIssued("final model", CHANGED if is_changed else NOT_AVERAGED))
 
-    def load(self, arrays: Arrays, own_controls: Arrays | None = None) -> None:
-        """Write weights into the model, in place; the arguments are those of ``begin``."""
+    def load(self, arrays: Arrays) -> None:
+        """Write weights into the model, in place; the arrays are as in ``begin``."""
+        self._write(arrays)
+        self._start_from(arrays)
+
+    def _write(self, arrays: Arrays) -> None:
         weights = {tensor.name: arrays[tensor.name] for tensor in self.spec.tensors}
         load_arrays(self._exchanged, self.spec, weights)
-        self._given, self._loaded = model_hash(self.spec, weights), (arrays, own_controls)
+
+    def _start_from(self, arrays: Arrays, *, is_resumed: bool = False) -> None:
+        self._given = model_hash(self.spec, arrays)
+        self._loaded = arrays
+        self.corrections.begin(arrays, is_resumed=is_resumed)
         if self._controls is not None:
-            self._controls.begin(arrays, own_controls)
+            self._controls.begin(arrays, own_part(arrays) or None)
 
     def _hash(self) -> bytes | None:
         """Return the hash of the model's weights; None if its tensors are no longer the swarm's."""
@@ -377,12 +395,16 @@ class LocalModel:
         try:
             if result.weights is None:
                 self._given, self._loaded = self._hash() or b"", None
+                self.corrections.go_on_alone()
             else:
+                if report.counted and report.next_round == report.round + 1:
+                    for warning in self._statistics.review(result.aggregate or result.weights):
+                        self._emit(warning)
                 self._prepare_optimizer()
                 try:
                     report = self._score_aggregate(result, report)
                 finally:
-                    self.load(result.weights, result.own_controls)
+                    self.load(result.weights)
                 self._recalibrate()
                 if result.aggregate is None:
                     report = self._with_scores(report)
@@ -404,7 +426,7 @@ class LocalModel:
         """Score the round's aggregate, if the model gets other weights than that."""
         if result.aggregate is None or self._evaluate is None:
             return report
-        self.load(result.aggregate, result.own_controls)
+        self._write(result.aggregate)
         self._recalibrate()
         return self._with_scores(report)
 

@@ -105,11 +105,10 @@ async def test_a_restarted_peer_continues_with_its_control_variates(
     spec = describe(model)
     async with run_peer(ArrayPeer(config([], tmp_path), spec, to_arrays(model, spec))) as node:
         assert node.round == 2
-        own, start = node.own_controls(), node.start_weights()
+        start = node.start_weights()
         first = node.member.checkpoints.load(0)["weight"]
-    assert own is not None
     # After one uncorrected step, the control variate is the gradient at the start.
-    own_control = np.asarray(own["weight:c"], np.float64)
+    own_control = np.asarray(start["weight:c:own"], np.float64)
     np.testing.assert_allclose(own_control, np.asarray(first, np.float64), rtol=1e-9)
     assert start["weight:c"].shape == (1, SIZE)
     assert not np.allclose(np.asarray(start["weight:c"], np.float64), own_control)

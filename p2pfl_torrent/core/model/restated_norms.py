@@ -1,0 +1,116 @@
+"""The formulas of ``chunk.norm_policy: restate``.
+
+BatchNorm trains with a site's own statistics, but the swarm's model is used with common ones. So a
+site trains a *restated* layer, which has its own statistics and computes the swarm's function:
+
+    r = own deviation / swarm's deviation;  d = (own mean - swarm's mean) / swarm's deviation
+    weight' = r weight;  bias' = bias + d weight
+
+These are the r and d of Batch Renormalization (Ioffe 2017), held fixed for a round. The update has
+the trained layer converted back, statistics included. It thus computes the site's function, and
+the average does not jump when a site is missing from it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.model.tiles import widened, write_rounded
+
+STATISTICS = ("running_mean", "running_var")
+MAX_LEVERAGE = 4.0
+"""By how much converting back may magnify a change. Without a limit, a channel that is constant at
+one site, where r is almost 0, would be ruined for all others."""
+
+Vector = npt.NDArray[np.float64]
+
+
+class NormValues(NamedTuple):
+    """The tensors of a BatchNorm layer."""
+
+    weight: Vector
+    bias: Vector
+    running_mean: Vector
+    running_var: Vector
+
+    @classmethod
+    def read(cls, arrays: Arrays, prefix: str) -> NormValues:
+        """Read the layer whose tensors' names begin with a prefix."""
+        return cls(*(widened(arrays[prefix + name]) for name in cls._fields))
+
+    def rounded(self, like: Arrays, prefix: str) -> dict[str, Array]:
+        """Return the tensors by name, in the dtypes that they have in ``like``."""
+        arrays = {prefix + name: np.empty_like(like[prefix + name]) for name in self._fields}
+        for array, values in zip(arrays.values(), self, strict=True):
+            write_rounded(array, values)
+        return arrays
+
+
+class Restatement:
+    """Converts one layer between the swarm's statistics and a site's.
+
+    Args:
+        start: the swarm's tensors at the start of the round.
+        own: the site's statistics at the end of its last round.
+        prefix: of the names of the layer's tensors.
+        eps: which the layer adds to the variance.
+
+    Attributes:
+        common: the swarm's layer.
+        restated: the layer with which the site's training begins.
+    """
+
+    def __init__(self, start: Arrays, own: Arrays, prefix: str, eps: float) -> None:
+        self._eps = eps
+        self.common = common = NormValues.read(start, prefix)
+        mean, variance = (widened(own[prefix + name]) for name in STATISTICS)
+        ratio, self._shift = _ratio_and_shift(start, own, prefix, eps)
+        self._divisor = np.maximum(ratio, np.maximum(1, np.abs(self._shift)) / MAX_LEVERAGE)
+        bias = common.bias + self._shift * common.weight
+        exact = NormValues(ratio * common.weight, bias, mean, variance)
+        self.restated = NormValues.read(exact.rounded(start, prefix), prefix)
+
+    def convert_back(self, trained: NormValues) -> NormValues:
+        """Return the swarm's layer, with the changes that training has made to the restated one."""
+        common = self.common
+        change = NormValues(*map(np.subtract, trained, self.restated))
+        weight_change = change.weight / self._divisor
+        widening = (self._deviation(trained) - self._deviation(self.restated)) / self._divisor
+        return NormValues(
+            common.weight + weight_change,
+            common.bias + change.bias - self._shift * weight_change,
+            common.running_mean + change.running_mean - self._shift * widening,
+            np.maximum(0, common.running_var + widening * (2 * self._deviation(common) + widening)),
+        )
+
+    def _deviation(self, layer: NormValues) -> Vector:
+        return _deviation(layer.running_var, self._eps)
+
+
+def statistics_spec(model: ModelSpec) -> ModelSpec:
+    """Return the running means and variances among a model's tensors."""
+    return ModelSpec(tuple(t for t in model.tensors if t.name.rpartition(".")[2] in STATISTICS))
+
+
+def statistics_gap(common: Arrays, own: Arrays, prefix: str, eps: float) -> Vector:
+    """Return r - 1 and d of each channel of a layer, as two rows."""
+    ratio, shift = _ratio_and_shift(common, own, prefix, eps)
+    return np.stack([ratio - 1, shift])
+
+
+def _ratio_and_shift(common: Arrays, own: Arrays, prefix: str, eps: float) -> tuple[Vector, Vector]:
+    mean, variance = (prefix + name for name in STATISTICS)
+    deviation = _deviation(widened(common[variance]), eps)
+    with np.errstate(all="ignore"):  # eps may be 0, and a statistic may have overflowed
+        ratio = _deviation(widened(own[variance]), eps) / deviation
+        shift = (widened(own[mean]) - widened(common[mean])) / deviation
+    is_usable = np.isfinite(ratio) & np.isfinite(shift)
+    return np.where(is_usable, ratio, 1.0), np.where(is_usable, shift, 0.0)
+
+
+def _deviation(variance: Vector, eps: float) -> Vector:
+    return np.sqrt(np.maximum(variance, 0) + eps)

@@ -1,0 +1,248 @@
+"""Corrects the steps of the user's optimizers. No step waits for the device."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn, optim
+from torch.utils.hooks import RemovableHandle
+
+from p2pfl_torrent.core.model.restated_norms import NormValues
+from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.learning.norm_layers import batch_norms
+from p2pfl_torrent.learning.optimizers import (
+    call_before_updates,
+    gradient_scale,
+    stepping_optimizers,
+)
+from p2pfl_torrent.learning.tensor_bytes import is_sharded
+from p2pfl_torrent.learning.wrappers import parameters_by_name
+
+Adjustments = Iterable[tuple[str, Array]]
+"""The name of a parameter with the offset of its gradients, or the prefix of a BatchNorm layer
+with the `NormValues` of the swarm's layer and of the restated one."""
+
+
+@dataclass(slots=True)
+class _GradientSum:
+    """The gradients of one parameter in a round.
+
+    Attributes:
+        optimizer: the first that has taken a step. Another one might use the same gradient again.
+        skipped: how many of the steps a fused optimizer has skipped; counted on the device.
+    """
+
+    optimizer: object
+    total: torch.Tensor
+    steps: int = 0
+    skipped: torch.Tensor | int = 0
+
+
+class CorrectedSteps:
+    """Hooks on the optimizers, which exist from the first ``begin`` until ``close``.
+
+    Attributes:
+        obstacle: why these optimizers' steps cannot be corrected; empty if they can.
+        is_closed: whether the corrections have ended for good.
+    """
+
+    def __init__(self, model: nn.Module, optimizer: object) -> None:
+        self._model = model
+        self.obstacle = ""
+        self.is_closed = False
+        self._optimizers: list[Any] = []
+        self._hooks: list[RemovableHandle] = []
+        self._parameters: dict[str, torch.Tensor] = {}
+        self._offsets: dict[torch.Tensor, torch.Tensor] = {}
+        self._sums: dict[torch.Tensor, _GradientSum] = {}
+        self._norms: dict[torch.Tensor, tuple[nn.Module, torch.Tensor]] = {}  # by their weights
+        self._measured: set[torch.Tensor] = set()
+        self._stepped: set[torch.Tensor] = set()
+        self._is_resumed = False
+        self.use(optimizer)
+
+    @property
+    def has_optimizer(self) -> bool:
+        """Whether there is an optimizer whose steps can be corrected."""
+        return bool(self._optimizers) and not self.obstacle
+
+    def use(self, optimizer: object) -> bool:
+        """Take these optimizers for the next ``begin`` if any is new; return whether one is."""
+        optimizers = stepping_optimizers(optimizer)
+        if self.is_closed or all(each in self._optimizers for each in optimizers):
+            return False
+        self._release_optimizers()
+        self._optimizers = optimizers
+        self.obstacle = _find_obstacle(self._model, optimizers)
+        return True
+
+    @torch.inference_mode(False)
+    def begin(self, adjustments: Adjustments, measured: Collection[str], is_resumed: bool) -> None:
+        """Start a round.
+
+        Args:
+            measured: the parameters whose gradients are summed and corrected.
+            is_resumed: whether the model may get, or has, a checkpoint from within this round.
+        """
+        self._forget_round()
+        self._is_resumed = is_resumed
+        self._parameters = {name: p for name, (_, p) in parameters_by_name(self._model).items()}
+        if not self.has_optimizer:
+            return
+        trained = {p for optimizer in self._optimizers for p in _parameters_of(optimizer)}
+        self._measured = {self._parameters[name] for name in measured if name in self._parameters}
+        norms = batch_norms(self._model)
+        for name, array in adjustments:
+            parameter = self._parameters.get(f"{name}weight" if name in norms else name)
+            if parameter is None or parameter not in trained:
+                continue
+            values = torch.from_numpy(array)
+            if name in norms:
+                self._norms[parameter] = norms[name], values.to(parameter.device, _wide(parameter))
+            else:
+                self._offsets[parameter] = _wide_zeros(parameter).copy_(values)
+        if not self._hooks:  # new ones would make torch compile the step again
+            self._install_hooks()
+
+    def _install_hooks(self) -> None:
+        hook = self._before_step
+        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and importing is slow
+            hook = torch.compiler.disable(hook)  # type: ignore[no-untyped-call]
+        self._hooks = [call_before_updates(optimizer, hook) for optimizer in self._optimizers]
+
+    def drop_offsets(self) -> None:
+        """Leave the gradients as they are for the rest of this round."""
+        self._offsets.clear()
+
+    def close(self) -> None:
+        """Remove the hooks for good, and free the memory."""
+        self.is_closed = True
+        self._release_optimizers()
+        self._forget_round()
+
+    def _release_optimizers(self) -> None:
+        self._optimizers = []
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _forget_round(self) -> None:
+        for collection in (self._offsets, self._sums, self._norms, self._stepped):
+            collection.clear()
+
+    def has_stepped(self, name: str) -> bool:
+        """Whether an optimizer has had a gradient of this parameter since ``begin``."""
+        return self._parameters.get(name) in self._stepped
+
+    def needs_gradient(self, name: str) -> bool:
+        """Whether this is a parameter that is not frozen."""
+        return name in self._parameters and self._parameters[name].requires_grad
+
+    def may_be_restated(self, prefix: str) -> bool:
+        """Whether a step has restated this layer, or may have done so before a restart."""
+        weight = self._parameters.get(f"{prefix}weight")
+        return weight in self._norms and (self._is_resumed or weight in self._stepped)
+
+    def gradient_sum(self, name: str) -> tuple[Array, int] | None:
+        """Return the sum of a parameter's uncorrected gradients and their number, or None."""
+        found = self._sums.get(self._parameters[name]) if name in self._parameters else None
+        if found is None or not (steps := found.steps - int(found.skipped)):
+            return None
+        return found.total.cpu().numpy(), steps
+
+    @torch.no_grad()
+    def _before_step(self, optimizer: Any) -> None:
+        if _records_cuda_graph():  # its replays would use these tensors after they are freed
+            return
+        gradients = {p: p.grad for p in _parameters_of(optimizer) if p.grad is not None}
+        for parameter in gradients.keys() - self._stepped:
+            self._stepped.add(parameter)
+            if parameter in self._norms:
+                _restate(*self._norms[parameter], is_resumed=self._is_resumed)
+            if parameter in self._measured and not gradients[parameter].is_sparse:
+                self._sums[parameter] = _GradientSum(optimizer, _wide_zeros(parameter))
+        corrected = {
+            parameter: gradient
+            for parameter, gradient in gradients.items()
+            if parameter in self._sums and self._sums[parameter].optimizer is optimizer
+            if not gradient.is_sparse
+        }
+        for parameter in corrected:
+            self._sums[parameter].steps += 1
+            self._follow_device(parameter)
+        if (overflow := getattr(optimizer, "found_inf", None)) is not None:
+            self._correct_scaled(corrected, gradient_scale(optimizer), overflow)
+        else:
+            self._correct(corrected)
+
+    def _follow_device(self, parameter: torch.Tensor) -> None:
+        """Move a parameter's tensors if the program has moved the model."""
+        found = self._sums[parameter]
+        found.total = found.total.to(parameter.device)
+        if parameter in self._offsets:
+            self._offsets[parameter] = self._offsets[parameter].to(parameter.device)
+
+    def _correct(self, gradients: dict[torch.Tensor, torch.Tensor]) -> None:
+        if gradients:
+            torch._foreach_add_([self._sums[p].total for p in gradients], [*gradients.values()])
+        if shifted := [parameter for parameter in gradients if parameter in self._offsets]:
+            offsets = [self._offsets[parameter] for parameter in shifted]
+            torch._foreach_add_([gradients[parameter] for parameter in shifted], offsets)
+
+    def _correct_scaled(
+        self,
+        gradients: dict[torch.Tensor, torch.Tensor],
+        scale: torch.Tensor | None,
+        overflow: torch.Tensor,
+    ) -> None:
+        """Correct a step that a fused optimizer unscales itself, and skips after an overflow."""
+        is_skipped = overflow.reshape(()) != 0
+        scale = (torch.ones_like(overflow) if scale is None else scale).reshape(())
+        for parameter, gradient in gradients.items():
+            found = self._sums[parameter]
+            is_skipped = is_skipped.to(gradient.device)
+            scale = scale.to(gradient.device)
+            found.total.addcdiv_(gradient.masked_fill(is_skipped, 0), scale)
+            found.skipped = found.skipped + is_skipped
+            if parameter in self._offsets:
+                gradient.addcmul_(self._offsets[parameter], scale)
+
+
+def _restate(norm: nn.Module, values: torch.Tensor, *, is_resumed: bool) -> None:
+    """Restate a layer, unless it comes from a checkpoint in which a step has done that."""
+    tensors = [getattr(norm, name) for name in NormValues._fields]
+    common, restated = values.to(tensors[0].device)
+    change = torch.stack(tensors[:2]) - common[:2]  # of the weight and the bias
+    for tensor, new in zip(tensors, [*(restated[:2] + change), *restated[2:]], strict=True):
+        tensor.copy_(torch.where(change.any(), tensor, new) if is_resumed else new)
+
+
+def _find_obstacle(model: nn.Module, optimizers: Iterable[Any]) -> str:
+    if any(map(is_sharded, model.parameters())):
+        return "the model is sharded, so that no rank has whole gradients"
+    for optimizer in optimizers:
+        if isinstance(optimizer, optim.LBFGS):
+            return "LBFGS compares losses, which corrected gradients do not match"
+        if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+            return f"a {type(optimizer).__name__} takes no hooks, unlike the optimizers of torch"
+    return ""
+
+
+def _parameters_of(optimizer: Any) -> Iterator[torch.Tensor]:
+    return (parameter for group in optimizer.param_groups for parameter in group["params"])
+
+
+def _records_cuda_graph() -> bool:
+    has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    return bool(has_gpu and torch.cuda.is_current_stream_capturing())
+
+
+def _wide(parameter: torch.Tensor) -> torch.dtype:
+    return torch.float64 if parameter.dtype == torch.float64 else torch.float32
+
+
+def _wide_zeros(parameter: torch.Tensor) -> torch.Tensor:
+    return torch.zeros_like(parameter, dtype=_wide(parameter))

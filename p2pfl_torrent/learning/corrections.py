@@ -1,0 +1,115 @@
+"""One site's corrections for unlike data: of drift, and of BatchNorm's statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+from torch import nn
+
+from p2pfl_torrent.core.model.drift_correction import (
+    corrected_names,
+    gradient_offsets,
+    next_controls,
+)
+from p2pfl_torrent.core.model.own_tensors import as_own, own_part
+from p2pfl_torrent.core.model.restated_norms import NormValues, Restatement, statistics_spec
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, is_changed
+from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.norm_layers import exchanged_norms
+
+
+class Corrections:
+    """Prepares the steps of each round, and completes the update that they lead to.
+
+    ``core.model.drift_correction`` and ``core.model.restated_norms`` have the formulas.
+
+    Args:
+        spec: the model's exchanged tensors.
+
+    Attributes:
+        norms: the ``eps`` of each layer that is restated, by the prefix of its tensors' names.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        spec: ModelSpec,
+        steps: CorrectedSteps,
+        *,
+        corrects_drift: bool,
+        restates_norms: bool,
+    ) -> None:
+        self._spec = spec
+        self._steps = steps
+        self._corrects_drift = corrects_drift
+        self._measured = corrected_names(spec) if corrects_drift else []
+        self.norms = exchanged_norms(model, spec, NormValues._fields) if restates_norms else {}
+        self._restatements: dict[str, Restatement] = {}
+        self._start: Arrays = {}
+        self._is_resumed = False
+
+    def begin(self, start: Arrays, *, is_resumed: bool = False) -> None:
+        """Start a round. The model does not change before the first step of an optimizer.
+
+        Args:
+            start: the swarm's tensors, and those that this site has kept: see ``own_tensors``.
+            is_resumed: whether the model may get, or has, a checkpoint from within this round.
+        """
+        self._start = start
+        self._is_resumed = is_resumed
+        own = own_part(start)
+        self._restatements = {
+            prefix: Restatement(start, own, prefix, eps)
+            for prefix, eps in self.norms.items()
+            if f"{prefix}running_mean" in own
+        }
+        self._steps.begin(self._adjustments(), self._measured, is_resumed)
+
+    def _adjustments(self) -> Iterator[tuple[str, Array]]:
+        for prefix, restatement in self._restatements.items():
+            yield prefix, np.array([restatement.common, restatement.restated])
+        if self._corrects_drift:
+            yield from gradient_offsets(self._spec, self._start)
+
+    def complete(self, trained: Arrays) -> dict[str, Array]:
+        """Return the update for the model's trained tensors, and what this site keeps of it.
+
+        The model stays restated, so a checkpoint from during the exchange is like any other from
+        within the round.
+        """
+        update = dict(trained)
+        for prefix, restatement in self._restatements.items():
+            is_trained = any(self._is_changed(trained, prefix + n) for n in ("weight", "bias"))
+            if is_trained and self._steps.may_be_restated(prefix):
+                layer = restatement.convert_back(NormValues.read(trained, prefix))
+                update |= layer.rounded(trained, prefix)
+        if self.norms:
+            update |= as_own(self._own_statistics(trained))
+        if self._corrects_drift:
+            update |= next_controls(
+                self._spec, self._start, self._steps.gradient_sum, is_resumed=self._is_resumed
+            )
+        return update
+
+    def _own_statistics(self, trained: Arrays) -> dict[str, Array]:
+        """Return the model's statistics, or the earlier ones of a layer that has seen no data."""
+        statistics = {t.name: trained[t.name] for t in statistics_spec(self._spec).tensors}
+        for name, earlier in own_part(self._start).items():
+            if name in statistics and not self._is_changed(trained, name):
+                statistics[name] = earlier
+        return {name: np.array(array) for name, array in statistics.items()}
+
+    def uncorrected(self, trained: Arrays) -> list[str]:
+        """Return the parameters that were trained without a step of the given optimizers."""
+        if self._is_resumed:
+            return []
+        return [
+            name
+            for name in self._measured or [f"{prefix}weight" for prefix in self.norms]
+            if self._steps.needs_gradient(name) and not self._steps.has_stepped(name)
+            if self._is_changed(trained, name)
+        ]
+
+    def _is_changed(self, trained: Arrays, name: str) -> bool:
+        return is_changed(trained[name], self._start[name])

@@ -1,0 +1,112 @@
+"""Makes the corrections for unlike data that a configuration asks for, or warns that it cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.stages import DRIFT_KEY, NORM_KEY, is_demanded, is_in_force
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections import Corrections
+from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.wording import some_of
+
+
+class SiteCorrections:
+    """A peer's `Corrections`. Without their settings, its methods do nothing.
+
+    Raises:
+        ConfigError: the configuration demands a correction that this training cannot have.
+    """
+
+    def __init__(
+        self,
+        config: PeerConfig,
+        model: Module,
+        spec: ModelSpec,
+        steps: CorrectedSteps,
+        emit: Callable[[WarningIssued], object],
+    ) -> None:
+        self._config = config
+        self._steps = steps
+        self._emit = emit
+        corrects_drift = is_in_force(config, DRIFT_KEY)
+        restates_norms = is_in_force(config, NORM_KEY)
+        self._corrections = Corrections(
+            model, spec, steps, corrects_drift=corrects_drift, restates_norms=restates_norms
+        )
+        applies = {DRIFT_KEY: corrects_drift, NORM_KEY: bool(self._corrections.norms)}
+        self._keys = [key for key in applies if applies[key]]
+        self._start: Arrays = {}
+        if not (self._keys and config.bittorrent.enable):
+            steps.close()
+        self._check_obstacle()
+
+    def begin(self, start: Arrays, *, is_resumed: bool = False) -> None:
+        """As ``Corrections.begin``."""
+        if self._keys:
+            self._start = start
+            self._corrections.begin(start, is_resumed=is_resumed)
+
+    def follow_optimizer(self, *, is_new: bool) -> None:
+        """Check the optimizers before a schedule's training, and correct new ones from now on."""
+        self._check_obstacle()
+        if not (self._steps.has_optimizer or self._steps.is_closed):
+            self._warn_of_no_optimizer()
+        elif is_new and self._start:
+            self.begin(self._start, is_resumed=True)
+
+    def complete(self, trained: dict[str, Array]) -> dict[str, Array]:
+        """As ``Corrections.complete``."""
+        return self._corrections.complete(trained) if self._start else trained
+
+    def check_update(self, update: Arrays) -> None:
+        """Warn if parameters were trained without the corrections."""
+        if self._steps.is_closed or not (names := self._corrections.uncorrected(update)):
+            return
+        if not self._steps.has_optimizer:
+            self._warn_of_no_optimizer()
+            return
+        self._warn(
+            f"it has changed {some_of(names)} without a step of the given optimizer",
+            "Pass all optimizers as a list, and keep them for the whole run: federate.on_merge: "
+            "reset clears their state after each round.",
+        )
+
+    def go_on_alone(self) -> None:
+        """Stop pulling the training towards the other sites, after a round without an average."""
+        if self._keys:
+            self._steps.drop_offsets()
+
+    def close(self) -> None:
+        """Leave all further training uncorrected."""
+        self._steps.close()
+
+    def _check_obstacle(self) -> None:
+        if self._steps.is_closed or not (obstacle := self._steps.obstacle):
+            return
+        for key in self._keys:
+            if is_demanded(self._config, key):
+                raise ConfigError(
+                    f"{key}: {attrgetter(key)(self._config)} does not work here, because "
+                    f"{obstacle}: set it to auto, and this site trains without it."
+                )
+        self._warn(obstacle, f"If that is so at all sites, set {self._plain_settings()}.")
+
+    def _warn_of_no_optimizer(self) -> None:
+        advice = f"Pass yours as optimizer=, or set {self._plain_settings()} at all sites."
+        self._warn("it was given no optimizer", advice)
+
+    def _plain_settings(self) -> str:
+        return " and ".join(f"{key}: {attrgetter(key)(PeerConfig())}" for key in self._keys)
+
+    def _warn(self, cause: str, advice: str) -> None:
+        message = (
+            f"This site's training is not corrected for unlike data, because {cause}. The swarm's "
+            f"model may be worse. {advice}"
+        )
+        self._emit(WarningIssued("uncorrected", message))

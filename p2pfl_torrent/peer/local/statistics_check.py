@@ -1,0 +1,83 @@
+"""Warns if BatchNorm's statistics are plainly averaged, and this site's are far from the mean."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from functools import partial
+
+import numpy as np
+
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.stages import NORM_KEY, conflicting_setting
+from p2pfl_torrent.core.model.restated_norms import STATISTICS, NormValues, statistics_gap
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.norm_layers import exchanged_norms
+from p2pfl_torrent.learning.state import Module
+
+FAR = 0.4  # the median channel's distance, in the swarm's standard deviations
+LASTING = 3  # rounds; a gap that is due to noise changes its sign sooner
+
+
+class StatisticsCheck:
+    """Compares the statistics in this site's updates with those in the aggregates."""
+
+    def __init__(self, config: PeerConfig, model: Module, spec: ModelSpec) -> None:
+        self._advice = _advice(config, model, spec)
+        self._layers = exchanged_norms(model, spec, STATISTICS) if self._advice else {}
+        self._own: dict[str, Array] = {}
+        self._rounds: deque[tuple[Arrays, Arrays]] = deque(maxlen=LASTING)  # the swarm's, and own
+
+    def record_update(self, update: Arrays) -> None:
+        """Record the statistics that this site shares."""
+        self._own = self._statistics_in(update)
+
+    def _statistics_in(self, arrays: Arrays) -> dict[str, Array]:
+        names = (prefix + name for prefix in self._layers for name in STATISTICS)
+        return {name: np.array(arrays[name]) for name in names}
+
+    def review(self, aggregate: Arrays) -> Iterator[WarningIssued]:
+        """Yield a warning if a layer's statistics have been far from the swarm's for long."""
+        if self._own:
+            self._rounds.append((self._statistics_in(aggregate), self._own))
+            self._own = {}
+        if len(self._rounds) < LASTING:
+            return
+        distance, prefix = max((self._lasting_distance(prefix), prefix) for prefix in self._layers)
+        if distance > FAR:
+            message = (
+                f"This site's statistics in the BatchNorm layer {prefix.removesuffix('.')!r} are "
+                f"far from the swarm's, so the swarm's model may be "
+                f"poor on this site's data. {self._advice}"
+            )
+            yield WarningIssued("unlike statistics", message)
+
+    def _lasting_distance(self, prefix: str) -> float:
+        """Return the median channel's distance. Only the gap that all last rounds had counts.
+
+        While the swarm's statistics move, a site with fewer steps lags behind, whatever its data.
+        So their movement is subtracted.
+        """
+        gap = partial(statistics_gap, prefix=prefix, eps=self._layers[prefix])
+        gaps = np.array([gap(common, own) for common, own in self._rounds])
+        lasting = np.clip(0, gaps.min(axis=0), gaps.max(axis=0))
+        movement = gap(self._rounds[-1][0], self._rounds[0][0])
+        return float(np.median(np.hypot(*np.maximum(0, np.abs(lasting) - np.abs(movement)))))
+
+
+def _advice(config: PeerConfig, model: Module, spec: ModelSpec) -> str:
+    """Return what to do about unlike statistics; empty if they need no check."""
+    if config.federate.overlap:  # each aggregate is a round older than the update
+        return ""
+    weights = {f"{prefix}weight" for prefix in exchanged_norms(model, spec, NormValues._fields)}
+    if weights <= spec.frozen:
+        return (
+            f"Keep frozen layers in evaluation mode, or train their weights with {NORM_KEY}: "
+            "restate."
+        )
+    if config.chunk.norm_policy != "average":
+        return ""
+    conflict = conflicting_setting(config, NORM_KEY)
+    without = f" That works only without {conflict}." if conflict else ""
+    return f"Set {NORM_KEY}: restate at all sites, and pass optimizer=.{without}"
