@@ -26,6 +26,7 @@ class Corrections:
 
     Args:
         spec: the model's exchanged tensors.
+        is_masked: whether the swarm has secure sums.
 
     Attributes:
         norms: the ``eps`` of each layer that is restated, by the prefix of its tensors' names.
@@ -39,9 +40,11 @@ class Corrections:
         *,
         corrects_drift: bool,
         restates_norms: bool,
+        is_masked: bool = False,
     ) -> None:
         self._spec = spec
         self._steps = steps
+        self._is_masked = is_masked
         self._corrects_drift = corrects_drift
         self._measured = corrected_names(spec) if corrects_drift else []
         self.norms = exchanged_norms(model, spec, NormValues._fields) if restates_norms else {}
@@ -88,7 +91,11 @@ class Corrections:
             update |= as_own(self._own_statistics(trained))
         if self._corrects_drift:
             update |= next_controls(
-                self._spec, self._start, self._steps.gradient_sum, is_resumed=self._is_resumed
+                self._spec,
+                self._start,
+                self._steps.gradient_sum,
+                is_resumed=self._is_resumed,
+                is_masked=self._is_masked,
             )
         return update
 

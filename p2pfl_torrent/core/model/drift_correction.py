@@ -23,7 +23,8 @@ from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX, SHARES
 from p2pfl_torrent.core.model.own_tensors import OWN_SUFFIX
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 
-WHOLE_SHARE = 2.0**-6  # stands for s = 1; as small as a weight's change, to fit a secure sum
+WHOLE_SHARE = 2.0**-4  # stands for s = 1; as small as a weight's change, to fit a secure sum
+ALL_SITES = 0.97  # the least s that counts as 1, since a secure sum rounds it down
 STEPS = SHARES + OWN_SUFFIX
 """The number of steps m of each parameter; 0 if the site has no c_i for it."""
 
@@ -44,22 +45,24 @@ def gradient_offsets(model: ModelSpec, start: Arrays) -> Iterator[tuple[str, Arr
     """
     for index, name in enumerate(corrected_names(model)):
         if _earlier_steps(start, index):
-            share = min(1.0, max(0.0, float(start[SHARES][index]) / WHOLE_SHARE))
-            own = np.multiply(start[name + CONTROL_SUFFIX + OWN_SUFFIX], share)
+            own = np.multiply(start[name + CONTROL_SUFFIX + OWN_SUFFIX], _share(start, index))
             yield name, np.asarray(np.subtract(start[name + CONTROL_SUFFIX], own))
 
 
 def next_controls(
-    model: ModelSpec, start: Arrays, gradient_sum: GradientSum, *, is_resumed: bool
+    model: ModelSpec, start: Arrays, gradient_sum: GradientSum, *, is_resumed: bool, is_masked: bool
 ) -> dict[str, Array]:
     """Return this site's new control variates, with ``SHARES`` and ``STEPS``.
 
     Args:
         is_resumed: whether the round's steps may have been taken before a restart. A parameter
             without gradients then keeps its c_i.
+        is_masked: whether the swarm has secure sums. A sum with the other sites' zeros would hide
+            nothing, so a c_i is then sent only if all sites had gradients in the last round.
     """
     names = corrected_names(model)
     steps = np.zeros(len(names), np.float32)
+    shares = np.zeros(len(names), np.float32)
     controls: dict[str, Array] = {}
     for index, name in enumerate(names):
         control = name + CONTROL_SUFFIX
@@ -72,9 +75,15 @@ def next_controls(
         elif is_resumed and earlier:
             controls[control] = before
             steps[index] = earlier
-        else:
+        shares[index] = WHOLE_SHARE if steps[index] else 0
+        if not steps[index] or (is_masked and _share(start, index) < ALL_SITES):
             controls[control] = np.zeros(before.shape, before.dtype)
-    return {**controls, SHARES: np.float32(WHOLE_SHARE) * (steps > 0), STEPS: steps}
+            steps[index] = 0
+    return {**controls, SHARES: shares, STEPS: steps}
+
+
+def _share(start: Arrays, index: int) -> float:
+    return min(1.0, max(0.0, float(start[SHARES][index]) / WHOLE_SHARE))
 
 
 def _earlier_steps(start: Arrays, index: int) -> int:

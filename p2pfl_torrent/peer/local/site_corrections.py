@@ -35,9 +35,13 @@ class SiteCorrections:
         self._steps = steps
         self._emit = emit
         corrects_drift = is_in_force(config, DRIFT_KEY)
-        restates_norms = is_in_force(config, NORM_KEY)
         self._corrections = Corrections(
-            model, spec, steps, corrects_drift=corrects_drift, restates_norms=restates_norms
+            model,
+            spec,
+            steps,
+            corrects_drift=corrects_drift,
+            restates_norms=is_in_force(config, NORM_KEY),
+            is_masked=config.federate.secure_sums,
         )
         applies = {DRIFT_KEY: corrects_drift, NORM_KEY: bool(self._corrections.norms)}
         self._keys = [key for key in applies if applies[key]]
@@ -105,6 +109,8 @@ class SiteCorrections:
         return " and ".join(f"{key}: {attrgetter(key)(PeerConfig())}" for key in self._keys)
 
     def _warn(self, cause: str, advice: str) -> None:
+        if self._config.federate.secure_sums and DRIFT_KEY in self._keys:
+            cause += ". With secure sums, the other sites then do not correct their drift either"
         message = (
             f"This site's training is not corrected for unlike data, because {cause}. The swarm's "
             f"model may be worse. {advice}"

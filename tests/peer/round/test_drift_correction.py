@@ -58,7 +58,8 @@ class Study(Sites):
         return torch.stack([self.added[round, number] for number in range(3)])
 
     def check_formula(self, round, tolerance=1e-5):
-        expected = (1 - 0.5 ** (round - 1)) * (mean_of(self.gradients) - self.gradients)
+        measured_rounds = max(0, round - 1 - self.settings["federate"].get("secure_sums", 0))
+        expected = (1 - 0.5**measured_rounds) * (mean_of(self.gradients) - self.gradients)
         torch.testing.assert_close(self.offsets(round), expected, atol=tolerance, rtol=0)
 
 
@@ -118,6 +119,16 @@ async def test_a_site_without_an_optimizer_is_warned_and_distorts_nothing(tmp_pa
     expected = 0.5 * SHARES[2] * (GRADIENTS[2] - GRADIENTS[0])
     torch.testing.assert_close(study.offsets(2)[0], expected)
     assert mean_of(study.offsets(3)).abs().max() < 1e-5
+
+
+@pytest.mark.thorough
+async def test_secure_sums_do_not_reveal_the_gradients_of_the_only_site_that_has_any(tmp_path):
+    study = Study(tmp_path, SECURE, without_optimizer=[0, 1])
+    await study.start()
+
+    states = [load_file(path) for path in study.state_dir(0).glob("checkpoints/*.safetensors")]
+    assert {bool(state["weight:c"].any()) for state in states} == {False}
+    assert len(study.warned("the other sites then do not correct")) == 2
 
 
 @pytest.mark.thorough
