@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from p2pfl_torrent import LightningCallback
 
-ROUNDS = 20
+EPOCHS = 20  # the callback averages after each
 
 place, address = int(sys.argv[1]), sys.argv[2:]
 images, labels = map(torch.tensor, load_digits(return_X_y=True))
@@ -40,15 +40,9 @@ class Digits(LightningModule):
 
 
 module = Digits()
-config = {
-    "federate.mode": "auto",
-    "federate.total_round_num": ROUNDS,
-    "federate.aggregator": "nesterov",
-    "network.bootstrap": address,
-}
-callback = LightningCallback(config, on_address=print)  # averages after each epoch
+callback = LightningCallback(address=address, federate__aggregator="nesterov")
 trainer = Trainer(
-    max_epochs=-1,  # the callback ends the training
+    max_epochs=EPOCHS,
     callbacks=[callback],
     accelerator="cpu",
     logger=False,

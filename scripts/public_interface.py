@@ -62,13 +62,19 @@ def broken(released: Mapping[str, str], current: Mapping[str, str]) -> list[str]
     for name, value in released.items():
         if name not in current:
             found.append(f"{name} was released but no longer exists.")
-        elif current[name] != value:
+        elif current[name] != value and not _has_become_optional(value, current[name]):
             found.append(f"{name} was released as {value!r} and is now {current[name]!r}.")
     for name, value in current.items():
         called = name.partition("(")[0].rstrip()
         if name not in released and called in released and value.startswith(REQUIRED):
             found.append(f"{name} is new and required, so existing calls fail.")
     return found
+
+
+def _has_become_optional(released: str, current: str) -> bool:
+    """Whether a required argument has got a default, and has kept its position."""
+    was, _, position = released.partition(", ")
+    return was == REQUIRED and current.startswith("default ") and current.endswith(f", {position}")
 
 
 # --- Python ----------------------------------------------------------------------------------

@@ -1,7 +1,11 @@
 """Exchanges the model from training loops that belong to a program or to another library.
 
 exchange_schedule  counts steps into rounds, and keeps the trainer in step with the swarm
-loop_schedule      the same for a loop that cannot be stopped
+loop_schedule      adds what a loop needs, which cannot be stopped
+trainer_schedule   adds what a trainer reports: its length, its scores and why it ends
+round_counts       chooses and checks the number of rounds
+callback_arguments plans a callback's peer
+sigterm_watch      notices that a job is being stopped
 site               `attach`, for a program's own loop
 program_end        finds out why a program has ended
 sample_counts      finds out how many samples a data loader trains on

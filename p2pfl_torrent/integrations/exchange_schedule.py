@@ -1,4 +1,4 @@
-"""Decides when a trainer that runs its own loop exchanges the model."""
+"""Decides when a loop or a trainer exchanges the model, and where it resumes."""
 
 from __future__ import annotations
 
@@ -7,26 +7,29 @@ import math
 import os
 import sys
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
-from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
-from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, quoted
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.program_end import ProgramEnd
+from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.wording import counted
-
-PEER_OPTIONS = ("evaluate", "calibration", "on_address", "show_progress", "same")
 
 _joined: dict[ExchangeSchedule, tuple[int, threading.Thread]] = {}
 """The schedules that run a peer of their own, each with its trainer's process and thread."""
@@ -43,6 +46,11 @@ class Training:
         processes: number of processes that the trainer uses.
         step: steps that the trainer has done, according to the checkpoint that it has loaded.
         skip: advances the trainer's step and its schedule by so many steps.
+        counts_epochs: whether ``total`` is a number of epochs times ``epoch``.
+        converts_steps: whether ``step`` is right even if the epochs have changed their length.
+        validates: whether the trainer may validate at the end of a round.
+        is_stopping: whether the trainer will end because of a signal or a time limit. It is called
+            in another thread.
     """
 
     model: Module
@@ -54,18 +62,20 @@ class Training:
     skip: Callable[[int], object] = lambda steps: None
     optimizer: Optimizers | None = None
     uses_deepspeed: bool = False
+    counts_epochs: bool = False
+    converts_steps: bool = False
+    validates: bool = False
+    is_stopping: Callable[[], bool] = lambda: False
 
 
-class ExchangeSchedule:
+class ExchangeSchedule(ABC):
     """Divides a trainer's steps into rounds, and exchanges the model at the end of each.
 
-    Round r ends at step r times the steps of a round, if the trainer plans steps for all rounds.
+    Rounds end where the `StepPlan` says, if the trainer plans steps for all rounds.
 
     Args:
         peer: a peer that has joined, or the configuration of one to run during the training.
-        steps_per_round: None for an epoch.
         num_samples: the update's weight in the average; None for the size of the training set.
-        options: arguments for the peer that is made from a configuration.
 
     Attributes:
         reports: the reports of all rounds so far.
@@ -73,33 +83,20 @@ class ExchangeSchedule:
         is_over: whether the swarm's last round is over, so that training should stop.
     """
 
-    def __init__(
-        self,
-        peer: Peer | DistributedPeer | ConfigSource,
-        steps_per_round: int | None,
-        num_samples: int | None,
-        options: Mapping[str, Any] | None = None,
-    ) -> None:
-        if isinstance(peer, (str, os.PathLike, Mapping)):
-            peer = combine_sources(peer)
+    def __init__(self, peer: Peer | DistributedPeer | PeerConfig, num_samples: int | None) -> None:
         self._joins = isinstance(peer, PeerConfig)
-        if not self._joins and not isinstance(peer, (Peer, DistributedPeer)):
-            raise ConfigError(f"The callback got {quoted(peer)}: give it a PeerConfig or a Peer.")
-        self._options = dict(options or {})
-        for name in self._options:
-            if not self._joins or name not in PEER_OPTIONS:
-                raise ConfigError(
-                    f"This callback takes no {name}: give it to a Peer, and pass that."
-                )
         self.config = peer if isinstance(peer, PeerConfig) else peer.config
         self._peer = None if isinstance(peer, PeerConfig) else peer
-        self._steps_per_round = steps_per_round
+        self._peer_plan: PeerPlan | None = None  # set by `_make_plan` at the latest
         self._num_samples = num_samples
         self._training: Training  # from `begin` on
+        self._plan: StepPlan
         self._rounds: Iterator[int]
+        self._stored: PlanHistory | None = None  # from before this start
         self._has_doubted = False
         self._round = self._round_begin = self._round_end = 0
-        self._steps = steps_per_round or 1
+        self._first_step = 0  # the checkpoint's, in the current plan
+        self._is_ahead = False  # whether the checkpoint is far ahead of the swarm
         self._evaluated: dict[str, float] = {}
         self._has_finished_before = False
         self._has_own_training = False  # whether the model had any when the round began
@@ -130,29 +127,94 @@ class ExchangeSchedule:
         Raises:
             ConfigError: the trainer's settings do not fit the swarm's.
         """
-        self._training, self.step_count = training, training.step
+        self._training = training
+        self.step_count = training.step
+        self.is_over = self._has_own_training = self._is_ahead = False
         self._check_trainer()
-        self._measure_round()
+        self._plan = self._make_plan()
         if self._joins:
-            self._check_steps_left(1, training.total)
             self._join()
+        else:
+            self._stored = self._link.load_plans()
         self._link.set_phase(TrainerPhase.RUNNING)
         self._result_warnings = self._link.result_warnings
         try:
             self.peer.schedule_link.use_optimizer(training.optimizer)
             self._rounds = self.peer.rounds()
-            self._begin_round(is_first=True)
+            with self._waiting(self.peer):
+                self._resume()
             self._has_finished_before = self.is_over
-            self._restore_start()
-            if not self.is_over:
-                self._print_plan()
         except BaseException:
             self.close()
             raise
 
+    @abstractmethod
+    def _make_plan(self) -> StepPlan:
+        """Return the plan for ``_training``; ConfigError if that does not fit the rounds."""
+
+    @abstractmethod
+    def _check_late_start(self, round: int) -> None:
+        """Check a trainer that does not begin within the steps of the swarm's round."""
+
+    def _waiting(self, peer: Peer | DistributedPeer) -> AbstractContextManager[None]:
+        """Return the context of calls in which the peer may wait for long."""
+        return nullcontext()
+
+    def _resume(self) -> None:
+        """Continue from the checkpoint if there is one, in the swarm's current round."""
+        start = self.peer.statistics()
+        self._first_step = self._checkpoint_step(start.round)
+        self._skip(self._first_step - self.step_count)
+        self._begin_round(is_first=True)
+        self._restore_start()
+        if start.round > self._plan.rounds:
+            self._check_added_steps()
+        if self.is_over:
+            return
+        self._link.save_plans(self._history)
+        if self._is_due(self._round) and (
+            self._has_own_training or self._round == self._plan.rounds
+        ):
+            self._end_round(lambda: None)
+        if not self.is_over:
+            self._print_plan()
+
+    @property
+    def _history(self) -> PlanHistory:
+        if self._stored is None:
+            return PlanHistory(self._plan)
+        return self._stored.followed_by(self._plan, self._training.step)
+
+    def _checkpoint_step(self, round: int) -> int:
+        """Return the checkpoint's step in the current plan, if the swarm is in this round."""
+        return self._history.place(self._training.step, round)
+
+    def _is_due(self, round: int) -> bool:
+        """Whether this site was stopped after the round's last step, and before its average."""
+        return self._stored is not None and self.step_count == self._plan.end_of(round)
+
+    def _check_added_steps(self) -> None:
+        """Warn if a finished run is resumed with more steps, but with no more rounds."""
+        plan = self._plan
+        done = plan.total
+        if self._stored is None and self._link.follows_checkpoint(plan.rounds + 1):
+            done = self._training.step
+        elif self._stored is not None and not self._history.is_resized:
+            done = self._stored.current.total
+        if done < plan.total:
+            message = (
+                f"This run has ended after step {done}, so steps {done + 1} to {plan.total} belong "
+                "to no round, and will not count. To train them, "
+                f"{how_to_set_rounds(math.ceil(plan.rounds * plan.total / done))}."
+            )
+            self._link.print(message)  # many programs hide warnings
+            self._result_warnings.append(message)
+
     def _print_plan(self) -> None:
-        rounds, steps = self.config.federate.total_round_num, self.planned_steps
-        first, last = self._steps_until(1), steps - self._steps_until(rounds - 1)
+        rounds = self._plan.rounds
+        steps = self.planned_steps
+        first = self._plan.end_of(1)
+        last = steps - self._plan.end_of(rounds - 1)
         self._link.print(
             f"plan: {counted(steps, 'step')} in {counted(rounds, 'round')} of "
             f"{'' if first == last else 'up to '}{counted(max(first, last), 'step')}"
@@ -160,8 +222,13 @@ class ExchangeSchedule:
         if self.config.bittorrent.enable and (self.config.federate.overlap or steps > rounds):
             which = "the last round" if self.config.federate.overlap else "a round"
             self._link.print(f"  the model is the swarm's only at the end of {which}")
+        if self._first_step != self._training.step:
+            self._link.print(
+                f"  rounds have another length now, so the checkpoint's step {self._training.step} "
+                f"counts as {self._first_step}"
+            )
         if self.step_count:
-            skipped = self.step_count - self._training.step
+            skipped = self.step_count - self._first_step
             self._link.print(
                 f"  continues with steps {self.step_count + 1} to {self._round_end} in round "
                 f"{self._round}" + (f", and skips {counted(skipped, 'step')}" if skipped else "")
@@ -205,16 +272,6 @@ class ExchangeSchedule:
                     "an adapter: give the callback the configuration instead."
                 ) from None
 
-    def _measure_round(self) -> None:
-        training = self._training
-        steps = training.epoch if self._steps_per_round is None else self._steps_per_round
-        if not 1 <= steps < math.inf:
-            raise ConfigError(
-                "A round has no known length: pass steps_per_round=... (1 or more) to the callback."
-            )
-        self._steps = int(steps)
-        self._count_samples()
-
     def _count_samples(self) -> int:
         if self._num_samples is not None:
             return self._num_samples
@@ -230,44 +287,56 @@ class ExchangeSchedule:
             )
         return found.count
 
-    def _check_steps_left(self, round: int, steps: float) -> None:
-        rounds = self.config.federate.total_round_num - round + 1
-        if steps < (needed := self.planned_steps - self._steps_until(round - 1)):
-            raise ConfigError(
-                f"The trainer would stop after {steps:g} steps, but the swarm's {rounds} rounds "
-                f"take {needed}: let it train longer. It stops after the last round."
-            )
-
-    def _check_late_start(self, round: int) -> None:
-        """Check a trainer that does not begin within the steps of the swarm's round."""
-        self._check_steps_left(round, self._training.total - self.step_count)
-
-    def _steps_until(self, round: int) -> int:
-        """Return the steps of all rounds up to and including this one."""
-        return round * self._steps
-
     def _missed_steps(self, round: int) -> int:
-        return self._steps_until(round - 1) - self.step_count
+        """Return the steps to skip: none if past rounds only end later in an extended training."""
+        missed = self._plan.end_of(round - 1) - self.step_count
+        if self._stored is None:  # then only a short last round can have become longer
+            is_extended = missed < (self._plan.steps_per_round or math.inf)
+        else:
+            is_extended = not self._history.is_resized
+        return 0 if missed > 0 and is_extended and self._link.follows_checkpoint(round) else missed
+
+    def _skip(self, steps: int) -> None:
+        if steps:
+            self._training.skip(steps)
+            self.step_count += steps
 
     def _join(self) -> None:
         if self._peer is not None and self._peer.model is self._training.model:
             return  # the trainer begins again after an error, for instance with a smaller batch
         self.close()
         _close_abandoned()
-        self._peer = self._make_peer().__enter__()
+        assert self._peer_plan is not None
+        peer = self._peer_plan.make_peer()
+        self._stored = peer.schedule_link.load_plans()
+        peer.schedule_link.expect_checkpoint(
+            lambda round: self._plan.round_of(self._checkpoint_step(round))
+        )
+        with self._waiting(peer):
+            self._peer = peer.__enter__()
         _joined[self] = os.getpid(), threading.current_thread()
         # Not every trainer tells its callbacks of an error.
         atexit.register(self._at_exit, os.getpid(), ProgramEnd())
 
-    def _make_peer(self) -> Peer | DistributedPeer:
-        config = self.config
-        if config.chunk.frozen == "auto":
-            config = config.with_values(chunk__frozen="compare")
-        return DistributedPeer(
-            config, self._training.model, optimizer=self._training.optimizer, **self._options
-        )
-
     def _restore_start(self) -> None:
+        """Keep a checkpoint from within the current round, or warn that its training is lost."""
+        step = self._first_step
+        round = self._plan.round_of(step)
+        is_trained = not self.is_over and round >= self._round
+        if is_trained and self._link.has_checkpoint(round):
+            self._has_own_training = True
+            return
+        self._undo_loading()
+        is_published = self.config.federate.overlap and step == self._plan.end_of(self._round)
+        if is_trained and not is_published and not self._is_ahead:
+            warn_user(
+                f"This site continues from the weights with which round {self._round} starts, so "
+                f"it lacks the training of steps {self._plan.end_of(self._round - 1) + 1} to "
+                f"{step}. To train the whole round, keep the site's storage.state_dir, and "
+                "start from a checkpoint that was saved between two rounds."
+            )
+
+    def _undo_loading(self) -> None:
         """Undo what was loaded into the model since the peer joined."""
         is_new = self._round == 1 and not self._training.step
         if is_new and not self._joins:
@@ -286,26 +355,31 @@ class ExchangeSchedule:
 
     def _begin_round(self, *, is_first: bool = False) -> None:
         """Skip the steps of rounds that were missed, and decide at which step this round ends."""
-        round, steps, total = self._next_drawn_round(), self._steps, self._training.total
+        round = self._next_drawn_round()
+        total = self._training.total
         is_repeated = round == self._round and not is_first
-        self.is_over, self._round = round is None, round or 0
+        self.is_over = round is None
+        self._round = round or 0
         self._evaluated = {}
         if round is None:
             return
-        plans_all, planned_end = total >= self.planned_steps, self._steps_until(round)
-        end: float = self.step_count + steps
+        plans_all = total >= self.planned_steps
+        planned_end = self._plan.end_of(round)
+        end: float = self.step_count + self._plan.end_of(1)
         if plans_all and self.step_count < planned_end:
-            if (missed := self._missed_steps(round)) > 0:
-                self._training.skip(missed)
-                self.step_count += missed
+            self._skip(max(0, self._missed_steps(round)))
             end = planned_end
         elif not is_repeated:
             # With federate.overlap, a restart can be one round behind its checkpoint.
-            if is_first and not (plans_all and self.step_count < self._steps_until(round + 1)):
+            is_near = self.step_count < self._plan.end_of(round + 1) or self._is_due(round)
+            if is_first and not (plans_all and is_near):
+                self._is_ahead = True
                 self._check_late_start(round)
             later_steps = self.planned_steps - planned_end
             end = min(end, total - later_steps)
-        self._round_begin, self._round_end = self.step_count, max(int(end), self.step_count + 1)
+        end = min(end, total)
+        self._round_begin = self.step_count
+        self._round_end = max(int(end), self.step_count + 1)
 
     # --- rounds ------------------------------------------------------------------------------
 
@@ -322,7 +396,7 @@ class ExchangeSchedule:
     @property
     def planned_steps(self) -> int:
         """The steps of all rounds."""
-        return self._steps_until(self.config.federate.total_round_num)
+        return self._plan.total
 
     @property
     def is_last_step(self) -> bool:
@@ -340,10 +414,26 @@ class ExchangeSchedule:
                 self.peer.restore_weights()
             return True
         self.step_count += 1
+        is_last = self.step_count == self._training.total
         self.peer.progress(self.step_count - self._round_begin, self._round_end - self._round_begin)
         if self.step_count >= self._round_end:
             self._end_round(loss)
+            if is_last:
+                self._finish_rounds(loss)
         return self.is_over
+
+    def _finish_rounds(self, loss: Callable[[], float | None]) -> None:
+        """Exchange the rounds for which a repeated round or a restart has left no steps."""
+        while not self.is_over:
+            round = self._round
+            self._end_round(loss)
+            if self._round == round and not self.is_over:
+                warn_user(
+                    f"This site has done its {self.step_count} steps, but too few members are "
+                    f"left for round {round}, so its model is not the swarm's final one. Start all "
+                    "sites again, from an earlier checkpoint or from step 0."
+                )
+                return
 
     def _end_round(self, loss: Callable[[], float | None]) -> None:
         value = loss()
@@ -366,18 +456,6 @@ class ExchangeSchedule:
         if is_solo and self.is_over:  # the peer has warned of this round
             self._result_warnings.append("Too few sites were left to average the last round.")
 
-    def check_best_checkpoint(self) -> None:
-        """Warn if a validation that chooses the best checkpoint is not of the swarm's model."""
-        federate = self.config.federate
-        is_misplaced = federate.overlap or not self.is_between_rounds
-        if is_misplaced and self.config.bittorrent.enable and not self.is_over:
-            advice = "Validate only after a multiple of steps_per_round, by default an epoch."
-            self._warn_of_result(
-                "The trainer validates this site's own training, so its best checkpoint may not be "
-                "one of the swarm's models. "
-                + ("With federate.overlap, use the final model." if federate.overlap else advice)
-            )
-
     def evaluated(self, metrics: Mapping[str, Any]) -> None:
         """Keep the shared metrics of a validation, if it was of the swarm's model."""
         if self.is_between_rounds:
@@ -385,30 +463,6 @@ class ExchangeSchedule:
             self._evaluated |= {name: metrics[name] for name in shared if name in metrics}
 
     # --- the end -----------------------------------------------------------------------------
-
-    def end(self) -> None:
-        """Make sure that the model is the swarm's or warn; leave if this schedule has joined."""
-        try:
-            if not self.is_over:
-                advice = STOP_TOGETHER
-                if self.step_count >= self._training.total:
-                    advice = "Repeated rounds have used its steps: start it again, with more steps."
-                self._warn_of_result(
-                    f"The trainer stopped in round {self._round} of "
-                    f"{self.config.federate.total_round_num}, so its model is not the swarm's "
-                    f"final one. {advice}"
-                )
-            elif self.peer.restore_weights():
-                self._warn_of_result(
-                    "The trainer changed the model after the last round, for instance by weight "
-                    "averaging, so the swarm's final weights were loaded again. The trainer's "
-                    "checkpoints may hold other weights: save the model after the training."
-                )
-            if self._joins:
-                peer, self._peer = self.peer, None
-                peer.__exit__(None, None, None)
-        finally:
-            self.close()
 
     def close(self, cause: BaseException | None = None) -> None:
         """Leave the swarm at once, if this schedule has joined it and not left.

@@ -8,32 +8,37 @@ from typing import Any
 
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from p2pfl_torrent.config import ConfigSource
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.callback_arguments import PeerSource
+from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.logged_losses import LoggedLosses
 from p2pfl_torrent.integrations.sample_counts import count_samples
+from p2pfl_torrent.integrations.sigterm_watch import SigtermWatch
+from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.peer import DistributedPeer, Peer
+
+_TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
 
 
 class HuggingFaceCallback(TrainerCallback):
     """Exchanges the model after each round, and stops the training after the swarm's last one::
 
-        trainer.add_callback(HuggingFaceCallback(config, steps_per_round=200))
+        trainer.add_callback(HuggingFaceCallback(config=["swarm.yaml", "site-north.yaml"]))
         trainer.train()
 
-    Let the trainer plan at least the steps of all rounds. A site that resumes, or has missed
-    rounds, gets the swarm's weights and skips to the current round's step and learning rate.
+    It is `attach` for a trainer, which supplies the model, the optimizer and the steps. It joins
+    when the training begins, and leaves when it ends. All ranks are one peer, and frozen parameters
+    are not exchanged. A site that has missed rounds skips to the current step and learning rate.
 
     Args:
-        peer: a configuration, with which the callback joins when the training begins, and leaves
-            when it ends. All ranks are then one peer, and frozen parameters are not exchanged. Or a
-            peer that has joined.
-        steps_per_round: optimizer steps per round; None for an epoch.
+        peer: another peer's address, or a list of files. Or a peer that has joined, or a single
+            configuration, which has the defaults of `Peer`: with these two, a round is an epoch or
+            ``steps_per_round``, whatever the trainer's length.
+        steps_per_round: optimizer steps per round. By default, the trainer's steps are divided
+            evenly among the rounds, and there is a round for each epoch, or 10 with ``max_steps``.
         num_samples: the update's weight in the average; None for the size of the training set.
-        options: with a configuration: ``on_address``, ``show_progress``, ``evaluate``, ``same`` and
-            ``calibration`` of ``Peer``.
+        options: arguments of `join`, such as ``config``, ``address``, ``peers`` and ``rounds``.
 
     Attributes:
         reports: the reports of all rounds so far.
@@ -44,16 +49,19 @@ class HuggingFaceCallback(TrainerCallback):
 
     def __init__(
         self,
-        peer: ConfigSource | Peer | DistributedPeer,
+        peer: PeerSource = None,
         *,
         steps_per_round: int | None = None,
         num_samples: int | None = None,
         **options: Any,
     ) -> None:
-        self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples, options)
+        self._schedule = TrainerSchedule(
+            peer, steps_per_round, num_samples, options, HuggingFaceCallback
+        )
         self.reports = self._schedule.reports
         self._losses = LoggedLosses(TrainerState())
         self._awaits_loss = False  # whether a round's last step is done, and not counted yet
+        self._sigterm = SigtermWatch()
         self._is_training = False
 
     @property
@@ -66,6 +74,7 @@ class HuggingFaceCallback(TrainerCallback):
 
         Otherwise the peer leaves when another callback joins in this thread, or the program ends.
         """
+        self._sigterm.close()
         self._schedule.close()
 
     def on_train_begin(
@@ -86,7 +95,11 @@ class HuggingFaceCallback(TrainerCallback):
             epoch: float = math.ceil(len(loader) / args.gradient_accumulation_steps)
         except TypeError:  # a stream
             epoch = math.inf
-        self._losses, self._awaits_loss = LoggedLosses(state), False
+        self._losses = LoggedLosses(state)
+        self._awaits_loss = False
+        self._sigterm.start()
+        # A handler of the program's own may let the trainer go on, so it ends no wait.
+        stops_on_sigterm = getattr(args, "enable_jit_checkpoint", False)
         training = Training(
             kwargs["model"],
             partial(count_samples, loader),
@@ -97,6 +110,9 @@ class HuggingFaceCallback(TrainerCallback):
             skip=partial(_skip, state, kwargs["lr_scheduler"], self._losses),
             optimizer=kwargs["optimizer"],
             uses_deepspeed=bool(args.deepspeed or getattr(args, "deepspeed_plugin", None)),
+            counts_epochs=args.max_steps <= 0,
+            validates=args.eval_strategy != "no",
+            is_stopping=lambda: stops_on_sigterm and self._sigterm.poll(),
         )
         self._schedule.begin(training)
         self._is_training = True
@@ -126,6 +142,10 @@ class HuggingFaceCallback(TrainerCallback):
         schedule = self._schedule
         if schedule.step(self._losses.take_mean):
             control.should_training_stop = True
+            control.should_evaluate |= schedule.needs_final_scores
+            if schedule.is_interrupted:  # the job has seconds left to save the round's training
+                control.should_evaluate = False
+                control.should_save = True
         elif schedule.is_between_rounds and args.eval_strategy != "no":
             shared = schedule.config.federate.shared_metrics
             control.should_evaluate |= any(name.startswith("eval_") for name in shared)
@@ -138,8 +158,13 @@ class HuggingFaceCallback(TrainerCallback):
         metrics: dict[str, float] | None = None,
         **kwargs: Any,
     ) -> None:
-        """Remember the metrics to share in this round."""
-        self._schedule.evaluated(metrics or {})
+        """Keep the results as the last round's scores, and as metrics to share in this round."""
+        metrics = metrics or {}
+        names = [
+            name for name in metrics if name.startswith("eval_") and not name.endswith(_TIMINGS)
+        ]
+        self._schedule.add_scores({name: metrics[name] for name in names})
+        self._schedule.evaluated(metrics)
         if self._is_training and args.metric_for_best_model and args.save_strategy != "no":
             self._schedule.check_best_checkpoint()
 
@@ -165,6 +190,7 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """End the round if the trainer has not logged after its last step."""
         self._end_round(args, control)
+        self._schedule.release_report()
 
     def on_train_end(
         self,
@@ -176,7 +202,10 @@ class HuggingFaceCallback(TrainerCallback):
         """Make sure that the model is the swarm's, and leave if this callback has joined."""
         self._end_round(args, control)
         self._is_training = False
-        self._schedule.end()
+        try:
+            self._schedule.end(is_stopped=self._sigterm.poll())
+        finally:
+            self._sigterm.close()
 
 
 def _skip(state: TrainerState, scheduler: Any, losses: LoggedLosses, steps: int) -> None:

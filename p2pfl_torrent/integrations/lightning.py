@@ -7,14 +7,16 @@ from functools import partial
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.strategies import DeepSpeedStrategy
 
-from p2pfl_torrent.config import ConfigSource
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.callback_arguments import PeerSource
+from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.forked_reports import ForkedReports
 from p2pfl_torrent.integrations.lightning_progress import LightningProgress
 from p2pfl_torrent.integrations.sample_counts import SampleCount, count_samples
+from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
@@ -23,7 +25,7 @@ from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 class LightningCallback(Callback):
     """Exchanges the model after each round, and stops the training after the swarm's last one::
 
-        Trainer(max_epochs=-1, callbacks=[LightningCallback(config)]).fit(module, loader)
+        Trainer(max_epochs=20, callbacks=[LightningCallback(config=files)]).fit(module, loader)
 
     Args: as ``HuggingFaceCallback``, but ``steps_per_round`` counts batches. If it gets a peer
         that has only a part of the module, only that part is exchanged.
@@ -37,17 +39,22 @@ class LightningCallback(Callback):
 
     def __init__(
         self,
-        peer: ConfigSource | Peer | DistributedPeer,
+        peer: PeerSource = None,
         *,
         steps_per_round: int | None = None,
         num_samples: int | None = None,
         **options: Any,
     ) -> None:
-        self._schedule = ExchangeSchedule(peer, steps_per_round, num_samples, options)
+        self._schedule = TrainerSchedule(
+            peer, steps_per_round, num_samples, options, LightningCallback
+        )
         self._forked = ForkedReports()
         self._loss = RunningLoss()
         self._loaded_batches: int | None = None
         self._loaded_skips = 0
+        self._epoch = 0  # its batches, if the rounds follow the epochs; also from a checkpoint
+        self._has_fixed_rounds = steps_per_round is not None
+        self._metrics_before: dict[str, Any] = {}  # the trainer's, when a validation began
         self._progress: LightningProgress | None = None
         self._is_training = False
 
@@ -65,32 +72,38 @@ class LightningCallback(Callback):
     def state_dict(self) -> dict[str, Any]:
         """Return the number of batches so far, for the trainer's checkpoints."""
         skipped = 0 if self._progress is None else self._progress.skipped
-        return {"batches": self._schedule.step_count, "skipped": skipped}
+        return {"batches": self._schedule.step_count, "skipped": skipped, "epoch": self._epoch}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Take the number of batches from a checkpoint."""
         self._loaded_batches = state_dict["batches"]
         self._loaded_skips = state_dict.get("skipped", 0)
+        self._epoch = state_dict.get("epoch", 0)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Check the trainer's settings, and bring it to the swarm's current round."""
         epoch = trainer.num_training_batches
         epochs = math.inf if trainer.max_epochs in (None, -1) else trainer.max_epochs
         steps = math.inf if trainer.max_steps == -1 else trainer.max_steps
-        batches, self._loaded_batches = self._loaded_batches, None
-        done = trainer.fit_loop.epoch_loop.batch_progress.total.ready
+        total = min(epochs * epoch, _batches_in(trainer, steps))
+        is_by_epochs = 0 < epoch < math.inf and total == epochs * epoch
+        done = self._batches_done(trainer, is_by_epochs=is_by_epochs)
         skipped = self._loaded_skips if trainer.ckpt_path else 0
         progress = self._progress = LightningProgress(trainer, skipped)
         training = Training(
             pl_module,
             partial(_count_samples, trainer),
             epoch=epoch,
-            total=min(epochs * epoch, _batches_in(trainer, steps)),
+            total=total,
             processes=trainer.world_size,
-            step=batches if trainer.ckpt_path and batches else done,
+            step=done,
             skip=partial(self._skip, progress),
             optimizer=list(trainer.optimizers) or None,
             uses_deepspeed=isinstance(trainer.strategy, DeepSpeedStrategy),
+            counts_epochs=is_by_epochs,
+            converts_steps=True,
+            validates=trainer.enable_validation,
+            is_stopping=partial(self._is_stopping, trainer),
         )
         self._loss = RunningLoss()
         self._schedule.begin(training)
@@ -103,6 +116,30 @@ class LightningCallback(Callback):
         self._is_training = True
         if self._schedule.is_over:
             _stop(trainer)
+
+    def _batches_done(self, trainer: Trainer, *, is_by_epochs: bool) -> int:
+        """Return the batches so far, as if all earlier epochs had had today's length."""
+        batches = self._loaded_batches
+        saved_epoch = self._epoch
+        self._loaded_batches = None
+        follows_epochs = is_by_epochs and not self._has_fixed_rounds
+        self._epoch = int(trainer.num_training_batches) if follows_epochs else 0
+        if not (trainer.ckpt_path and batches):
+            return trainer.fit_loop.epoch_loop.batch_progress.total.ready
+        if not (saved_epoch and self._epoch):
+            return batches
+        epochs, rest = divmod(batches, saved_epoch)
+        return epochs * self._epoch + min(rest, self._epoch)
+
+    def _is_stopping(self, trainer: Trainer) -> bool:
+        has_rounds_left = self._is_training and not self._schedule.is_over
+        return trainer.received_sigterm or (has_rounds_left and _is_out_of_time(trainer))
+
+    def on_train_batch_start(
+        self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
+    ) -> None:
+        """Report the last round, now that its validation is over."""
+        self._schedule.release_report()
 
     def _skip(self, progress: LightningProgress, batches: int) -> None:
         progress.skip(self._schedule.step_count, batches)
@@ -127,10 +164,18 @@ class LightningCallback(Callback):
         ):
             _stop(trainer)
 
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Note the metrics so far, to tell those of the validation from them."""
+        self._metrics_before = dict(trainer.callback_metrics) if self._is_training else {}
+        self.on_test_start(trainer, pl_module)
+
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Remember the metrics to share in this round."""
+        """Keep the results as the last round's scores, and as metrics to share in this round."""
         if self._is_training and not trainer.sanity_checking:
-            self._schedule.evaluated(trainer.callback_metrics)
+            metrics = trainer.callback_metrics
+            new = [name for name in metrics if metrics[name] is not self._metrics_before.get(name)]
+            self._schedule.add_scores({name: metrics[name] for name in new})
+            self._schedule.evaluated(metrics)
             if any(getattr(each, "monitor", None) for each in trainer.checkpoint_callbacks):
                 self._schedule.check_best_checkpoint()
 
@@ -142,7 +187,7 @@ class LightningCallback(Callback):
         if not self._is_training:  # the checkpoint had no step left to train
             self.on_train_start(trainer, pl_module)
         self._is_training = False
-        self._schedule.end()
+        self._schedule.end(is_stopped=trainer.received_sigterm or _is_out_of_time(trainer))
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the reports for the program, if the strategy has forked or spawned this process."""
@@ -164,7 +209,7 @@ class LightningCallback(Callback):
                 "swarm's final one. To keep that, pass the model to the trainer, and no ckpt_path."
             )
 
-    on_validation_start = on_predict_start = on_test_start
+    on_predict_start = on_test_start
 
 
 def _count_samples(trainer: Trainer) -> SampleCount | None:
@@ -180,6 +225,15 @@ def _batches_in(trainer: Trainer, steps: float) -> float:
         return steps * parts
     epochs, rest = divmod(steps, math.ceil(epoch / parts))
     return epochs * epoch + rest * parts
+
+
+def _is_out_of_time(trainer: Trainer) -> bool:
+    """Whether ``max_time`` is over, and no minimum keeps the trainer going."""
+    timers = [each for each in getattr(trainer, "callbacks", ()) if isinstance(each, Timer)]
+    has_epochs = trainer.current_epoch >= (trainer.min_epochs or 0)
+    has_steps = trainer.global_step >= (trainer.min_steps or 0)
+    seconds = (timer.time_remaining() for timer in timers)
+    return has_epochs and has_steps and any(left is not None and left <= 0 for left in seconds)
 
 
 def _stop(trainer: Trainer) -> None:

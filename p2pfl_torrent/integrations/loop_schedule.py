@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import math
 import sys
-from bisect import bisect_left
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.round_counts import check_plan
 from p2pfl_torrent.integrations.validation_check import ValidationCheck
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
@@ -53,28 +53,14 @@ class LoopSchedule(ExchangeSchedule):
         knows_rounds: bool,
     ) -> None:
         rounds = peer.config.federate.total_round_num
-        self._total = total_steps or rounds * (steps_per_round or 1)
-        self._divides_evenly = steps_per_round is None
-        possible = math.ceil(self._total / (steps_per_round or 1))
-        other_rounds = (
-            f"pass rounds={possible} at every site (in a swarm's file, federate.total_round_num)"
-        )
-        if possible < rounds:
-            raise ConfigError(
-                f"The loop would end in round {possible} of the swarm's {rounds}: raise total_steps"
-                f"{', lower steps_per_round' if steps_per_round else ''}, or {other_rounds}."
-            )
-        if steps_per_round and possible > rounds:
-            raise ConfigError(
-                f"The swarm's last round would end at step {rounds * steps_per_round} of the "
-                f"loop's {self._total}: leave out steps_per_round, or {other_rounds}."
-            )
-        self._plan = peer if isinstance(peer, PeerPlan) else None
-        source = peer.config if isinstance(peer, PeerPlan) else peer
-        super().__init__(source, steps_per_round or self._total // rounds, num_samples)
-        self._has_left = self._has_undone = self._has_warned_of_start = False
+        total = total_steps or rounds * (steps_per_round or 1)
+        super().__init__(peer.config if isinstance(peer, PeerPlan) else peer, num_samples)
+        self._peer_plan = peer if isinstance(peer, PeerPlan) else None
+        self._plan = StepPlan(total, rounds, steps_per_round, num_samples)
+        check_plan(self._plan, "loop", "raise total_steps")
+        self._has_left = self._has_undone = False
         self._calls = 0  # of `step`
-        self._is_unaware = not knows_rounds and possible > rounds
+        self._is_unaware = not knows_rounds and total > rounds
         self._validation: ValidationCheck | None = None
 
     def trust_validation(self) -> None:
@@ -92,45 +78,22 @@ class LoopSchedule(ExchangeSchedule):
         """Whether this schedule has not left the swarm."""
         return self.has_peer and not self._has_left
 
-    def _make_peer(self) -> Peer | DistributedPeer:
-        assert self._plan is not None
-        peer = self._plan.make_peer()
-        peer.schedule_link.expect_checkpoint(self._checkpoint_round())
-        return peer
+    def _make_plan(self) -> StepPlan:
+        return self._plan
 
-    def _checkpoint_round(self) -> int:
-        """Return the round of the last step that the loaded checkpoint has done; 0 if none."""
-        rounds = range(self.config.federate.total_round_num + 1)
-        return bisect_left(rounds, self._training.step, key=self._steps_until)
-
-    def _restore_start(self) -> None:
-        """Keep a checkpoint from within the current round, or warn that its training is lost."""
-        step, round = self._training.step, self._checkpoint_round()
-        is_trained = not self.is_over and round >= self._round
-        if is_trained and self._link.has_checkpoint(round):
-            self._has_own_training = True
+    def _check_changed_total(self) -> None:
+        """Warn if it is unknown whether the loop has more epochs now, or more steps in each."""
+        if self._stored is None or self._history.is_resized or self._plan.steps_per_round:
             return
-        super()._restore_start()
-        is_published = self.config.federate.overlap and step == self._steps_until(self._round)
-        if is_trained and not is_published and not self._has_warned_of_start:
+        old = self._stored.current
+        step = self._training.step
+        converted = step * self._plan.total // old.total
+        if old.rounds == self._plan.rounds and converted != step == self.step_count:
             warn_user(
-                f"This site continues from the weights with which round {self._round} starts, so "
-                f"it lacks the training of steps {self._steps_until(self._round - 1) + 1} to "
-                f"{step}. To train the whole round, keep the site's storage.state_dir, and "
-                "start from a checkpoint that was saved between two rounds."
+                f"total_steps has changed from {old.total} to {self._plan.total}, so this site "
+                f"expects {self._plan.total - step} more steps. If its epochs have changed their "
+                f"length and not their number, start it again with steps_done={converted}."
             )
-
-    def _steps_until(self, round: int) -> int:
-        rounds = self.config.federate.total_round_num
-        round = min(round, rounds)
-        if self._divides_evenly:
-            return round * self._total // rounds
-        return min(round * self._steps, self._total)
-
-    def _missed_steps(self, round: int) -> int:
-        """A longer loop moves the ends of past rounds, but its checkpoint has missed no step."""
-        missed = super()._missed_steps(round)
-        return 0 if missed > 0 and self._link.follows_checkpoint(round) else missed
 
     def _check_late_start(self, round: int) -> None:
         if self.step_count >= self.planned_steps:
@@ -139,7 +102,6 @@ class LoopSchedule(ExchangeSchedule):
                 f"swarm is only in round {round}: count this run's steps from 0, or start with the "
                 "storage.state_dir of the run that the checkpoint is from."
             )
-        self._has_warned_of_start = True
         warn_user(
             f"The loop begins after step {self.step_count}, but the swarm is only in round "
             f"{round}, so this site's rounds are shorter until the swarm has caught up. To "
@@ -149,6 +111,8 @@ class LoopSchedule(ExchangeSchedule):
     def begin(self, training: Training) -> None:
         super().begin(training)
         self._link.set_phase(TrainerPhase.NONE)  # the calling line identifies a sum
+        if not self.is_over:
+            self._check_changed_total()
         if self.config.bittorrent.enable and not self.is_over:
             self._validation = ValidationCheck(
                 training.model, checks_within_rounds=self._is_unaware
@@ -159,7 +123,7 @@ class LoopSchedule(ExchangeSchedule):
         self._calls += 1
         if self.is_over:
             is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
-            if is_undone and self._training.step + self._calls > self.planned_steps:
+            if is_undone and self._first_step + self._calls > self.planned_steps:
                 self._warn_of_result(TOO_MANY_STEPS.format(self.planned_steps))
             elif is_undone and not self._has_undone:
                 self._has_undone = True
@@ -167,27 +131,11 @@ class LoopSchedule(ExchangeSchedule):
             return True
         if self._validation is not None and (warning := self._validation.end_step()):
             self._warn_of_result(warning)
-        is_last = self.step_count + 1 == self.planned_steps
         super().step(loss)
-        if is_last:
-            self._finish_rounds(loss)
         self._leave_if_over()
         if self._validation is not None and not self.is_over:
             self._validation.begin_step(is_within_round=not self.is_between_rounds)
         return self.is_over
-
-    def _finish_rounds(self, loss: Callable[[], float | None]) -> None:
-        """Exchange the rounds for which a repeated round or a restart has left no steps."""
-        while not self.is_over:
-            round = self._round
-            self._end_round(loss)
-            if self._round == round and not self.is_over:
-                warn_user(
-                    f"The loop has done its {self.planned_steps} steps, but too few members are "
-                    f"left for round {round}, so its model is not the swarm's final one. Start all "
-                    "sites again, from an earlier checkpoint or from step 0."
-                )
-                return
 
     def _leave_if_over(self) -> None:
         if self.is_over:
@@ -221,17 +169,15 @@ class LoopSchedule(ExchangeSchedule):
     def _close_at_exit(self, cause: BaseException) -> None:
         self.close(cause)
         if uncaught_error() is None:  # an error tells the user enough
-            self._warn_of_early_end(is_awaited=isinstance(cause, SystemExit))
+            self._warn_of_early_end()
 
-    def _warn_of_early_end(self, *, is_awaited: bool = False) -> None:
+    def _warn_of_early_end(self) -> None:
         advice = (
             f"Start it again to continue. {STOP_TOGETHER} If the loop is complete, correct "
             "total_steps, and call site.step() after each step."
         )
         if self.reports and self.reports[-1].solo and self.config.bittorrent.enable:
             advice = "Too few sites were left to average with: start all sites again."
-        elif is_awaited:
-            advice += " The others may wait for this site unless it calls site.close() first."
         self._warn_of_result(
             f"The loop has ended after step {self.step_count} of {self.planned_steps}, in round "
             f"{self._round} of {self.config.federate.total_round_num}, so its model and "

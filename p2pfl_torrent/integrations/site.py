@@ -6,11 +6,11 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pfl_torrent.config.config_schema import FederateSection
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_int
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
+from p2pfl_torrent.integrations.round_counts import default_rounds
 from p2pfl_torrent.learning.rank_group import count_ranks
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.learning.state import Module
@@ -71,7 +71,7 @@ def attach(
     defaults = {}
     if total_steps is not None:
         total_steps = _count("total_steps", total_steps, least=1)
-        defaults[KEYS["rounds"]] = _default_rounds(total_steps, steps_per_round)
+        defaults[KEYS["rounds"]] = default_rounds(total_steps, steps_per_round)
     peer: Peer | DistributedPeer | PeerPlan
     if isinstance(model, (Peer, DistributedPeer)):
         if address or options:
@@ -199,12 +199,6 @@ class Site:
         if not self._is_closed:
             self._is_closed = True
             self._schedule.end()
-
-
-def _default_rounds(total_steps: int, steps_per_round: int | None) -> int:
-    if steps_per_round is None:
-        return min(total_steps, FederateSection().total_round_num)
-    return math.ceil(total_steps / steps_per_round)
 
 
 def _count(name: str, value: object, *, least: int) -> int:

@@ -31,6 +31,8 @@ from p2pfl_torrent.peer.joining.swarm_setup import make_setup
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.connectivity import describe_unreachable
+from p2pfl_torrent.peer.outputs.departures import describe_farewell
+from p2pfl_torrent.peer.outputs.error_output import note_farewell
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
 from p2pfl_torrent.wording import duration
@@ -63,6 +65,7 @@ class ArrayPeer:
         feed: delivers the events for the user.
         model_bytes: of the tensors that it exchanges.
         failure: what has ended the user's block, if that runs in another thread and cancels this.
+        holds_reports: whether a report without scores waits for those of a trainer's validation.
     """
 
     def __init__(
@@ -94,6 +97,8 @@ class ArrayPeer:
         self._exchanges = 0  # calls so far
         self._is_drawn: bool | None = None  # in the round that `rounds` has yielded
         self.failure: BaseException | None = None
+        self.holds_reports = False
+        self._held: RoundReport | None = None
 
     @property
     def local(self) -> LocalPeer:
@@ -175,11 +180,13 @@ class ArrayPeer:
     async def leave(self, error: BaseException) -> None:
         """Announce that this peer leaves after an error. Takes two seconds at most."""
         if self._member is not None:
+            self.release_report()
             await self._member.leave(self.failure or error)
 
     def close(self, reason: str) -> None:
         """Report that this peer has stopped, and why."""
         if self._member is not None:
+            note_farewell(describe_farewell(self._member.life))
             self._member.life.stop()
         self.feed.emit(Left(reason))
 
@@ -212,6 +219,7 @@ class ArrayPeer:
         The result's weights are those of ``start_weights``.
         """
         self._exchanges += 1
+        self.release_report()
         places = self.member.value_sums.places
         with places.exchanging():
             result = await self.member.exchange(arrays, num_samples, metrics)
@@ -232,7 +240,19 @@ class ArrayPeer:
 
     def finished(self, report: RoundReport) -> None:
         """Report a finished round. Call this when the model has its result."""
-        self.member.report_round(report)
+        self._held = report
+        if not self.holds(report):
+            self.release_report()
+
+    def holds(self, report: RoundReport) -> bool:
+        """Whether ``finished`` keeps this report until ``release_report`` or the next exchange."""
+        return self.holds_reports and not (report.scores_before or report.scores_after)
+
+    def release_report(self, scored: RoundReport | None = None) -> None:
+        """Report the round that ``finished`` has kept, if any."""
+        if (held := self._held) is not None:
+            self._held = None
+            self.member.report_round(scored or held)
 
     def rounds(self) -> Iterator[int]:
         """Yield the number of each round to train, and warn if there were none at the start.

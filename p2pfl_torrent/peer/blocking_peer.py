@@ -117,7 +117,7 @@ class Peer:
         self._is_ending = False
         self._calls: trio.Nursery | None = None
         self._stop = trio.Event()
-        self._scope = trio.CancelScope()
+        self._scope = self._parts.interruption.scope
         self._error: BaseException | None = None
         self._progress_at = 0.0
         leave = partial(self.__exit__, None, None, None)
@@ -213,6 +213,8 @@ class Peer:
             with self._output.shown(JOINING):
                 while not self._ready.wait(SIGNAL_LATENCY):
                     self._issue_warnings()  # joining can take a day
+            if self._parts.interruption.has_happened:
+                raise PeerStoppedError("This site's job was stopped while it joined the swarm.")
             if self._error is None:
                 self._parts.load_start()
             self._issue_warnings()
@@ -230,6 +232,9 @@ class Peer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if kind is None and self._parts.interruption.is_away:
+            error = SystemExit()
+            kind = SystemExit
         self._inner.failure = error
         try:
             # After an error leave at once; otherwise upload first what the neighbours still need.

@@ -18,6 +18,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.inputs import read_config
+from p2pfl_torrent.peer.interruption import Interruption
 from p2pfl_torrent.peer.local.local_model import LocalModel
 from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import ProgressOutput
@@ -34,7 +35,7 @@ class PeerParts:
         options: further arguments of `LocalModel`. The others are those of ``Peer``.
 
     Attributes:
-        checkpoint_round: the round in which the user's checkpoint was saved; 0 if unknown.
+        checkpoint_round: returns the round of the user's checkpoint, or 0, given the current round.
     """
 
     def __init__(
@@ -64,7 +65,9 @@ class PeerParts:
             ProgramSensor(),
         )
         self.output = ProgressOutput(self.inner, token, is_on=show_progress)
-        self.checkpoint_round = 0
+        self.token = token
+        self.interruption = Interruption(token)
+        self.checkpoint_round: Callable[[int], int] = lambda round: 0
         self._has_controls = controls is not None
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
@@ -74,9 +77,10 @@ class PeerParts:
         """Load the round's start weights, unless the training goes on from a checkpoint."""
         inner = self.inner
         start = inner.start_weights()
-        if self.checkpoint_round == inner.round:
+        saved_in = self.checkpoint_round(inner.round)
+        if saved_in == inner.round:
             self._has_kept_checkpoint = self._can_continue() or self.model.has_weights(start)
-        elif 0 < self.checkpoint_round < inner.round and self.model.has_weights(start):
+        elif 0 < saved_in < inner.round and self.model.has_weights(start):
             self._round_after_checkpoint = inner.round
         self._close_if_over()
         self.model.begin(inner.round, start, is_trained=self._has_kept_checkpoint)

@@ -97,9 +97,9 @@ class ProgressOutput:
             self._has_reported_idling = True
             self.print(UNTRAINED.format(self._inner.round))
 
-    def show_round(self, report: RoundReport) -> None:
+    def show_round(self, report: RoundReport, *, is_complete: bool = False) -> None:
         """Print the line of a round now; its event may reach the feed only later."""
-        if self._events is not None:
+        if self._events is not None and (is_complete or not self._inner.holds(report)):
             with open_status_line() as line:
                 progress = PeerProgress(line, "", self._rounds, self._names)
                 self._handle_events(progress, 0.0)

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
+import trio
+
+from p2pfl_torrent.core.errors import PeerStoppedError
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.step_plan import PlanHistory
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
 from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.peer_parts import PeerParts
+from p2pfl_torrent.store import StoreError
+from p2pfl_torrent.store.stored_plans import load_plans, save_plans
 
 T = TypeVar("T")
 
@@ -55,10 +64,10 @@ class ScheduleLink:
         if self._parts is not None:
             self._parts.output.print(text)
 
-    def expect_checkpoint(self, round: int) -> None:
-        """Declare, before joining, that the model holds a checkpoint from this round."""
+    def expect_checkpoint(self, round_of: Callable[[int], int]) -> None:
+        """Set ``PeerParts.checkpoint_round``, before joining."""
         if self._parts is not None:
-            self._parts.checkpoint_round = round
+            self._parts.checkpoint_round = round_of
 
     def check_model(self) -> None:
         """Raise ConfigError if the model no longer has the tensors that the peer exchanges."""
@@ -80,6 +89,52 @@ class ScheduleLink:
     def give_up_round(self) -> bool:
         """As ``PeerParts.give_up_round``."""
         return self._ask("exchange", PeerParts.give_up_round, bool)
+
+    def load_plans(self) -> PlanHistory | None:
+        """Return the plans of this site's earlier starts, if its state directory has any."""
+
+        def load(parts: PeerParts) -> PlanHistory | None:
+            state_dir = parts.inner.config.storage.state_dir
+            return load_plans(Path(state_dir)) if state_dir else None
+
+        return self._ask("attach", load, PlanHistory | None)
+
+    def save_plans(self, history: PlanHistory) -> None:
+        """Keep the plans for the next start."""
+        if self._parts is not None and (state_dir := self._parts.inner.config.storage.state_dir):
+            with suppress(StoreError):  # such as a full disk, which the peer reports
+                save_plans(Path(state_dir), history)
+
+    def hold_reports(self, *, is_on: bool) -> None:
+        """Choose whether a report without scores waits for ``release_report``."""
+        if self._parts is not None:
+            self._parts.inner.holds_reports = is_on
+
+    def release_report(self, report: RoundReport) -> None:
+        """Print and log the last report, with the scores that it has by now."""
+        if self._parts is not None and (token := self._parts.token()) is not None:
+            with suppress(trio.RunFinishedError):
+                token.run_sync_soon(self._parts.inner.release_report, report)
+            self._parts.output.show_round(report, is_complete=True)
+
+    def interrupted_by(self, is_stopping: Callable[[], bool]) -> AbstractContextManager[None]:
+        """As ``Interruption.watch``. The peer's calls then raise PeerStoppedError at every rank."""
+        return nullcontext() if self._parts is None else self._parts.interruption.watch(is_stopping)
+
+    def is_interrupted(self) -> bool:
+        """Whether ``interrupted_by`` has stopped the peer; False if a rank has failed."""
+        with suppress(PeerStoppedError):
+            return self._ask("exchange", lambda parts: parts.interruption.has_happened, bool)
+        return False
+
+    def set_away(self, *, is_away: bool) -> bool:
+        """Choose whether the others wait for this site after it leaves; return rank 0's choice."""
+
+        def choose(parts: PeerParts) -> bool:
+            parts.interruption.is_away = is_away or parts.interruption.has_happened
+            return parts.interruption.is_away
+
+        return self._ask("attach", choose, bool)
 
     def _ask(self, name: str, function: Callable[[PeerParts], T], kind: Any) -> T:
         def run() -> T:

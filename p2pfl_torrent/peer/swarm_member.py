@@ -505,7 +505,8 @@ class SwarmMember:
             with self.life.activity.call(Task.LEAVING):
                 await self._hand_over()
             await self.keeper.complete()
-            for event in participation(self.life, self.keeper.record):
+            sites = self._local.config.swarm.sites.values()
+            for event in participation(self.life, self.keeper.record, sites):
                 self._local.feed.emit(event)
         if self.life.round > self.life.total:
             self._sharing.delete_patches()

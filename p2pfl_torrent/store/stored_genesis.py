@@ -75,6 +75,7 @@ def delete_swarm(state_dir: Path) -> None:
         "record.log",
         "members.json",
         "absences.json",
+        "plan.json",
         "model.json",
         "genesis.json",
     )

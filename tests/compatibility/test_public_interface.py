@@ -34,5 +34,11 @@ def test_an_incompatible_change_is_described(current: dict[str, str], sentence: 
     assert broken({"join": "command"}, current) == [sentence]
 
 
+def test_a_required_argument_may_get_a_default_but_not_move() -> None:
+    released = {"f(x)": "required, argument 1"}
+    assert not broken(released, {"f(x)": "default None, argument 1"})
+    assert broken(released, {"f(x)": "default None, by name"})
+
+
 def test_optional_additions_are_compatible() -> None:
     assert not broken({"join": "command"}, {"join": "command", "join (--new)": "optional"})

@@ -43,4 +43,4 @@ def test_recorded_trainers_continue_from_their_checkpoints(path, tmp_path, monke
     recorder = pytest.importorskip("scripts.record_trainers")
     monkeypatch.chdir(unpack(path, tmp_path))
     first, second = (model.weight.tolist() for model in recorder.run_trainers())
-    assert first == second
+    assert first == second == pytest.approx([undisturbed_weight((1, 2))] * 4)

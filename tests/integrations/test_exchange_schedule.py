@@ -9,8 +9,9 @@ import pytest
 from torch import nn
 
 from p2pfl_torrent import ConfigError, Peer, PeerConfig
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.sample_counts import SampleCount
+from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 
 ROUNDS = 2
 
@@ -33,7 +34,7 @@ def peer(model: nn.Module) -> Iterator[Peer]:
 
 
 def test_model_is_exchanged_after_each_round_and_training_ends_with_the_last(peer: Peer) -> None:
-    schedule = ExchangeSchedule(peer, None, None)
+    schedule = TrainerSchedule(peer, None, None)
     schedule.begin(Training(nn.Sequential(peer.model), seven, epoch=3, total=6))
     num_reports: list[int] = []
 
@@ -46,14 +47,14 @@ def test_model_is_exchanged_after_each_round_and_training_ends_with_the_last(pee
     assert [report.round for report in schedule.reports] == [1, 2]
     for report in schedule.reports:
         assert report.metrics == {"loss": 0.5}
-    (again := ExchangeSchedule(peer, 1, 1)).begin(Training(peer.model, seven, epoch=1, total=9))
+    (again := TrainerSchedule(peer, 1, 1)).begin(Training(peer.model, seven, epoch=1, total=9))
     assert again.is_over
 
 
 def test_deepspeed_is_refused(model: nn.Module) -> None:
     training = Training(model, seven, epoch=1, total=99, uses_deepspeed=True)
     with pytest.raises(ConfigError, match="DeepSpeed keeps copies"):
-        ExchangeSchedule(PeerConfig(), None, None).begin(training)
+        TrainerSchedule(PeerConfig(), None, None).begin(training)
 
 
 def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Peer) -> None:
@@ -68,7 +69,7 @@ def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Pe
     ) -> str:
         with pytest.raises(ConfigError) as raised:
             training = Training(model, data, epoch, total, processes, step)
-            ExchangeSchedule(peer, steps, None).begin(training)
+            TrainerSchedule(peer, steps, None).begin(training)
         return str(raised.value)
 
     assert "give the callback the configuration" in refusal(processes=2)
@@ -78,7 +79,7 @@ def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Pe
     assert "pass num_samples" in refusal(data=lambda: None)
     assert refusal(total=5) == (
         "The trainer would stop after 5 steps, but the swarm's 2 rounds take 6: let it train "
-        "longer. It stops after the last round."
+        "longer, or lower federate.total_round_num. It stops after the last round."
     )
     assert "after 6 steps, but the swarm's 2 rounds take 8" in refusal(steps=4)
     assert "after 0 steps, but the swarm's 2 rounds take 6" in refusal(step=6)
@@ -87,14 +88,14 @@ def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Pe
 def test_a_model_that_got_an_adapter_after_joining_is_refused_before_training(peer, monkeypatch):
     monkeypatch.setattr(peer.model, "weight", nn.Parameter(peer.model.weight[:2]))
     with pytest.raises(ConfigError, match="rebuilt after the peer was created"):
-        ExchangeSchedule(peer, 1, 1).begin(Training(peer.model, seven, epoch=1, total=9))
+        TrainerSchedule(peer, 1, 1).begin(Training(peer.model, seven, epoch=1, total=9))
 
 
 def test_wrong_arguments_are_refused(peer):
     with pytest.raises(ConfigError, match="give it a PeerConfig or a Peer"):
-        ExchangeSchedule(42, 1, 1)
+        TrainerSchedule(42, 1, 1)
     with pytest.raises(ConfigError, match="takes no on_address"):
-        ExchangeSchedule(peer, 1, 1, {"on_address": print})
+        TrainerSchedule(peer, 1, 1, {"on_address": print})
 
 
 @pytest.mark.parametrize(
@@ -103,7 +104,7 @@ def test_wrong_arguments_are_refused(peer):
     ids=["repeated", "missed"],
 )
 def test_the_last_round_ends_with_the_trainers_last_step(rounds, ends, peer, monkeypatch):
-    schedule, found = ExchangeSchedule(peer, 4, 1), []
+    schedule, found = TrainerSchedule(peer, 4, 1), []
     schedule.config = peer.config.with_values(federate__total_round_num=3)
     monkeypatch.setattr(peer, "rounds", lambda: iter(rounds))
     monkeypatch.setattr(peer, "exchange", lambda *_: found.append(schedule.step_count))
@@ -115,7 +116,7 @@ def test_the_last_round_ends_with_the_trainers_last_step(rounds, ends, peer, mon
 
 @pytest.mark.parametrize("drawn", [[1, 4], [2, 3], []])
 def test_a_site_trains_only_in_the_rounds_for_which_it_is_drawn(drawn, peer, monkeypatch):
-    schedule, samples, trained, skipped = ExchangeSchedule(peer, 2, 7), [], [], []
+    schedule, samples, trained, skipped = TrainerSchedule(peer, 2, 7), [], [], []
     schedule.config = peer.config.with_values(federate__total_round_num=4)
     monkeypatch.setattr(peer, "rounds", lambda: iter(range(1, 5)))
     monkeypatch.setattr(peer, "exchange", lambda count, *_: samples.append(count))

@@ -144,7 +144,7 @@ def test_a_restarted_site_has_the_swarms_weights_step_and_rate(
 ):
     killed = Run(tmp_path, trainer, joins, save_at=save_at, kill_at=11)
     back = Run(tmp_path, trainer, joins, resumes=save_at > 0)
-    assert are_equal(back.seen[min(back.seen)][1], killed.seen[8][1])
+    assert are_equal(back.seen[min(back.seen)][1], killed.seen[first][1])
     assert list(back.seen) == list(range(first, ROUNDS * STEPS))
     assert [lr for lr, _ in back.seen.values()] == pytest.approx(
         [0.01 * (1 - step / 16) for step in back.seen]

@@ -139,7 +139,7 @@ def interrupted(tmp_path):
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("steps_done", "value", "begins_after", "ends"),
-    [(0, 3, 3, [6, 9]), (3, 3, 3, [6, 9]), (4, 4, 4, [6, 9]), (6, 4, 6, [7, 9])],
+    [(0, 3, 3, [6, 9]), (3, 3, 3, [6, 9]), (4, 4, 4, [6, 9]), (6, 4, 6, [9])],
     ids=["no checkpoint", "between rounds", "within a round", "before the exchange"],
 )
 def test_a_restarted_loop_continues_the_swarms_round(
@@ -148,7 +148,9 @@ def test_a_restarted_loop_continues_the_swarms_round(
     model, options = interrupted
     site = alone(model, total_steps=9, steps_done=steps_done, **options)
     assert (model.value, site.steps_done) == (value, begins_after)
-    assert site.is_between_rounds == (value == 3)
+    assert site.is_between_rounds == (begins_after % 3 == 0)
+    assert len(site.reports) == (steps_done == 6)  # a round that lacks no step is exchanged at once
+    site.reports.clear()
     assert round_ends(site) == ends
 
 
@@ -315,3 +317,20 @@ def test_an_attached_peer_stays_in_the_swarm_after_the_last_round():
             return ends, peer.sum({"sites": 1})["sites"]
 
     assert together(program, rounds=2) == [([2, 4], 2), ([3, 6], 2)]
+
+
+@pytest.mark.parametrize("stored", [None, "{", ""], ids=["plan", "damaged plan", "empty plan"])
+def test_a_finished_run_says_at_once_that_added_steps_need_rounds(stored, tmp_path, capsys):
+    options = {"rounds": 2, "storage__state_dir": str(tmp_path)}
+    round_ends(alone(total_steps=2, **options))
+    if stored is not None:
+        (tmp_path / "plan.json").write_text(stored)
+    with pytest.warns(P2PFLWarning, match="All 2 rounds"):
+        alone(total_steps=5, steps_done=2, show_progress=True, **options)
+    assert "will not count. To train them, pass rounds=5" in capsys.readouterr().err
+
+
+def test_a_loop_whose_new_length_is_ambiguous_is_warned(interrupted):
+    model, options = interrupted
+    with pytest.warns(P2PFLWarning, match="from 9 to 11, .* steps_done=6"):
+        round_ends(alone(model, total_steps=11, steps_done=5, **options))

@@ -6,7 +6,8 @@ from torch import nn
 
 import p2pfl_torrent
 from p2pfl_torrent import Peer
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.exchange_schedule import Training
+from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from tests.integrations.test_trainer_numbers import alone
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the trainers' own
@@ -73,7 +74,7 @@ def test_hugging_face_logs_the_loss_of_the_steps_that_were_trained(sampling, tmp
 def test_a_new_callback_takes_over_from_one_whose_trainer_has_failed(tmp_path):
     config, same = alone(storage__state_dir=str(tmp_path)), {"same": {"classes": ["a", "b"]}}
     for round in (1, 2):  # the first schedule is never ended
-        schedule = ExchangeSchedule(config, 1, 10, same)
+        schedule = TrainerSchedule(config, 1, 10, same)
         schedule.begin(Training(nn.Linear(1, 1), lambda: None, epoch=1, total=2))
         schedule.step(lambda: None)
         assert [report.round for report in schedule.reports] == [round]

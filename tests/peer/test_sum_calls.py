@@ -11,7 +11,8 @@ from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
 from p2pfl_torrent.core.value_sums.places import Stage
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.exchange_schedule import Training
+from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from tests.peer.sites import SECURE, Sites
 from tests.peer.test_sum import AUTO, MODEL, loop
 
@@ -57,7 +58,7 @@ def test_other_values_get_the_stored_sum_with_a_warning_and_a_new_name_a_new_sum
 @pytest.mark.filterwarnings("ignore:All 1 rounds")
 def test_a_sum_after_a_trainer_is_not_that_of_its_hook(start):
     def train(peer):
-        schedule = ExchangeSchedule(peer, 1, 10)
+        schedule = TrainerSchedule(peer, 1, 10)
         schedule.begin(Training(MODEL, lambda: None, epoch=1, total=1))
         while not schedule.is_over:
             schedule.step(lambda: None)

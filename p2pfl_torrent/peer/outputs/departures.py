@@ -7,10 +7,12 @@ from collections.abc import Iterator
 import trio
 
 from p2pfl_torrent.core.errors import ConfigError, UpdateError
+from p2pfl_torrent.core.exchange.waiting import patience_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
 from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
+from p2pfl_torrent.wording import duration
 
 SHOWN_ADDRESSES = 3
 STOP_TOGETHER = "To stop early at all sites together, set federate.patience."
@@ -41,6 +43,34 @@ def farewell_after(error: BaseException) -> Farewell:
         return Farewell.SETTINGS
     is_stop = isinstance(error, trio.Cancelled) or not isinstance(error, Exception)
     return Farewell.STOPPED if is_stop else Farewell.ERROR
+
+
+def describe_farewell(life: Lifecycle) -> str:
+    """Say whether the others wait for this peer, which has left; empty unless rounds are left."""
+    farewell = life.membership.farewell
+    if farewell in (None, Farewell.BUDGET) or not (
+        life.is_networked and 0 < life.round <= life.total
+    ):
+        return ""
+    if life.round_terms.has_deadline:
+        return (
+            "The others go on without this site until it returns, because rounds have a deadline."
+        )
+    if not (seconds := patience_seconds(life.pace.facts)):
+        return (
+            "The others go on without this site if enough remain. To make them wait for a site "
+            "that is stopped, set federate.absence_timeout at every site."
+        )
+    if farewell is Farewell.ENDED:
+        return (
+            "This site has left for good, so the others go on without it. To make them wait "
+            "instead, stop it by SIGTERM, or call sys.exit() within its training."
+        )
+    return (
+        f"This site is away, so the others wait up to {duration(seconds)} for it: start it again. "
+        "To go on without it, they create a file named go-on in their state directories. A loop "
+        "that is done for good calls site.close() before sys.exit()."
+    )
 
 
 class Departures:

@@ -14,6 +14,8 @@ from types import TracebackType
 from p2pfl_torrent.core.errors import LocalProtocolError, P2PFLError
 from p2pfl_torrent.wording import printable
 
+_farewell: list[str] = []
+
 
 @dataclass(frozen=True, slots=True)
 class _BriefErrors:
@@ -42,16 +44,27 @@ def uncaught_error() -> BaseException | None:
     return getattr(sys, "last_value", None)
 
 
+def note_farewell(sentences: str) -> None:
+    """Keep for the last line what the program's latest peer has announced when it left."""
+    _farewell[:] = [sentences] if sentences else []
+
+
 def repeat_at_exit(warnings: Sequence[str]) -> None:
-    """Print what the list holds when the program ends, because many programs hide warnings."""
+    """Print what the list holds when the program ends, because many programs hide warnings.
+
+    An error stays the last line, which launchers show as the cause of a failure.
+    """
     process = os.getpid()
 
     @atexit.register
     def repeat() -> None:
-        if warnings and process == os.getpid() and uncaught_error() is None:
+        error = uncaught_error()
+        sentences = [*warnings, *_farewell] if error is None else _farewell.copy()
+        _farewell.clear()
+        if sentences and process == os.getpid() and isinstance(error, KeyboardInterrupt | None):
             with suppress(OSError, ValueError):
                 sys.stdout.flush()  # in a shared log, its buffer would follow this line
-            print(f"p2pfl-torrent: {printable(' '.join(warnings))}", file=sys.stderr)
+            print(f"p2pfl-torrent: {printable(' '.join(sentences))}", file=sys.stderr)
 
 
 def print_errors_briefly() -> None:

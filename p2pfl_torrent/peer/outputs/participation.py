@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
@@ -12,7 +12,9 @@ from p2pfl_torrent.core.user_events import Participation, WarningIssued
 from p2pfl_torrent.wording import named
 
 
-def participation(life: Lifecycle, record: Record) -> Iterator[Participation | WarningIssued]:
+def participation(
+    life: Lifecycle, record: Record, named_sites: Iterable[str]
+) -> Iterator[Participation | WarningIssued]:
     """Yield the counts, and a warning if the final model lacks a member that counts only at times.
 
     They come from the record, which also has the rounds that this peer has missed.
@@ -22,7 +24,7 @@ def participation(life: Lifecycle, record: Record) -> Iterator[Participation | W
     counts = Counter(member for counted in rounds for member in counted)
     if not counts:
         return
-    members = sorted({*counts, *life.last_members})
+    members = sorted({*counts, *life.last_members, *map(PeerId, named_sites)})
     yield Participation(len(rounds), {member: counts[member] for member in members})
     slow = [
         "this site" if member == life.machine.local else member

@@ -1,0 +1,99 @@
+"""Divides a site's steps into rounds, and places a checkpoint in a plan that has changed."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass, replace
+
+
+@dataclass(frozen=True, slots=True)
+class StepPlan:
+    """The steps at which a site's rounds end.
+
+    Attributes:
+        total: the steps of all rounds.
+        steps_per_round: None if the steps are divided evenly. The last round may have fewer.
+        samples: the site's training samples.
+        epoch: the steps of an epoch, if the length of the training is known to be in epochs.
+    """
+
+    total: int
+    rounds: int
+    steps_per_round: int | None
+    samples: int
+    epoch: int | None = None
+
+    def end_of(self, round: int) -> int:
+        """Return the steps of all rounds up to and including this one."""
+        round = min(round, self.rounds)
+        if self.steps_per_round is None:
+            return round * self.total // self.rounds
+        return min(round * self.steps_per_round, self.total)
+
+    def round_of(self, step: int) -> int:
+        """Return the round that has this step: 0 for step 0, ``rounds`` + 1 beyond the last."""
+        return bisect_left(range(self.rounds + 1), step, key=self.end_of)
+
+    def ends_round(self, step: int) -> bool:
+        """Whether this step is the last of a round."""
+        return self.end_of(self.round_of(step)) == step
+
+
+@dataclass(frozen=True, slots=True)
+class PlanHistory:
+    """A site's plan, and its last change.
+
+    Attributes:
+        changed_at: the step of the checkpoint with which the site began the current plan.
+    """
+
+    current: StepPlan
+    previous: StepPlan | None = None
+    changed_at: int = 0
+
+    def followed_by(self, plan: StepPlan, step: int) -> PlanHistory:
+        """Return the history after a restart with this plan, from a checkpoint of this step."""
+        is_same_plan = replace(plan, samples=self.current.samples) == self.current
+        is_same_checkpoint = self.previous is not None and step == self.changed_at
+        if is_same_plan or is_same_checkpoint:
+            return replace(self, current=plan)
+        return PlanHistory(plan, self.current, step)
+
+    @property
+    def is_resized(self) -> bool:
+        """Whether the epochs have changed their length, which moves a checkpoint to another step.
+
+        A training that has only been extended keeps its steps. The site's program does not say
+        which it is, so two of three signs must agree.
+        """
+        old = self.previous
+        new = self.current
+        if old is None or old.total == new.total:
+            return False
+        if old.epoch and new.epoch:
+            return old.epoch != new.epoch
+        lengths = {old.steps_per_round, new.steps_per_round}
+        has_other_length = len(lengths - {None}) == 2
+        return sum((has_other_length, old.rounds == new.rounds, old.samples != new.samples)) >= 2
+
+    def place(self, step: int, round: int) -> int:
+        """Return a checkpoint's step in the current plan, given the swarm's current round."""
+        if self.previous is None or not self.is_resized or not self.changed_at:
+            return step
+        plan = self.current
+        converted = _convert(self.changed_at, self.previous, plan)
+        if step == self.changed_at:
+            # A program that computes the step from its epoch has converted it already.
+            possible = [each for each in (converted, step) if each <= plan.end_of(round)]
+            return max(possible, key=plan.ends_round, default=step)
+        if step > plan.end_of(round) and converted < self.changed_at < step:
+            return step - self.changed_at + converted  # the program has kept its own count
+        return step
+
+
+def _convert(step: int, old: StepPlan, new: StepPlan) -> int:
+    """Return the step that is as far into the same round of the new plan."""
+    round = old.round_of(step)
+    if old.ends_round(step):
+        return new.end_of(round)
+    return min(new.end_of(round - 1) + step - old.end_of(round - 1), new.end_of(round))

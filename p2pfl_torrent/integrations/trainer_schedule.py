@@ -1,0 +1,254 @@
+"""Adds to the schedule what a trainer reports and a loop does not: its length, scores and end."""
+
+from __future__ import annotations
+
+import math
+import signal
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import Any
+
+from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
+from p2pfl_torrent.core.number_conversion import as_float
+from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.integrations.callback_arguments import CallbackArguments, PeerSource
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.round_counts import (
+    DEFAULT_ROUNDS,
+    check_plan,
+    default_rounds,
+    how_to_set_rounds,
+)
+from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+
+
+class TrainerSchedule(ExchangeSchedule):
+    """The schedule of a callback.
+
+    Args:
+        peer, steps_per_round, num_samples, options: the callback's arguments.
+        caller: the callback's class, which errors name.
+
+    Attributes:
+        is_interrupted: whether the trainer's stop has ended a wait. The peer has then left.
+    """
+
+    def __init__(
+        self,
+        peer: PeerSource,
+        steps_per_round: int | None,
+        num_samples: int | None,
+        options: Mapping[str, Any] | None = None,
+        caller: type = Peer,
+    ) -> None:
+        self._arguments: CallbackArguments | None = None
+        if not isinstance(peer, (Peer, DistributedPeer)):
+            self._arguments = CallbackArguments(caller, peer, options or {})
+            super().__init__(self._arguments.config, num_samples)
+        elif options:
+            raise ConfigError(
+                f"This callback got a peer, so it takes no {min(options)}: pass that to the peer."
+            )
+        else:
+            super().__init__(peer, num_samples)
+        self._steps_per_round = steps_per_round
+        self._follows_trainer = False  # whether the last round ends with the trainer's last step
+        self._awaits_scores = False
+        self.is_interrupted = False
+
+    # --- the beginning -----------------------------------------------------------------------
+
+    def begin(self, training: Training) -> None:
+        """As in the base class; SystemExit if the job is stopped before the site can train."""
+        self.is_interrupted = self._awaits_scores = False
+        try:
+            super().begin(training)
+        except PeerStoppedError:
+            if not training.is_stopping():
+                raise
+            # The trainer would take a step, and could save weights that are not the swarm's.
+            raise SystemExit(128 + signal.SIGTERM) from None
+        self._link.set_away(is_away=False)
+        self._link.hold_reports(is_on=training.validates)
+
+    def _make_plan(self) -> StepPlan:
+        training = self._training
+        steps = self._steps_per_round
+        is_like_attach = self._arguments is not None and self._arguments.is_like_attach
+        self._follows_trainer = is_like_attach and 1 <= training.total < math.inf
+        if steps is not None or not self._follows_trainer:
+            steps = _round_length(training.epoch if steps is None else steps)
+        epoch = int(training.epoch) if training.counts_epochs and steps is None else None
+        if self._arguments is not None:
+            default = None
+            if self._follows_trainer:
+                default = default_rounds(int(training.total), steps or epoch)
+            self._peer_plan = self._arguments.plan_peer(training.model, training.optimizer, default)
+            self.config = self._peer_plan.config
+        rounds = self.config.federate.total_round_num
+        if self._follows_trainer or steps is None:
+            plan = StepPlan(int(training.total), rounds, steps, self._count_samples(), epoch)
+            check_plan(plan, "trainer", "let it train longer")
+            return plan
+        plan = StepPlan(rounds * steps, rounds, steps, self._count_samples())
+        self._check_length(plan)
+        return plan
+
+    def _check_length(self, plan: StepPlan) -> None:
+        """Compare rounds of a fixed length with the trainer's length."""
+        if (total := self._training.total) == math.inf:
+            return
+        possible = int(total // plan.end_of(1))
+        may_lack_rounds = plan.rounds == DEFAULT_ROUNDS
+        advice = f"set federate.total_round_num to {possible} at every site"
+        if self._arguments is not None:
+            may_lack_rounds = self._arguments.may_lack_rounds
+            advice = how_to_set_rounds(possible)
+            if total < plan.total:
+                fewer = f", or {advice}" if possible else ""
+                raise _too_short(total, plan.rounds, plan.total, fewer)
+        if may_lack_rounds and possible > plan.rounds:
+            warn_user(
+                f"The swarm has the default of {plan.rounds} rounds, so the training will end "
+                f"after {plan.total} of the trainer's {total:.0f} steps. To train them all, "
+                f"{advice}."
+            )
+
+    def _check_late_start(self, round: int) -> None:
+        left = self._training.total - self.step_count
+        needed = self.planned_steps - self._plan.end_of(round - 1)
+        if self._follows_trainer:
+            raise ConfigError(
+                f"The trainer's checkpoint is from step {self.step_count} of {self.planned_steps}, "
+                f"but the swarm is only in round {round}: start without the checkpoint, or with "
+                "the data and the storage.state_dir with which it was saved."
+            )
+        if left < needed:
+            fewer = ", or lower federate.total_round_num"
+            raise _too_short(left, self._plan.rounds - round + 1, needed, fewer)
+
+    def _missed_steps(self, round: int) -> int:
+        if self._follows_trainer:
+            return super()._missed_steps(round)
+        return self._plan.end_of(round - 1) - self.step_count
+
+    def _checkpoint_step(self, round: int) -> int:
+        """A trainer can skip steps, but cannot go back."""
+        step = self._training.step
+        return step if self._training.converts_steps else max(step, super()._checkpoint_step(round))
+
+    def _waiting(self, peer: Peer | DistributedPeer) -> AbstractContextManager[None]:
+        return peer.schedule_link.interrupted_by(self._training.is_stopping)
+
+    # --- rounds ------------------------------------------------------------------------------
+
+    def step(self, loss: Callable[[], float | None]) -> bool:
+        if self.is_interrupted:
+            return True
+        self.release_report()
+        if not self.is_last_step:
+            return super().step(loss)
+        try:
+            with self._waiting(self.peer):
+                super().step(loss)
+        except PeerStoppedError:
+            if not self._link.is_interrupted():
+                raise
+        self.is_interrupted = self._link.is_interrupted()
+        if self._training.validates and not self.is_interrupted:
+            report = self.reports[-1]  # the scores of `evaluate` take precedence
+            self._awaits_scores = not (report.scores_before or report.scores_after)
+        return self.is_over or self.is_interrupted
+
+    @property
+    def needs_final_scores(self) -> bool:
+        """Whether the trainer should validate now, even if that is not due."""
+        return self.is_over and self._awaits_scores and self._follows_trainer
+
+    def add_scores(self, results: Mapping[str, Any]) -> None:
+        """Add a validation's results to the last round's report, if they are of its model."""
+        if self._awaits_scores and self.has_aggregate:
+            report = self.reports[-1]
+            values = {name: as_float(value) for name, value in results.items()}
+            scores = {name: value for name, value in values.items() if value is not None}
+            self.reports[-1] = replace(report, scores_after={**report.scores_after, **scores})
+
+    def release_report(self) -> None:
+        """Print and log the last round's report, which no further validation can add to."""
+        if self._awaits_scores and self._peer is not None:
+            self._link.release_report(self.reports[-1])
+        self._awaits_scores = False
+
+    def check_best_checkpoint(self) -> None:
+        """Warn if a validation that chooses the best checkpoint is not of the swarm's model."""
+        federate = self.config.federate
+        is_misplaced = federate.overlap or not self.is_between_rounds
+        if is_misplaced and self.config.bittorrent.enable and not self.is_over:
+            advice = "Validate only at the ends of rounds, or set steps_per_round to its interval."
+            self._warn_of_result(
+                "The trainer validates this site's own training, so its best checkpoint may not be "
+                "one of the swarm's models. "
+                + ("With federate.overlap, use the final model." if federate.overlap else advice)
+            )
+
+    # --- the end -----------------------------------------------------------------------------
+
+    def end(self, *, is_stopped: bool = False) -> None:
+        """Make sure that the model is the swarm's or warn; leave if this schedule has joined.
+
+        Args:
+            is_stopped: whether a signal or a time limit has ended the trainer.
+        """
+        try:
+            self.release_report()
+            is_away = self._link.set_away(is_away=is_stopped and not self.is_over)
+            if not self.is_over:
+                self._warn_of_early_end(is_away=is_away)
+            elif not is_away and self.peer.restore_weights():
+                self._warn_of_result(
+                    "The trainer changed the model after the last round, for instance by weight "
+                    "averaging, so the swarm's final weights were loaded again. The trainer's "
+                    "checkpoints may hold other weights: save the model after the training."
+                )
+            if self._joins:
+                peer = self.peer
+                self._peer = None
+                with self._waiting(peer):
+                    peer.__exit__(None, None, None)
+        finally:
+            self.close()
+
+    def _warn_of_early_end(self, *, is_away: bool) -> None:
+        advice = STOP_TOGETHER
+        if is_away:
+            advice = "Resume it from its last checkpoint."
+        elif self.step_count >= self._training.total:
+            advice = "Repeated rounds have used its steps: start it again, with more steps."
+        self._warn_of_result(
+            f"The trainer stopped in round {self._round} of {self._plan.rounds}, so its model is "
+            f"not the swarm's final one. {advice}"
+        )
+
+    def close(self, cause: BaseException | None = None) -> None:
+        self.release_report()
+        if self._peer is not None:
+            self._link.hold_reports(is_on=False)
+        super().close(cause)
+
+
+def _round_length(steps: float) -> int:
+    if not 1 <= steps < math.inf:
+        raise ConfigError(
+            "A round has no known length: pass steps_per_round=... (1 or more) to the callback."
+        )
+    return int(steps)
+
+
+def _too_short(steps: float, rounds: int, needed: int, other_advice: str) -> ConfigError:
+    return ConfigError(
+        f"The trainer would stop after {steps:g} steps, but the swarm's {rounds} rounds take "
+        f"{needed}: let it train longer{other_advice}. It stops after the last round."
+    )

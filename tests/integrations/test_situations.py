@@ -1,0 +1,197 @@
+"""Each way to stop, resume, resize and end gives the same model in a loop and in both trainers.
+
+A job has three epochs of four steps, and each epoch is a round.
+"""
+
+import json
+import threading
+from concurrent.futures import Future
+from contextlib import contextmanager
+
+import pytest
+
+from p2pfl_torrent import ConfigError, PeerConfig, join
+from p2pfl_torrent.peer import interruption
+from p2pfl_torrent.peer.outputs import error_output
+from tests.integrations.test_delivered_model import recorded_warnings
+from tests.integrations.test_site import ALONE, QUIET
+from tests.peer.swarms import TEST_TIMEOUT
+
+jobs = pytest.importorskip("tests.integrations.jobs")
+Job = jobs.Job
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # the trainers' own
+all_kinds = pytest.mark.parametrize("kind", jobs.KINDS)
+both_trainers = pytest.mark.parametrize("kind", jobs.KINDS[1:])
+
+SWARM = {
+    "peers": 3, "federate__absence_timeout": 3600, "federate__join_timeout": TEST_TIMEOUT,
+    "federate__mode": "swarm", "chunk__frozen": "compare", **QUIET,
+}  # fmt: skip
+
+
+@pytest.fixture
+def own(tmp_path):
+    return {"num_samples": 1, "storage__state_dir": str(tmp_path / "state")}
+
+
+@contextmanager
+def two_other_sites(before_exchange=lambda round: None):
+    """Yield the options with which to join them, and a list that gets their final weights."""
+    address = Future()
+    weights = []
+
+    def run(number, options):
+        model = jobs.Tally()
+        with join(model, rounds=3, **SWARM | options) as peer:
+            for round in peer.rounds():
+                model.weight.data[number] += 3
+                before_exchange(round)
+                peer.exchange(1)
+        weights.append(model.weight.tolist())
+
+    def start(number, **options):
+        thread = threading.Thread(target=run, args=(number, options), daemon=True)
+        thread.start()
+        return thread
+
+    threads = (
+        start(1, on_address=address.set_result),
+        start(2, address=address.result(TEST_TIMEOUT)),
+    )
+    yield SWARM | {"address": address.result()}, weights
+    for thread in threads:
+        thread.join(TEST_TIMEOUT)
+
+
+@pytest.mark.parametrize(
+    ("kind", "stop"),
+    [
+        *((kind, stop) for kind in jobs.KINDS for stop in ("crash", "terminate")),
+        ("lightning", "run_out_of_time"),
+    ],
+)
+def test_a_job_that_is_stopped_in_every_round_loses_no_training(kind, stop, own, tmp_path):
+    with two_other_sites() as (swarm, others):
+        for step in (2, 7, 10):
+            Job(kind, tmp_path, swarm | own, during={step: getattr(Job, stop)}).run()
+            assert "the others wait up to" in error_output._farewell[0]
+        job = Job(kind, tmp_path, swarm | own).run()
+    assert others == [job.model.weight.tolist()] * 2
+    assert others[0] == pytest.approx([4, 3, 3])
+    assert not error_output._farewell
+
+
+@pytest.mark.parametrize(
+    ("kind", "stop"),
+    [("huggingface", "terminate"), ("lightning", "terminate"), ("lightning", "run_out_of_time")],
+)
+def test_a_stop_ends_the_wait_for_slower_sites(kind, stop, own, tmp_path, monkeypatch):
+    monkeypatch.setattr(interruption, "GRACE", 0)
+    may_exchange = {round: threading.Event() for round in (1, 2, 3)}
+    with two_other_sites(lambda round: may_exchange[round].wait(TEST_TIMEOUT)) as (swarm, others):
+        options = swarm | own
+        for round, event in may_exchange.items():
+            job = Job(
+                kind, tmp_path, options, saves=4, during={4 * round: getattr(Job, stop)}
+            ).run()
+            assert round not in [report.round for report in job.site.reports]
+            options = options | {"evaluate": lambda model, event=event: event.set() or {}}
+        job = Job(kind, tmp_path, options).run()
+    assert others == [job.model.weight.tolist()] * 2
+    assert others[0] == pytest.approx([4, 3, 3])
+
+
+@both_trainers
+def test_a_stop_ends_the_wait_for_the_first_round(kind, own, tmp_path, monkeypatch):
+    monkeypatch.setattr(interruption, "GRACE", 0)
+    job = Job(kind, tmp_path, SWARM | own | {"on_address": lambda _: job.terminate()})
+    assert not job.run().model.weight.any()
+
+
+@all_kinds
+@pytest.mark.parametrize("rounds", [0, 1, 2])
+def test_the_others_go_on_without_a_job_that_ends_early(kind, rounds, own, tmp_path):
+    has_left = threading.Event()
+    have_begun = threading.Barrier(3, timeout=TEST_TIMEOUT)
+    during = {1: lambda job: have_begun.wait(), 4 * rounds + 2: Job.end_early}
+
+    def before_exchange(round):
+        if round == 1:
+            have_begun.wait()
+        elif round == 3:
+            has_left.wait(TEST_TIMEOUT)
+
+    with two_other_sites(before_exchange) as (swarm, others):
+        Job(kind, tmp_path, swarm | own, during=during).run()
+        assert "left for good" in error_output._farewell[0]
+        has_left.set()
+    rest = rounds + 1.5 * (3 - rounds)
+    assert others[0] == others[1] == pytest.approx([4 * rounds / 3, rest, rest])
+
+
+def trained(job):
+    """Return the rounds that a job has exchanged, and the steps that its model contains."""
+    return [report.round for report in job.run().site.reports], job.model.weight[0].item()
+
+
+@all_kinds
+@pytest.mark.parametrize("round", [1, 2, 3])
+@pytest.mark.parametrize("batches", [4, 7], ids=["same data", "more data"])
+def test_a_job_resumes_after_its_last_whole_epoch(kind, round, batches, own, tmp_path):
+    Job(kind, tmp_path, ALONE | own, saves=4, during={4 * round - 1: Job.crash}).run()
+    rounds = list(range(round, 4))
+    steps = 4 * (round - 1) + batches * len(rounds)
+    assert trained(Job(kind, tmp_path, ALONE | own, batches=batches)) == (rounds, steps)
+
+
+@all_kinds
+def test_a_job_with_less_data_resumes_or_is_refused_before_it_trains(kind, own, tmp_path):
+    Job(kind, tmp_path, ALONE | own, saves=4, during={10: Job.crash}).run()
+    job = Job(kind, tmp_path, ALONE | own, batches=2)
+    if kind == "huggingface":  # it counts its epochs from the checkpoint's step
+        with pytest.raises(ConfigError, match="start without the checkpoint"):
+            job.run()
+        job.folder = tmp_path / "new"
+    assert trained(job) == ([3], 10)
+
+
+@all_kinds
+def test_a_finished_job_trains_further_epochs(kind, own, tmp_path):
+    assert trained(Job(kind, tmp_path, ALONE | own, saves=4)) == ([1, 2, 3], 12)
+    assert trained(Job(kind, tmp_path, ALONE | own, saves=4)) == ([], 12)
+    assert trained(Job(kind, tmp_path, ALONE | own, epochs=4)) == ([4], 16)
+
+
+@both_trainers
+def test_the_rounds_of_a_swarms_file_divide_the_trainers_steps(kind, tmp_path):
+    (file := tmp_path / "swarm.yaml").write_text("federate: {total_round_num: 5}")
+    assert trained(Job(kind, tmp_path, ALONE | {"peer": [file, {}]})) == ([1, 2, 3, 4, 5], 12)
+
+
+@both_trainers
+@pytest.mark.parametrize(
+    ("first", "rounds", "warns"),
+    [
+        (None, 11, False),
+        ({}, 10, True),
+        (PeerConfig(), 10, True),
+        ({"federate.total_round_num": 10}, 10, False),
+    ],
+)
+def test_no_default_cuts_the_training_short_in_silence(kind, first, rounds, warns, tmp_path):
+    job = Job(kind, tmp_path, ALONE | {"peer": first}, epochs=11, batches=1, saves=99)
+    with recorded_warnings() as messages:
+        assert trained(job)[1] == rounds
+    assert ["pass rounds=11" in each for each in messages] == [True] * warns
+
+
+@both_trainers
+def test_a_trainers_validation_is_the_rounds_score(kind, tmp_path):
+    options = ALONE | {"storage__run_dir": str(tmp_path / "run")}
+    job = Job(kind, tmp_path, options, validates=True).run()
+    expected = [{"eval_loss": -steps} for steps in (4, 8, 12)]
+    assert [report.scores_after for report in job.site.reports] == expected
+    events = map(json.loads, (tmp_path / "run" / "events.jsonl").read_text().splitlines())
+    logged = [each["report"] for each in events if each["event"] == "RoundFinished"]
+    assert [report["scores_after"] for report in logged] == expected
