@@ -32,7 +32,7 @@ BENCHMARKS = {
     "noise": "what differential privacy costs in accuracy, beside a trusted server",
     "training": "a training loop during an exchange, with the network in a thread or process",
     "picker": "the picker alone on virtual time: CPU time per block, distance from the optimum",
-    "pooled": "accuracy by rounds, outer step and epochs, beside training on the pooled data",
+    "pooled": "accuracy by corrections, steps and rounds, beside training on the pooled data",
     "reduce_traffic": "a round in the mode reduce on virtual time: seconds, bytes of each peer",
     "relay": "a relay with all circuits in use: memory, rate, and the share of each sender",
     "rounds": "time of a round with almost no data, and its gossip messages",

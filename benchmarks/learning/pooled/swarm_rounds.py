@@ -3,25 +3,38 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from random import Random
 
 import numpy as np
 
+from benchmarks.learning.pooled.site_loop import SiteLearner
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.core.genesis import Genesis, Terms
+from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice, slice_of
+from p2pfl_torrent.core.model.own_tensors import as_own, own_part
 from p2pfl_torrent.core.model.robust_rules import weighted_row_mean
-from p2pfl_torrent.core.model.server_optimizers import Step
+from p2pfl_torrent.core.model.server_optimizers import Step, first_state, state_spec
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.privacy.private_change import privatize
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.simulation import Learner, LearningRun, Link, SimulatedNetwork
+from p2pfl_torrent.simulation.learning_run import Outcome
 from p2pfl_torrent.simulation.simulated_links import UnevenLinks
 
 Updates = Sequence[tuple[Arrays, int]]
 """Each site's trained weights, and its weight in the average."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A site is killed halfway through a round's training, and may restart a round later."""
+
+    site: int
+    round: int
+    restarts: bool
 
 
 def compute(config: PeerConfig, spec: ModelSpec, start: Arrays, sites: Sequence[Learner]) -> Arrays:
@@ -30,33 +43,48 @@ def compute(config: PeerConfig, spec: ModelSpec, start: Arrays, sites: Sequence[
     Noise, the fixed point of secure sums, the mean and the outer step are the code of real peers.
     There are no messages, and no masks, which cancel exactly.
     """
-    layout, rng = config.plan_layout(spec), Random(config.swarm.seed)
+    layout = config.plan_layout(spec)
+    rng = Random(config.swarm.seed)
     terms = config.terms(spec, layout)
     rule = make_aggregator(config.federate.aggregator, terms.aggregation)
-    state, tensors = rule.first_state(spec, start), rule.state_spec(spec).tensors
-    weights = {tensor.name: state[tensor.name] for tensor in spec.tensors}
+    whole = state_spec(layout, rule.optimizer)
+    state = first_state(whole, start)
+    kept: dict[Learner, dict[str, Array]] = {}
 
     def write(part: TensorSlice, values: Array) -> None:
-        slice_of(state[tensors[part.tensor].name], part)[...] = values
+        slice_of(state[whole.tensors[part.tensor].name], part)[...] = values
 
     for round in range(1, config.federate.total_round_num + 1):
         drawn = rng.sample(sites, int(len(sites) * (config.federate.sample or 1)))
-        updates = [site.train(round, weights) for site in sites if site in drawn]
+        before = state
+        trained = {s: s.train(round, before | kept.get(s, {})) for s in sites if s in drawn}
+        updates = list(trained.values())
         if noise := terms.privacy:
-            updates = [(privatize(spec, u, weights, noise, rng.randbytes), 1) for u, _ in updates]
-        step = Step(layout, rule.optimizer, state, is_unchanged=lambda tensor: False)
-        state = {name: array.copy() for name, array in state.items()}
+            updates = [(privatize(spec, u, before, noise, rng.randbytes), 1) for u, _ in updates]
+        sums = terms.secure_sums
+        code = FixedPoint(layout, len(updates), sums.range) if sums else None
+        kept = {site: _kept(code, layout, before, *update) for site, update in trained.items()}
+        step = Step(layout, rule.optimizer, before, is_unchanged=lambda tensor: False)
+        state = {name: array.copy() for name, array in before.items()}
         for chunk in layout.chunks:
-            step.take(chunk, _average(terms, layout, chunk.index, weights, updates), write)
-        weights = {name: state[name] for name in weights}
-    return weights
+            step.take(chunk, _average(code, layout, chunk.index, before, updates), write)
+    return {tensor.name: state[tensor.name] for tensor in spec.tensors}
+
+
+def _kept(
+    code: FixedPoint | None, layout: Layout, start: Arrays, update: Arrays, weight: int
+) -> dict[str, Array]:
+    """Return what a site keeps of its update for the next round, as ``KeptTensors`` does."""
+    controls = {name: update[name] for name in layout.spec.controls}
+    if code:
+        controls = {name: code.as_summed(update[name], start[name], weight) for name in controls}
+    return as_own(controls | own_part(update))
 
 
 def _average(
-    terms: Terms, layout: Layout, chunk: int, start: Arrays, updates: Updates
+    code: FixedPoint | None, layout: Layout, chunk: int, start: Arrays, updates: Updates
 ) -> list[Array]:
-    if terms.secure_sums:
-        code = FixedPoint(layout, len(updates), terms.secure_sums.range)
+    if code:
         words = [code.encode(chunk, arrays, start, weight) for arrays, weight in updates]
         means = code.decode(chunk, np.sum(words, axis=0, dtype=np.uint32), start, len(updates))
         assert means is not None
@@ -73,15 +101,27 @@ def simulate(
     config: PeerConfig,
     spec: ModelSpec,
     start: Arrays,
-    sites: Sequence[Learner],
+    sites: Sequence[SiteLearner],
     links: Sequence[Link],
+    fault: Fault | None = None,
 ) -> Arrays:
     """Return the final weights after the real exchange on these links. This takes far longer."""
-    layout, rule = config.plan_layout(spec), make_aggregator(config.federate.aggregator)
-    initial = model_hash(rule.state_spec(spec), rule.first_state(spec, start))
+    layout = config.plan_layout(spec)
+    whole = state_spec(layout, make_aggregator(config.federate.aggregator).optimizer)
+    initial = model_hash(whole, first_state(whole, start))
     genesis = Genesis(config.terms(spec, layout), "run", "peer-0", initial.hex())
     peers = {PeerId(f"peer-{index}"): link for index, link in enumerate(links)}
-    run = LearningRun(
+
+    def on_outcome(outcome: Outcome, model: Arrays) -> None:
+        if not fault or (outcome.peer, outcome.round + 1) != (f"peer-{fault.site}", fault.round):
+            return
+        sites[fault.site].restart()
+        seconds = sites[fault.site].training_seconds(fault.round)
+        run.world.at(outcome.at + 0.5 * seconds, lambda: run.kill(outcome.peer))
+        if fault.restarts:
+            run.world.at(outcome.at + 1.5 * seconds, lambda: run.restart(outcome.peer))
+
+    run: LearningRun = LearningRun(
         lambda closed, missed: SimulatedNetwork(
             genesis=genesis,
             layout=layout,
@@ -92,6 +132,7 @@ def simulate(
         ),
         dict(zip(peers, sites, strict=True)),
         start,
+        on_outcome,
         uplinks={peer: round(link.up) for peer, link in peers.items()},
     )
     run.run()

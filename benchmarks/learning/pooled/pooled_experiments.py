@@ -1,0 +1,117 @@
+"""The experiments: which methods are compared, on which tasks, and with which seeds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from benchmarks.learning.pooled.site_training import Method
+
+POOLED = Method("pooled")
+ALONE = Method("alone", pooled_steps=True)
+DEFAULT = Method()
+NESTEROV = Method(rounds=20, momentum=0.5)
+CORRECTED = Method(rounds=20, corrected=True)
+PLAIN = Method(rounds=20, pooled_steps=True)
+RECOMMENDED = replace(PLAIN, corrected=True)
+
+MAIN_TASKS = (
+    *("resnet", "deep", "styles", "probe", "bank", "plays", "words"),
+    *("images-unequal", "text", "pretrained-unequal"),
+)
+OTHER_TASKS = ("unet", "lora", "images", "text-unequal", "pretrained", "heart", "gan", "gan-unlike")
+SMALL_TASKS = (
+    *("images", "images-unequal", "text", "text-unequal"),
+    *("pretrained", "pretrained-unequal", "heart"),
+)
+SEEDS = (100, 101, 102)  # no task and no setting was chosen with these
+
+
+@dataclass(frozen=True, slots=True)
+class Experiment:
+    """Methods to compare with pooled training.
+
+    Attributes:
+        baseline: the method whose distance from pooled training counts as 1.
+        views: further rows, each a method and a key of ``score_tables.VIEWS``.
+        has_mean: whether the tasks' scores are of one kind, so that their mean makes sense.
+    """
+
+    methods: Sequence[Method]
+    seeds: Sequence[int] = (0, 1, 2)
+    tasks: Sequence[str] = SMALL_TASKS
+    baseline: Method = DEFAULT
+    views: Sequence[tuple[Method, str]] = ()
+    has_mean: bool = True
+
+    @property
+    def all_methods(self) -> tuple[Method, ...]:
+        """Pooled training, the baseline, and the other methods."""
+        return (POOLED, self.baseline, *self.methods)
+
+
+EXPERIMENTS = {
+    "corrections": Experiment([CORRECTED, PLAIN, RECOMMENDED], SEEDS, MAIN_TASKS, NESTEROV),
+    "models": Experiment(
+        [CORRECTED, PLAIN, RECOMMENDED], SEEDS, OTHER_TASKS, NESTEROV, has_mean=False
+    ),
+    "conditions": Experiment(
+        [
+            RECOMMENDED,
+            replace(RECOMMENDED, feature="layers"),
+            replace(RECOMMENDED, feature="secure sums"),
+            *(replace(each, feature="kill") for each in (RECOMMENDED, PLAIN)),
+            *(replace(each, feature="leaves") for each in (RECOMMENDED, PLAIN)),
+        ],
+        SEEDS,
+        ("unet", "lora", "pretrained-unequal"),
+        PLAIN,
+    ),
+    "alone": Experiment(
+        [RECOMMENDED],
+        SEEDS[:1],
+        MAIN_TASKS,
+        ALONE,
+        views=[(ALONE, "on all tests"), (RECOMMENDED, "tuned")],
+    ),
+    "smallest": Experiment(
+        [],
+        SEEDS,
+        ("resnet", "bank", "plays", "words", "images-unequal", "text-unequal"),
+        RECOMMENDED,
+        views=[
+            (method, f"smallest site's {part}")
+            for method in (POOLED, RECOMMENDED)
+            for part in ("training", "test")
+        ],
+    ),
+    "momentum": Experiment(
+        [CORRECTED, replace(NESTEROV, corrected=True)], SEEDS[:1], MAIN_TASKS, NESTEROV
+    ),
+    "study": Experiment(
+        [replace(RECOMMENDED, feature="fleet"), ALONE],
+        SEEDS[:1],
+        ("whole-resnet",),
+        replace(PLAIN, feature="fleet"),
+        views=[(ALONE, "on all tests")],
+    ),
+    "choose": Experiment(
+        [
+            *(Method(rounds=r, momentum=m) for r in (20, 50, 100) for m in (0.5, 0.7, 0.8)),
+            *(Method(rounds=r, momentum=0.5, rate=2.0) for r in (20, 50)),
+        ],
+        seeds=(10, 11),
+    ),
+    "report": Experiment(
+        [Method("alone"), NESTEROV, replace(NESTEROV, longer=3)], views=[(NESTEROV, "tuned")]
+    ),
+    "closest": Experiment([Method(rounds=100, momentum=0.7)]),
+    "short": Experiment([replace(each, rounds=5) for each in (DEFAULT, NESTEROV)]),
+    "secure": Experiment([replace(NESTEROV, feature="secure sums")]),
+    "layers": Experiment([replace(NESTEROV, feature="layers")]),
+    "sampling": Experiment([replace(each, feature="sampling") for each in (DEFAULT, NESTEROV)]),
+    "noise": Experiment(
+        [replace(each, feature="noise") for each in (DEFAULT, NESTEROV)],
+        tasks=("text", "pretrained", "heart"),  # noise ignores sizes, and BatchNorm must stay local
+    ),
+}
