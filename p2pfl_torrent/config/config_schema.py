@@ -418,9 +418,10 @@ class FederateSection:
         "whether the optimizer's state is kept after an average",
         "momentum need not build up again in each round",
     )
-    start_weights: Literal["first", "same"] = shared_key(
+    start_weights: Literal["first", "listed", "same"] = shared_key(
         "first",
-        "`first`: the first peer sends its weights to all; `same`: every peer must have the same "
+        "`first`: the first peer sends its weights to all; `listed`: the first site in "
+        "`swarm.sites` does, whenever it starts; `same`: every peer must have the same "
         "already, and none are sent",
         "needs no agreement; choose `same` with `secure_sums` or noise",
     )

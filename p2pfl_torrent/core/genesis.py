@@ -170,7 +170,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         compared: as ``ModelSpec.compared``; not encoded if it is empty.
         metrics: None, if none are shared, is not encoded.
         start_weights: "same" if every peer must bring the initial weights; "first", if the first
-            peer sends them, is not encoded.
+            peer sends them, is not encoded. For "listed", see ``Genesis.preferred``.
         drift_correction: whether updates have mean gradients; False is not encoded.
     """
 
@@ -192,7 +192,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     admission: AdmissionTerms = OPEN_ADMISSION
     privacy: PrivacyTerms | None = None
     secure_sums: SecureSumTerms | None = None
-    start_weights: Literal["first", "same"] = "first"
+    start_weights: Literal["first", "listed", "same"] = "first"
     compared: tuple[tuple[str, str], ...] = ()
     metrics: MetricTerms | None = None
     drift_correction: bool = False
@@ -252,6 +252,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         frozen: a hex number whose bit i is set if tensor i was frozen at the creator. Empty, and
             not encoded, if none was, or if no stage of the round would change it.
         previous: None, and not encoded, unless the initial weights are the model of another run.
+        preferred: whether the creator is the first listed site, with ``start_weights: listed``.
     """
 
     terms: Terms
@@ -260,6 +261,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     initial_hash: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
     frozen: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$", max_length=1 << 14)] = ""
     previous: PreviousRun | None = None
+    preferred: bool = False
 
     @property
     def run_number(self) -> int:
@@ -268,8 +270,10 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
     @property
     def start_rank(self) -> tuple[int, int]:
-        """Sorts swarms so that the one that begins with the latest model comes first."""
-        return (0, 0) if self.previous is None else (-self.previous.number, -self.previous.round)
+        """Sorts swarms by their start: a previous run's latest model, then a preferred one."""
+        if self.previous is None:
+            return 0, -self.preferred
+        return -self.previous.number, -self.previous.round
 
     def encode(self) -> bytes:
         """Canonical encoding, as for ``encode_terms``."""

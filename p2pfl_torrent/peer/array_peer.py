@@ -24,7 +24,7 @@ from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.core.value_sums.places import Stage
 from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.joining.start_weights import continue_previous_run
+from p2pfl_torrent.peer.joining.start_weights import continue_previous_run, describe_start
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
@@ -65,6 +65,7 @@ class ArrayPeer:
         feed: delivers the events for the user.
         model_bytes: of the tensors that it exchanges.
         failure: what has ended the user's block, if that runs in another thread and cancels this.
+        start_note: says whose weights have replaced this peer's, if any have.
         holds_reports: whether a report without scores waits for those of a trainer's validation.
     """
 
@@ -97,6 +98,7 @@ class ArrayPeer:
         self._exchanges = 0  # calls so far
         self._is_drawn: bool | None = None  # in the round that `rounds` has yielded
         self.failure: BaseException | None = None
+        self.start_note = ""
         self.holds_reports = False
         self._held: RoundReport | None = None
 
@@ -143,6 +145,7 @@ class ArrayPeer:
         """Join a swarm, and return when there is a round to train. As ``SwarmMember.join``."""
         assert self._search is not None
         await self._search.prepare_to_join(self.local, swarm)
+        self.start_note = describe_start(self.local, swarm.genesis, self._search.setup)
         self._member = SwarmMember(
             self.local, swarm, self._search, self._method, self._gradients, nursery
         )

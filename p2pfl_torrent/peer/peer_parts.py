@@ -77,6 +77,8 @@ class PeerParts:
         """Load the round's start weights, unless the training goes on from a checkpoint."""
         inner = self.inner
         start = inner.start_weights()
+        if inner.start_note:
+            self.output.print(inner.start_note)
         saved_in = self.checkpoint_round(inner.round)
         if saved_in == inner.round:
             self._has_kept_checkpoint = self._can_continue() or self.model.has_weights(start)

@@ -167,7 +167,7 @@ def _write_for_named_sites(
     path = Path(arguments.file)
     common = written_keys(config, set(keys) - {"network.listen", "task.recipe"})
     common.setdefault("security.admission", "allowlist")
-    common |= SECURE_SUMS if arguments.secure_sums else {}
+    common |= SECURE_SUMS if arguments.secure_sums else {"federate.start_weights": "listed"}
     sites = with_local_keys(sites, path.parent)
     common |= member_keys(sites, common, arguments.bootstrap or ())
     own = {site: first_site_keys(site, part) for part, site in enumerate(sites, 1)}

@@ -124,12 +124,26 @@ def _is_stored(local: LocalPeer, genesis: Genesis) -> bool:
     return False
 
 
+def is_first_listed(local: LocalPeer) -> bool:
+    """Whether a new swarm should begin with this site's weights, even if another starts earlier."""
+    first = next(iter(local.config.swarm.sites.values()), None)
+    return local.config.federate.start_weights == "listed" and first == local.id
+
+
+def describe_start(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -> str:
+    """Say whose weights replace this site's; empty if they are equal, or if it only restarts."""
+    if setup.start.hash.hex() == genesis.initial_hash or _is_stored(local, genesis):
+        return ""
+    creator = SiteNames(local.config).of(genesis.creator)
+    return f"the run begins with the weights of {creator}, which replace this site's"
+
+
 def warn_of_start_weights(local: LocalPeer, genesis: Genesis) -> None:
     """Warn if this peer will reveal its own weights to a swarm that protects updates."""
     terms, config = genesis.terms, local.config
     is_protected = terms.privacy is not None or terms.secure_sums is not None
     is_sender = genesis.creator == local.id and config.bittorrent.enable
-    is_own = terms.start_weights == "first" and not config.storage.previous_dir
+    is_own = terms.start_weights != "same" and not config.storage.previous_dir
     if is_protected and is_sender and is_own and not _is_stored(local, genesis):
         local.feed.emit(WarningIssued("start weights", SENT_IN_CLEAR))
 

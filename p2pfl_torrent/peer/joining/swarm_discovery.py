@@ -374,9 +374,9 @@ async def find_other_schedule(
 
 
 async def offer_later_model(host: Host, found: SwarmInfo, proposed: Genesis) -> SwarmInfo:
-    """Ask the members of a swarm to move to one that begins with a later model of the previous run.
+    """Ask the members of a swarm to move to one with a lower ``Genesis.start_rank``.
 
-    Returns the swarm to join: ``found`` if its model is as late, or if its members already train.
+    Returns the swarm to join: ``found`` if its rank is as low, or if its members already train.
     """
     own = new_swarm(proposed)
     if found.genesis.start_rank <= proposed.start_rank or not own.replaces(found):

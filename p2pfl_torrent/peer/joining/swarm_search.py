@@ -33,6 +33,7 @@ from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.peer.joining.early_start import NEWCOMER_WAITS, EarlyStart
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.start_weights import (
+    is_first_listed,
     link_previous_run,
     start_weights_error,
     warn_of_other_start,
@@ -158,7 +159,9 @@ class SwarmSearch:
     async def _wait_for_swarm(
         self, host: Host, early: EarlyStart, terms: Terms, proposed: Genesis, *, is_restart: bool
     ) -> SwarmInfo:
-        """Wait until another peer has begun the swarm. The last two arguments are not used."""
+        """Wait until another peer has begun the swarm, or proposes one to this peer."""
+        responder = JoinResponder(terms, proposed, is_restart=is_restart, can_start=False)
+        host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
         while True:
             try:
                 found = await find_started_swarm(host, self._config.network.bootstrap, terms)
@@ -167,6 +170,8 @@ class SwarmSearch:
                 continue
             if found is not None:
                 return found
+            if responder.announced is not None:  # by a site that cannot be dialled
+                return new_swarm(responder.announced)
             await early.pause(NEWCOMER_WAITS)
 
     def _mismatch(self, theirs: Terms, address: str) -> GenesisMismatchError:
@@ -254,7 +259,16 @@ class SwarmSearch:
         initial_hash = self.setup.start.hash.hex()
         frozen = frozen_bits(self.setup.terms, self.setup.layout, self.setup.model.frozen)
         run_id = self._config.new_run_id()
-        return Genesis(self.setup.terms, run_id, local.id, initial_hash, frozen, self._previous_run)
+        is_preferred = is_first_listed(local) and not self._config.swarm.newcomer
+        return Genesis(
+            self.setup.terms,
+            run_id,
+            local.id,
+            initial_hash,
+            frozen,
+            self._previous_run,
+            is_preferred,
+        )
 
     def _adapt_to(self, theirs: Terms) -> bool:
         """Adopt the terms of an existing swarm; return False if they are incompatible."""
@@ -274,12 +288,16 @@ class JoinResponder:
         terms: as configured.
         proposed: the swarm that this peer would start, or was in before a restart.
         is_restart: whether it is the latter. Then no proposal of another peer replaces it.
+        can_start: False if this peer only accepts the proposals of others.
 
     Attributes:
         announced: the genesis that this peer has sent to others; None if it has sent none.
     """
 
-    def __init__(self, terms: Terms, proposed: Genesis, *, is_restart: bool) -> None:
+    def __init__(
+        self, terms: Terms, proposed: Genesis, *, is_restart: bool, can_start: bool = True
+    ) -> None:
+        self._can_start = can_start
         self._terms = terms
         self._proposed = proposed
         self._is_restart = is_restart
@@ -304,7 +322,7 @@ class JoinResponder:
             if not self._terms.is_compatible(theirs.terms):
                 reason = "proposed a genesis whose terms are not those of its request"
                 raise RemoteProtocolError(reason, sender)
-            ours = self.announced or self._proposed
+            ours = self.announced or (self._proposed if self._can_start else theirs)
             self.announced = min(ours, theirs, key=lambda genesis: new_swarm(genesis).rank)
         if self.announced is None:
             return Refused(f"{NOT_STARTED} that swarm yet")
