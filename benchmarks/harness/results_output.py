@@ -75,8 +75,8 @@ def _format_cell(value: object) -> str:
     return f"{value:.0f}" if abs(value) >= 1000 else f"{value:.3g}"
 
 
-def write(path: str | None, result: Mapping[str, object], table: Sequence[str]) -> None:
-    """Print the table, and write the JSON if the user wants it."""
+def write(path: str | None, result: Mapping[str, object], table: list[str]) -> None:
+    """Print the table's lines, and write the JSON if the user wants it."""
     if path != "-":
         print("\n".join(table))
     if path is None:

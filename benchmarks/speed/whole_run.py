@@ -200,5 +200,5 @@ def main(argv: Sequence[str]) -> int:
         return 1
     details = {way: list(map(asdict, each)) for way, each in runs.items()}
     result = {"links": args.links, **asdict(workload), "rows": rows, "runs": details}
-    write(args.json, result, f"{format_table(rows)}\n{runs[name][0].picture}".rstrip())
+    write(args.json, result, [*format_table(rows), *runs[name][0].picture.splitlines()])
     return 0

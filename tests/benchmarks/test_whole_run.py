@@ -44,16 +44,22 @@ def test_a_rule_that_is_switched_off_costs_time(capsys):
 @pytest.mark.slow
 @pytest.mark.netns
 @pytest.mark.skipif(bool(reason()), reason=reason())
-def test_a_small_run_ends_with_one_model_and_not_before_its_bound():
-    options = "--sites 3 --megabytes 1 --rounds 2 --repeats 1 --no-server --json -"
+def test_a_small_run_ends_with_one_model_and_not_before_its_bound(tmp_path):
+    options = "--sites 3 --megabytes 1 --rounds 2 --repeats 1 --no-server"
     options += " --set federate.secure_sums=true --draw 2"
+    file = tmp_path / "result.json"
 
     output = subprocess.check_output(
-        [sys.executable, "-m", "benchmarks", "whole_run", *options.split()]
+        [sys.executable, "-m", "benchmarks", "whole_run", *options.split(), "--json", file],
+        text=True,
     )
 
-    ours, bound = json.loads(output)["rows"]
-    (run,) = json.loads(output)["runs"]["federate.secure_sums=true"]
+    header, first, second, *picture = output.splitlines()
+    assert header.split()[:2] == ["way", "seconds"]
+    assert [first.split()[0], second.split()[0]] == ["federate.secure_sums=true", "bound"]
+    ours, bound = json.loads(file.read_text())["rows"]
+    (run,) = json.loads(file.read_text())["runs"]["federate.secure_sums=true"]
     assert run["picture"].count("uplink    |") == 3
+    assert picture == run["picture"].splitlines()
     assert ours["models_equal"]
     assert ours["seconds"] > bound["seconds"]
