@@ -65,8 +65,7 @@ class LoopSchedule(ExchangeSchedule):
 
     def trust_validation(self) -> None:
         """Record that the program knows where its rounds end."""
-        if self._validation is not None:
-            self._validation.checks_within_rounds = False
+        self._validation = None
 
     @property
     def has_peer(self) -> bool:
@@ -129,12 +128,12 @@ class LoopSchedule(ExchangeSchedule):
                 self._has_undone = True
                 warn_user(UNDONE)
             return True
-        if self._validation is not None and (warning := self._validation.end_step()):
+        check = self._validation
+        if check is not None and (warning := check.check_step(ends_round=self.is_last_step)):
+            self._validation = None
             self._warn_of_result(warning)
         super().step(loss)
         self._leave_if_over()
-        if self._validation is not None and not self.is_over:
-            self._validation.begin_step(is_within_round=not self.is_between_rounds)
         return self.is_over
 
     def _leave_if_over(self) -> None:
@@ -160,8 +159,6 @@ class LoopSchedule(ExchangeSchedule):
             self.close()
 
     def close(self, cause: BaseException | None = None) -> None:
-        if self._validation is not None:
-            self._validation.end_step()
         if self._has_left and isinstance(self._peer, Peer):
             self._peer = None  # a second exit would undo the site's own tuning if there is noise
         super().close(cause)

@@ -3,55 +3,46 @@
 from __future__ import annotations
 
 from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.learning.validation_sensor import Pass, ValidationSensor
 
 WITHIN_ROUND = (
-    "The program validates within a round, so its scores and its best checkpoint may come from "
-    "this site's own training, not from the swarm's model. Tell attach when to average, with "
-    "steps_per_round=1 if a step is an epoch, or validate only if site.is_between_rounds."
+    "The model is in evaluation mode within a round. If the program validates there, its scores "
+    "and its best checkpoint come from this site's own training, not from the swarm's model. Tell "
+    "attach when to average, with steps_per_round=1 if a step is an epoch, or validate only if "
+    "site.is_between_rounds."
 )
 BEFORE_STEP = (
-    "The program validates before site.step(), so its scores and checkpoints come from this "
-    "site's own training, not from the swarm's model. Call site.step() right after the training."
+    "The model is in evaluation mode at site.step(). If the program validates before site.step(), "
+    "those scores and checkpoints come from this site's own training, not from the swarm's model. "
+    "Call site.step() right after the training, and validate if site.is_between_rounds."
 )
 
 
 class ValidationCheck:
-    """Looks at the first forward pass of each step, if there is a reason to.
+    """Notices a model that has changed from training mode to evaluation mode before a step.
 
-    Attributes:
+    Args:
         checks_within_rounds: whether the program may be unaware of where its rounds end.
     """
 
     def __init__(self, model: Module, *, checks_within_rounds: bool) -> None:
-        self.checks_within_rounds = checks_within_rounds
-        self._sensor = ValidationSensor(model)
-        self._validations = {Pass.VALIDATION}
-        self._suspicion: str | None = None
-        self._has_checked_order = False
-        if checks_within_rounds:
-            self._sensor.watch()
+        self._checks_within_rounds = checks_within_rounds
+        self._layers = [
+            layer
+            for layer in model.modules()
+            if any(each.requires_grad for each in layer.parameters(recurse=False))
+        ]
+        self._was_training = self._is_training()
 
-    def begin_step(self, *, is_within_round: bool) -> None:
-        """Call this when the program gets the model back."""
-        if is_within_round and self.checks_within_rounds:
-            self._suspicion = WITHIN_ROUND
-            self._sensor.watch()
-        elif not (is_within_round or self._has_checked_order) and (
-            layers := self._sensor.layers_in_evaluation()
-        ):
-            self._suspicion, self._has_checked_order = BEFORE_STEP, True
-            self._sensor.watch(layers)
-
-    def end_step(self) -> str | None:
-        """Stop watching, and return a warning if the step has confirmed a suspicion."""
-        seen = self._sensor.take()
-        if self._suspicion is None and seen is Pass.TRAINING:
-            # Unlike a GAN's, this training does not begin with a pass that it discards.
-            self._validations.add(Pass.UNUSED)
-        if self._suspicion == BEFORE_STEP:
-            return BEFORE_STEP if seen is Pass.TRAINING else None
-        if self._suspicion and self.checks_within_rounds and seen in self._validations:
-            self.checks_within_rounds = False
+    def check_step(self, *, ends_round: bool) -> str | None:
+        """Record the model's mode at a step, and return a warning if it suggests a validation."""
+        if self._is_training():
+            self._was_training = True
+        elif self._was_training and ends_round:
+            return BEFORE_STEP
+        elif self._was_training and self._checks_within_rounds:
             return WITHIN_ROUND
         return None
+
+    def _is_training(self) -> bool:
+        """Whether a trainable layer is in training mode. Others may be frozen, or an average."""
+        return any(layer.training for layer in self._layers)

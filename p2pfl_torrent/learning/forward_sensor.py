@@ -2,33 +2,30 @@
 
 from __future__ import annotations
 
-import warnings
+import functools
+import threading
 from collections.abc import Callable
 
 import torch
-from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.utils.hooks import RemovableHandle
 
-# torch warns that a hook is called once more for a compiled module, which does no harm here.
-EXTRA_CALL = r"Using `torch\.compile\(module\)` when there are global hooks"
+from p2pfl_torrent.learning.forward_hook import ForwardHook
 
 
 class ForwardSensor:
     """A ``WorkSensor``; see there for the methods.
 
-    Its hook is for all modules, since a program may validate a copy of its model, and a hook on the
-    model would be saved with it. The hook removes itself at its first call, so it costs no time.
+    It watches all modules, since a program may validate a copy of its model. Its hook is called
+    only once, so it costs no time.
     """
 
     def __init__(self) -> None:
-        self._hook: RemovableHandle | None = None
+        self._hook: ForwardHook | None = None
         self._has_noticed = False
         self._compiled_calls = 0
 
     def has_noticed_work(self) -> bool:
         if self._hook is None:
-            warnings.filterwarnings("ignore", EXTRA_CALL, UserWarning)
-            self._hook = register_module_forward_pre_hook(self._notice)
+            self._hook = ForwardHook(self._notice)
             _compiled_calls.watch()
             self._compiled_calls = _compiled_calls.count
         elif self._has_noticed or _compiled_calls.count > self._compiled_calls:
@@ -39,36 +36,63 @@ class ForwardSensor:
     def stop(self) -> None:
         if self._hook is not None:
             self._hook.remove()
-        self._hook, self._has_noticed = None, False
+            _compiled_calls.unwatch()
+        self._hook = None
+        self._has_noticed = False
 
     def _notice(self, module: torch.nn.Module, inputs: object) -> None:
         if torch.compiler.is_compiling():
             return  # inside a checkpoint, torch cannot compile any side effect
         self._has_noticed = True
         if (hook := self._hook) is not None:
-            hook.remove()
+            hook.disable()
+
+
+_GuardHook = Callable[[bool], bool]
 
 
 class _CompiledCalls:
-    """Counts the calls of compiled functions, which skip hooks that were added after compiling.
+    """Counts the calls of compiled functions, which skip hooks, while any sensor watches.
 
-    torch has one place for this in a process, which is private, and missing in older versions.
+    The counter is a cache of size 0, because that runs no Python code. In Python code, a signal's
+    handler could raise an exception, on which torch would abort the process.
     """
 
     def __init__(self) -> None:
-        self.count = 0
-        self._previous: Callable[[bool], bool] | None = None
+        self._lock = threading.Lock()
+        self._watchers = 0
+        self._previous: _GuardHook | None = None
+        self._counter = functools.lru_cache(0)(bool)
+
+    @property
+    def count(self) -> int:
+        """A number that grows with each call."""
+        return self._counter.cache_info().misses
 
     def watch(self) -> None:
-        """Count from now on, if torch allows it."""
-        frames = getattr(getattr(torch._C, "_dynamo", None), "eval_frame", None)
-        set_hook = getattr(frames, "set_guard_complete_hook", None)
-        if set_hook is not None and (previous := set_hook(self)) is not self:
-            self._previous = previous
+        """Count until ``unwatch``."""
+        with self._lock:
+            self._watchers += 1
+            if self._watchers == 1:
+                self._previous = _swap_guard_hook(None)
+                self._counter = functools.lru_cache(0)(self._previous or bool)
+                _swap_guard_hook(self._counter)
 
-    def __call__(self, is_cached: bool) -> bool:
-        self.count += 1
-        return is_cached if self._previous is None else self._previous(is_cached)
+    def unwatch(self) -> None:
+        """Give torch the program's own hook back, unless another sensor still watches."""
+        with self._lock:
+            self._watchers -= 1
+            if not self._watchers:
+                current = _swap_guard_hook(self._previous)
+                if current is not self._counter:  # the program has replaced it meanwhile
+                    _swap_guard_hook(current)
+
+
+def _swap_guard_hook(hook: _GuardHook | None) -> _GuardHook | None:
+    """Set torch's only hook for compiled calls, and return the last. Older versions have none."""
+    frames = getattr(getattr(torch._C, "_dynamo", None), "eval_frame", None)
+    set_hook = getattr(frames, "set_guard_complete_hook", None)
+    return None if set_hook is None else set_hook(hook)
 
 
 _compiled_calls = _CompiledCalls()

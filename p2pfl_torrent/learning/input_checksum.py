@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 
 import torch
 from torch import nn
 
 from p2pfl_torrent.core.round_report import CHECKSUM_MODULUS
+from p2pfl_torrent.learning.forward_hook import ForwardHook
 
 
 class InputChecksum:
@@ -23,24 +25,25 @@ class InputChecksum:
 
     def __init__(self) -> None:
         self.samples = self.value = 0
-        self._entry: nn.Module | None = None
+        self._entries: set[int] = set()  # the ids of the modules whose inputs count
 
     @contextmanager
     def watching(self, model: nn.Module) -> Iterator[None]:
         """Add the inputs during the block: the model's, or those of the first part to be called."""
-        with ExitStack() as hooks:
-            for module in (model, *model.children()):
-                if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
-                    hook = module.register_forward_pre_hook(self._add, with_kwargs=True)
-                    hooks.callback(hook.remove)
+        self._entries = {id(model), *map(id, model.children())}
+        hook = ForwardHook(self._add)
+        try:
             yield
+        finally:
+            hook.remove()
 
-    def _add(self, module: nn.Module, *arguments: object) -> None:
-        if torch.compiler.is_compiling() or self._entry not in (None, module):
+    def _add(self, module: nn.Module, arguments: object) -> None:
+        if torch.compiler.is_compiling() or id(module) not in self._entries:
             return
-        if (batch := next(_tensors(arguments), None)) is None:
+        keywords = sys._getframe(1).f_locals.get("kwargs")  # torch gives a global hook none
+        if (batch := next(_tensors((arguments, keywords)), None)) is None:
             return
-        self._entry = module
+        self._entries = {id(module)}
         with suppress(RuntimeError, TypeError):  # such as a sparse tensor
             for row in batch.detach().cpu().to(torch.promote_types(batch.dtype, torch.float32)):
                 digest = hashlib.sha256(row.numpy().tobytes()).digest()

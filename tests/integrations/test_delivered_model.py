@@ -37,10 +37,6 @@ def train_without_dropout(model):
     model.eval()(X).sum().backward()
 
 
-def train_on_pairs(model):
-    (model(X) * model(X)).sum().backward()
-
-
 @torch.no_grad()
 def validate(model):
     model.eval()(X)
@@ -51,58 +47,38 @@ def predict(model):
     model(X)
 
 
-def forward(model):
-    model(X)
-
-
 @pytest.mark.parametrize(
-    ("before", "after", "is_within_round", "expected"),
+    ("starts_training", "calls", "ends_round", "expected"),
     [
-        ([train], [validate], True, [WITHIN_ROUND]),
-        ([train], [predict], True, [WITHIN_ROUND]),
-        ([train], [forward], True, [WITHIN_ROUND]),
-        ([validate, train], [], True, [WITHIN_ROUND]),
-        ([train, validate], [], False, [BEFORE_STEP]),
-        ([train], [validate], False, []),
-        ([train, validate], [validate], False, []),
-        ([train], [], True, []),
-        ([train_on_pairs], [], True, []),
-        ([predict, train], [], True, []),  # pseudo-labels
-        ([forward, train], [], True, []),  # a GAN
-        ([train_without_dropout], [], True, []),
-        ([train_without_dropout], [], False, []),
+        (True, [train, validate], False, WITHIN_ROUND),
+        (True, [train, validate], True, BEFORE_STEP),
+        (True, [validate, train], True, None),
+        (True, [train], False, None),
+        (True, [train, predict], False, None),  # pseudo-labels
+        (False, [train_without_dropout], False, None),
+        (False, [train_without_dropout], True, None),
     ],
 )
-def test_a_validation_is_told_from_training(before, after, is_within_round, expected):
-    model = nn.Sequential(nn.Linear(3, 3), nn.ReLU(inplace=True))
-    check, found = ValidationCheck(model, checks_within_rounds=True), []
-    for _ in range(3):
-        for call in before:
-            call(model)
-        found.append(check.end_step())
-        check.begin_step(is_within_round=is_within_round)
-        for call in after:
-            call(model)
-    check.end_step()
-    assert list(filter(None, found)) == expected
+def test_a_validation_is_told_from_training(starts_training, calls, ends_round, expected):
+    model = nn.Linear(3, 3).train(starts_training)
+    check = ValidationCheck(model, checks_within_rounds=True)
+    for call in calls:
+        call(model)
+    assert check.check_step(ends_round=ends_round) == expected
 
 
-@pytest.mark.parametrize(("validates", "expected"), [(True, BEFORE_STEP), (False, None)])
-def test_only_the_mode_of_trained_layers_shows_a_validation(validates, expected):
-    head, average = nn.Linear(3, 1), nn.Linear(3, 1)
-    model = nn.ModuleList([head, average]).train(validates)
+@pytest.mark.parametrize(("part", "expected"), [(0, BEFORE_STEP), (1, None)])
+def test_only_the_mode_of_trained_layers_shows_a_validation(part, expected):
+    model = nn.ModuleList([nn.Linear(3, 1), nn.Linear(3, 1).requires_grad_(False)])
     check = ValidationCheck(model, checks_within_rounds=False)
-    head.train(not validates)
-    check.begin_step(is_within_round=False)
-    train(head)
-    assert check.end_step() == expected
+    model[part].eval()
+    assert check.check_step(ends_round=True) == expected
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of torch's own imports
 def test_no_sensor_keeps_a_step_with_checkpoints_from_being_compiled():
     model, work = nn.Linear(3, 1), ForwardSensor()
-    check = ValidationCheck(model, checks_within_rounds=True)
     work.has_noticed_work()
 
     @torch.compile(fullgraph=True, backend="eager")
@@ -112,7 +88,6 @@ def test_no_sensor_keeps_a_step_with_checkpoints_from_being_compiled():
     try:
         assert step().equal(model(X))
     finally:
-        check.end_step()
         work.stop()
 
 
@@ -121,12 +96,13 @@ def test_only_a_loop_that_is_unaware_of_its_rounds_is_warned_of_its_validation()
     def program(number, _, options):
         model, said = nn.Linear(3, 1), {"steps_per_round": 2} if number == 1 else {}
         site = attach(model, num_samples=1, total_steps=2, **said, **options)
-        for _ in range(2):
-            train(model)
-            site.step()
-            validate(model)
-            if number == 2:
-                assert site.is_between_rounds == site.is_finished
+        if number == 2:
+            assert site.is_between_rounds
+        train(model)
+        validate(model)
+        site.step()
+        train(model)
+        site.step()
 
     with recorded_warnings() as messages:
         together(program, 3, config={"federate.total_round_num": 1})
