@@ -43,7 +43,7 @@ from testnet.processes import forkserver, process_tags
 from testnet.processes.daemonize import STARTED
 from testnet.processes.resource_limits import LimitCheck, LimitEnforcer
 from testnet.processes.signal_mask import ignore_interrupts
-from testnet.programs import inputs, node, overlays, peer_files, protection
+from testnet.programs import inputs, layout, overlays, peer_files, protection
 from testnet.programs.supervision import Supervisor
 from testnet.programs.workload import Workload
 from testnet.runs import run_directory
@@ -233,7 +233,7 @@ class FleetLauncher:
         for sentence in plan.not_enforced:
             self._log_and_print("limits", sentence)
         self._prepare()
-        if warning := protection.protect_files(self.run, plan, self.job.workload):
+        for warning in protection.protect_files(self.run, plan, self.job.workload):
             self._log_and_print("files", warning)
         self._log_and_print("build", f"building {len(plan.peers)} nodes on {plan.backend}")
         self.backend.build()
@@ -310,9 +310,9 @@ class FleetLauncher:
         print_results(self.console, self.state, self.outcome, read_records(self.run))
         hints = [f"`p2pfl-torrent report {self.run.name}` writes a page about it"]
         if self.job.workload.program:
-            hints.append(f"The program's files are in {self.run.node_folder('*') / node.WORK}")
-        if any((self.run.node_folder(n) / overlays.CHANGED).exists() for n in self.state.peers):
-            hints[-1] += f" and {self.run.node_folder('*') / overlays.CHANGED}"
+            hints.append(f"The program's files are in {self.run.node_folder('*') / layout.WORK}")
+        if any(overlays.has_changes(self.run.node_folder(name)) for name in self.state.peers):
+            hints[-1] += f" and {self.run.node_folder('*') / layout.CHANGED}"
         self.console.print("\n".join(hints), markup=False, soft_wrap=True)
         return self._result()
 

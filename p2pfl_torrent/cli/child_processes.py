@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -34,6 +35,8 @@ GRACE = 10.0  # seconds between SIGTERM and SIGKILL
 FIRST_LINE_TIMEOUT = 120.0  # seconds; importing is slow if many processes start at once
 POLL = 0.1  # seconds between two looks at a process that prints nothing
 READ_SIZE = 1 << 16  # bytes
+# What tqdm draws. It draws an open bar once more when Python exits, after any error message.
+PROGRESS_BAR = re.compile(r"\r[^\r\n]*?\[\d+:\d\d[^\]\r\n]*\]|\x1b\[A")
 PROGRAM_NAMES = ("p2pfl-torrent: ", "testnet: ")  # before the error messages of our commands
 
 
@@ -47,8 +50,9 @@ class ErrorOutput(Exception):
 
 def error_message(output: bytes) -> str:
     """Return the last line of a program's error output without the program's name, "" if none."""
-    lines = output.decode(errors="replace").strip().splitlines()
-    message = lines[-1] if lines else ""
+    text = output.decode(errors="replace")
+    lines = PROGRESS_BAR.sub("", text).strip().splitlines()
+    message = lines[-1].strip() if lines else ""
     for name in PROGRAM_NAMES:
         message = message.removeprefix(name)
     return message

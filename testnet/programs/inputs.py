@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import pwd
 import re
@@ -93,7 +94,15 @@ def advice(error: str, backend: str) -> str:
         how = "Add its package with --package" if backend == "docker" else "Install its package"
         return f". {how}."
     if "Read-only file system" in error:
-        return ". In containers, your large files and folders are read-only: write to a new folder."
+        return (
+            ". In containers, your large files and absolute paths are read-only: write a new file."
+        )
+    if "Value too large for defined data type" in error:
+        return ". Peers can change a large file only if it has your group: write a new file."
+    if "Invalid cross-device link" in error:
+        return ". On a testnet, some of your folders are separate drives: use shutil.move."
+    if re.search(r"(No such file or directory|symbolic links): '\.\./", error):
+        return ". If that path exists, pass it to the program as an argument, or with --data."
     if error.startswith("PermissionError") and backend == "netns" and os.geteuid() == 0:
         return ". Peers give up root's privileges: let them read it, or start without sudo."
     if "offline" in error.lower():
@@ -122,6 +131,19 @@ def program_command(workload: Workload, number: int) -> list[str]:
             option + (os.path.normpath(Path(workload.directory, value)) if is_outside else value)
         )
     return command
+
+
+def absolute_arguments(workload: Workload, number: int) -> Iterator[str]:
+    """Yield the absolute paths in a peer's arguments at which it could overwrite something."""
+    for word in program_command(workload, number)[1 + len(_passed_files(workload, number)) :]:
+        for part in {_split_option(word)[1], *re.split(r"^-\w|[=,:\"'\[\]]", word)}:
+            path = os.path.expanduser(part)
+            if not os.path.isabs(path):
+                continue
+            found = [path, *glob.glob(f"{glob.escape(path)}[._-]*")]  # it may be a file's stem
+            files = (each for each in found if os.path.isdir(each) or os.path.isfile(each))
+            if any(os.access(each, os.W_OK) for each in files):
+                yield path
 
 
 def model_caches() -> dict[str, str]:
@@ -158,7 +180,7 @@ def outermost(paths: Iterable[str]) -> tuple[str, ...]:
 
 
 def _leads_outside(path: str) -> bool:
-    return path.split("/")[0] == ".."
+    return os.path.normpath(path).split("/")[0] == ".."
 
 
 def _mounts(workload: Workload, number: int) -> tuple[str, ...]:

@@ -6,9 +6,8 @@ import os
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
-from pathlib import Path
 
-from testnet.programs.work_directory import belongs_to_tool
+from testnet.programs.layout import belongs_to_tool
 
 MAX_ENTRIES = 500_000  # read in one search, the nearest first
 MAX_TARGETS = 100  # each needs a mount; beyond this, their folders take their place
@@ -45,6 +44,6 @@ def _search(folders: Iterable[str], hidden: bool) -> set[str]:
                     continue
                 if entry.is_symlink():
                     targets.add(os.path.normpath(os.path.join(folder, os.readlink(entry))))
-                elif entry.is_dir() and not belongs_to_tool(Path(entry)):
+                elif entry.is_dir() and not belongs_to_tool(entry.path):
                     queue.append(entry.path)
     return targets

@@ -20,12 +20,10 @@ from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.config import DEFAULTS_VARIABLE, OVERRIDES_VARIABLE, TaskSection
 from p2pfl_torrent.core.decoding import prepared
 from testnet.plans.gpu import FRACTION_VARIABLE
-from testnet.programs import work_directory
+from testnet.programs import overlays, work_directory
+from testnet.programs.layout import WORK, Source
 
 MODULE = "testnet.programs.node"
-WORK = "work"
-"""The program's working directory, beside its run directory."""
-
 DATASETS, DATASETS_VARIABLE = "datasets", "HF_DATASETS_CACHE"
 
 
@@ -35,7 +33,7 @@ class ProgramCopy:
 
     Attributes:
         command: the program and its arguments.
-        directory, data, room, runs: for ``work_directory.fill``.
+        directory, data, room, runs: as in ``Source``.
         defaults: keys that apply unless the program sets them.
         overrides: keys that replace the program's.
         environment: further variables.
@@ -66,11 +64,11 @@ def main() -> None:
     ):
         file.write_text(yaml.safe_dump(keys), encoding="utf-8")
         os.environ[variable] = str(file)
-    work_directory.fill(folder / WORK, Path(copy.directory), copy.data, copy.room, copy.runs)
-    os.chdir(folder / WORK)
+    work_directory.fill(folder / WORK, Source(copy.directory, copy.data, copy.room, copy.runs))
+    os.chdir(os.environ.pop(overlays.WORK_VARIABLE, folder / WORK))
     os.environ.update(copy.environment, PWD=os.getcwd())
     if cache := copy.environment.get(DATASETS_VARIABLE):  # even reading it creates lock files
-        work_directory.fill(folder / DATASETS, Path(cache), "", room=0)
+        work_directory.fill(folder / DATASETS, Source(cache, is_listed=False))
         os.environ[DATASETS_VARIABLE] = str(folder / DATASETS)
     sys.dont_write_bytecode = True  # it would be beside the user's modules
     if FRACTION_VARIABLE in os.environ:

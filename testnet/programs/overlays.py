@@ -2,7 +2,7 @@
 
     python -m testnet.programs.overlays FOLDER [BACKEND MODULE ARGUMENTS]
 
-``FILE`` in the peer's folder lists the folders to cover. Without a module, this only tries it, and
+``FILE`` in the folder is the peer's ``Source``. Without a module, this only tries the overlays, and
 prints the failures. Nothing here may import numpy: a process with threads gets no user namespace.
 """
 
@@ -10,30 +10,31 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import asdict
+from itertools import islice
 from pathlib import Path
 
 from testnet.network.command import run_command
-from testnet.processes.forkserver import call_libc, drop_privileges
+from testnet.processes.forkserver import drop_privileges
+from testnet.programs import mounts, work_directory
+from testnet.programs.layout import CHANGED, DATA, MAX_ENTRIES, WORK, Source
 from testnet.testnet_errors import BackendError
 
 MODULE = "testnet.programs.overlays"
 FILE = "overlays.json"
-CHANGED = "changed"
-"""In a peer's folder: what the peer has written to covered folders, under their absolute paths."""
-
+WORK_VARIABLE = "P2PFL_TESTNET_WORK"  # tells the module where the working directory is mounted
 SCRATCH = "overlay-scratch"
-CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
-MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000
+ABOVE = "above"
+"""In a peer's folder, until the end: what it has written through ``..``, by absolute paths."""
 
 
 def find_failures(folder: Path, originals: Sequence[str]) -> dict[str, str]:
     """Try overlays for a peer, and return the folders that cannot have one, with the reasons."""
-    request(folder, originals)
+    request(folder, Source("", covered=originals))
     try:
         return dict(json.loads(run_command([sys.executable, "-m", MODULE, str(folder)])))
     except BackendError:
@@ -42,11 +43,16 @@ def find_failures(folder: Path, originals: Sequence[str]) -> dict[str, str]:
         tidy(folder)
 
 
-def request(folder: Path, originals: Sequence[str]) -> None:
-    """Have these folders covered at each start of a peer."""
-    if originals:
+def request(folder: Path, source: Source) -> None:
+    """Have ``source.covered`` covered at each start of a peer."""
+    if source.covered:
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / FILE).write_text(json.dumps(originals))
+        (folder / FILE).write_text(json.dumps(asdict(source)))
+
+
+def has_changes(folder: Path) -> bool:
+    """Return whether a peer has written to covered files outside of its working directory."""
+    return any(files for _, _, files in os.walk(folder / CHANGED))
 
 
 def tidy(folder: Path) -> None:
@@ -54,10 +60,40 @@ def tidy(folder: Path) -> None:
     if not (folder / FILE).exists():
         return
     _remove_scratch(folder)
-    for parent, _, _ in os.walk(folder / CHANGED, topdown=False):
-        with suppress(OSError):  # it is not empty
-            os.rmdir(parent)
+    if (folder / ABOVE).exists():
+        _keep_changes_above(folder)
+    for name in (CHANGED, ABOVE):
+        for parent, _, _ in os.walk(folder / name, topdown=False):
+            with suppress(OSError):  # it is not empty
+                os.rmdir(parent)
     (folder / FILE).unlink()
+
+
+def _keep_changes_above(folder: Path) -> None:
+    """Move them to the other changes. A result at ``../NAME`` also appears beside ``WORK``."""
+    work_directory.remove_unchanged(folder / ABOVE, "/")
+    parent = Path(_read_source(folder).directory).parent
+    siblings = [path.name for path in _under(folder / ABOVE, parent).glob("*")]
+    _merge(folder / ABOVE, folder / CHANGED)
+    for name in siblings:
+        with suppress(FileExistsError):
+            (folder / name).symlink_to(_under(Path(CHANGED), parent / name))
+
+
+def _merge(source: Path, target: Path) -> None:
+    if not os.path.lexists(target):
+        source.rename(target)
+    elif all(path.is_dir() and not path.is_symlink() for path in (source, target)):
+        for path in list(source.iterdir()):
+            _merge(path, target / path.name)
+
+
+def _read_source(folder: Path) -> Source:
+    return Source(**json.loads((folder / FILE).read_text()))
+
+
+def _under(folder: Path, absolute: Path) -> Path:
+    return folder / absolute.relative_to("/")
 
 
 def _remove_scratch(folder: Path) -> None:
@@ -67,73 +103,107 @@ def _remove_scratch(folder: Path) -> None:
     shutil.rmtree(folder / SCRATCH, ignore_errors=True)
 
 
-def _enter_mount_namespace() -> None:
-    user, group = os.geteuid(), os.getegid()
-    try:
-        call_libc("unshare", CLONE_NEWNS)
-    except PermissionError:
-        call_libc("unshare", CLONE_NEWNS | CLONE_NEWUSER)
-        Path("/proc/self/setgroups").write_text("deny")
-        Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
-        Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
-    _mount("none", Path("/"), flags=MS_REC | MS_SLAVE)
+class _View:
+    """The mounts of the peer that has this folder."""
+
+    def __init__(self, folder: Path) -> None:
+        _remove_scratch(folder)
+        self._folder = folder
+        self._own = mounts.pinned(folder)
+        self._source = _read_source(folder)
+        points = mounts.mount_points()
+        self._drives = [point for point in points if not point.is_relative_to(folder.parent)]
+        self._count = 0
+
+    def mount(self) -> Path:
+        """Mount everything, and return the program's working directory."""
+        work = self._folder / WORK
+        work_directory.fill(work, self._source)
+        origins = work_directory.origins_of(work)
+        changes = {name: mounts.pinned(self._own / name) for name in origins.incomplete}
+        for name in origins.incomplete:
+            self._overlay(Path(origins.roots[name]), changes[name], self._own / name)
+        for original, reason in self.cover_originals().items():
+            sys.exit(f"{original} can no longer be protected ({reason}): start the fleet again.")
+        self._replace_originals(origins.roots)
+        mounts.hide(self._folder.parent)  # the other peers
+        self._folder.mkdir()
+        mounts.bind(self._own, self._folder)
+        return self._surround(work)
+
+    def cover_originals(self) -> dict[str, str]:
+        """Cover the requested folders, and return the failures."""
+        failures = {}
+        for original in map(Path, self._source.covered):
+            if drive := self._drive_in(original):
+                failures[str(original)] = f"an overlay would hide the drive at {drive}"
+                continue
+            try:
+                self._overlay(original, _under(self._own / CHANGED, original), original)
+            except OSError as error:
+                failures[str(original)] = f"no overlay can be mounted: {error.strerror}"
+        return failures
+
+    def _replace_originals(self, roots: dict[str, str]) -> None:
+        """Let absolute paths, such as ``__file__``, lead to the same files as relative ones."""
+        source = self._source
+        runs = mounts.pinned(Path(source.runs))
+        hides_data = source.has_own_data and os.path.lexists(Path(source.directory, DATA))
+        for name in sorted(roots, key=roots.__getitem__):
+            if name == WORK and hides_data:
+                continue  # links and absolute paths must still find the user's `data`
+            if (self._own / name).is_dir():  # an earlier start may have deleted it
+                mounts.bind(self._own / name, Path(roots[name]))
+        mounts.bind(runs, Path(source.runs))
+
+    def _surround(self, work: Path) -> Path:
+        """Return a path to the working directory from which ``..`` leads to the user's files.
+
+        Links up there are not followed, since no overlay may cover their targets.
+        """
+        directory = Path(self._source.directory)
+        changes = self._own / ABOVE
+        view = self._folder / CHANGED  # so paths that the program prints stay valid after the run
+        for top in reversed(directory.parents[:-1]):
+            if self._drive_in(top):
+                continue
+            try:
+                _make_writable(directory.parent, changes)
+                _under(view, top).mkdir(parents=True, exist_ok=True)
+                self._overlay(top, _under(changes, top), _under(view, top), mounts.MS_NOSYMFOLLOW)
+            except OSError:
+                continue
+            for path in (*map(Path, self._source.covered), self._folder.parent):
+                if path.is_relative_to(top):
+                    mounts.bind(path, _under(view, path))
+            mounts.bind(work, _under(view, directory))
+            return _under(view, directory)
+        return work
+
+    def _drive_in(self, folder: Path) -> Path | None:
+        return next((point for point in self._drives if folder in point.parents), None)
+
+    def _overlay(self, original: Path, changes: Path, target: Path, flags: int = 0) -> None:
+        self._count += 1
+        mounts.overlay(original, changes, self._own / SCRATCH / str(self._count), target, flags)
 
 
-def _cover_all(folder: Path) -> dict[str, str]:
-    """Cover the requested folders, and hide the other peers. Returns the failures."""
-    _remove_scratch(folder)
-    own, failures = _pinned(folder), {}
-    drives = [point for point in _mount_points() if not point.is_relative_to(folder.parent)]
-    for number, original in enumerate(map(Path, json.loads((own / FILE).read_text()))):
-        if hidden := [point for point in drives if original in point.parents]:
-            failures[str(original)] = f"an overlay would hide the drive at {hidden[0]}"
-            continue
-        try:
-            _cover(original, own / CHANGED / original.relative_to("/"), own / SCRATCH / str(number))
-        except OSError as error:
-            failures[str(original)] = f"no overlay can be mounted: {error.strerror}"
-    _mount("none", folder.parent, "tmpfs")
-    folder.mkdir()
-    _mount(str(own), folder, flags=MS_BIND | MS_REC)
-    return failures
-
-
-def _cover(original: Path, changes: Path, scratch: Path) -> None:
-    for path in (changes, scratch):
-        path.mkdir(0o700, parents=True, exist_ok=True)
-    layers = "lowerdir={},upperdir={},workdir={}".format(
-        *map(_pinned, (original, changes, scratch))
-    )
-    # Without `volatile`, the peer's exit would wait until the whole drive is synchronized.
-    _mount("overlay", original, "overlay", options=f"{layers},userxattr,volatile")
-
-
-def _pinned(folder: Path) -> Path:
-    """Return a path to a folder that needs no quoting, and that later mounts do not affect."""
-    return Path(f"/proc/self/fd/{os.open(folder, os.O_PATH)}")
-
-
-def _mount_points() -> list[Path]:
-    escaped = (line.split()[1] for line in Path("/proc/self/mounts").read_bytes().splitlines())
-    points = (
-        re.sub(rb"\\(\d{3})", lambda code: bytes([int(code[1], 8)]), each) for each in escaped
-    )
-    return [Path(os.fsdecode(point)) for point in points]
-
-
-def _mount(source: str, target: Path, kind: str = "", flags: int = 0, options: str = "") -> None:
-    call_libc("mount", source.encode(), bytes(target), kind.encode(), flags, options.encode())
+def _make_writable(folder: Path, changes: Path) -> None:
+    """Give the peer its own version of each subfolder, whoever owns the original."""
+    for path in islice(folder.iterdir(), MAX_ENTRIES):
+        if os.path.isdir(path) and not path.is_symlink():
+            with suppress(FileExistsError):  # an earlier start has deleted it
+                _under(changes, path).mkdir(parents=True)
 
 
 def main(folder: str, backend: str = "", *command: str) -> None:
     """Mount the overlays, and run the module. It never runs without one that was requested."""
-    _enter_mount_namespace()
-    failures = _cover_all(Path(folder).resolve())
+    mounts.enter_namespace()
+    view = _View(Path(folder).resolve())
     if not command:
-        print(json.dumps(failures))
+        print(json.dumps(view.cover_originals()))
         return
-    for original, reason in failures.items():
-        sys.exit(f"{original} can no longer be protected ({reason}): start the fleet again.")
+    os.environ[WORK_VARIABLE] = str(view.mount())
     if backend == "netns":
         drop_privileges()
     os.execv(sys.executable, [sys.executable, "-m", *command])

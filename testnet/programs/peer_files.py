@@ -13,7 +13,7 @@ import yaml
 from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.fleetlog import runs_root
 from testnet.plans.plan import PeerPlan, Plan
-from testnet.programs import inputs, work_directory
+from testnet.programs import inputs, layout
 from testnet.programs.node import ProgramCopy
 from testnet.programs.workload import DATA_KEY, DATA_VARIABLE, SET_BY_TESTNET, Keys, Workload
 
@@ -71,7 +71,7 @@ def peer_file(
         command=inputs.program_command(workload, peer.number),
         directory=workload.directory,
         data=workload.data(peer.number),
-        room=work_directory.COPIED_BYTES // len(plan.peers),
+        room=layout.COPIED_BYTES // len(plan.peers),
         defaults={**device, **without_replaced(workload.file_keys(peer.number))},
         overrides={
             **workload.overrides(peer.number),

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from p2pfl_torrent import Joined, RoundFinished, RoundStarted
+from testnet.node_commands import last_line
 from testnet.programs.supervision import MAX_SOLO, Supervisor
 from tests.progress.swarms import IDS, report
 
@@ -41,3 +43,11 @@ def test_a_peer_may_train_for_days_but_not_repeat_a_round_alone(supervisor):
 def test_a_peer_that_returns_after_the_others_have_ended_is_stranded(supervisor):
     supervisor.started("a", 500)
     assert [supervisor.are_stranded(["a"], now) for now in (599, 601)] == [False, True]
+
+
+@pytest.mark.parametrize("before", ["Traceback:\n", ""])
+def test_a_progress_bar_is_not_the_cause_of_a_failure(before):
+    bar = "\rEpoch [1/2]:  0%|   | 0/12 [00:00<?, ?it/s]"
+    log = Path("log")
+    log.write_bytes(f"{bar}{before}KeyError: [1]\n{bar}\n\n{bar}\x1b[A\r   \r".encode())
+    assert last_line(log) == "KeyError: [1]"
