@@ -18,6 +18,7 @@ BENCHMARKS = {
     "compare": "a round beside those of libtorrent, gloo, p2pfl and a central server",
     "connect": "connecting a full mesh: seconds, and milliseconds per connection",
     "control": "bytes and CPU time of announcements and membership as the swarm grows",
+    "corrections": "the corrections for unlike data: time of a step, memory and disk",
     "exchange": "one round of a swarm: seconds, CPU time, duplicates, control bytes, memory",
     "freeze": "a peer frozen for a minute: when it is noticed, who waits, how it returns",
     "frozen_check": "the check that a frozen base has not changed: CPU seconds in each round",

@@ -40,7 +40,7 @@ class Digits(LightningModule):
 
 
 module = Digits()
-callback = LightningCallback(address=address, federate__aggregator="nesterov")
+callback = LightningCallback(address=address, federate__drift_correction="auto")
 trainer = Trainer(
     max_epochs=EPOCHS,
     callbacks=[callback],

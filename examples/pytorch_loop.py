@@ -14,7 +14,7 @@ from torch import nn
 import p2pfl_torrent
 
 EPOCHS = 20
-CONFIG = {"federate.aggregator": "nesterov"}
+CONFIG = {"federate.drift_correction": "auto"}
 
 
 def digits(place: int) -> tuple[torch.Tensor, ...]:
@@ -42,6 +42,7 @@ def train(place: int, address: list[str], **options: Any) -> list[p2pfl_torrent.
         total_steps=EPOCHS,
         steps_per_round=1,  # average after each epoch
         config=CONFIG,
+        optimizer=optimizer,
         **options,
     )
     for _ in range(EPOCHS):

@@ -69,9 +69,16 @@ def scores(peer: Peer, x: torch.Tensor, y: torch.Tensor) -> str:
     return f"accuracy {total['correct'] / total['n']:.3f} ({each}), AUROC {auroc:.3f}"
 
 
-def train(peer: Peer, own: Records, loss: nn.Module, *, rate: float, steps: int, size: int) -> None:
+def train(
+    peer: Peer,
+    own: Records,
+    optimizer: torch.optim.Optimizer,
+    loss: nn.Module,
+    *,
+    steps: int,
+    size: int,
+) -> None:
     """Train for so many steps in each round, and print the scores of each round's model."""
-    optimizer = torch.optim.SGD(peer.model.parameters(), lr=rate)
     for round in peer.rounds():
         for batch in torch.randint(len(own.x), (steps, size)):
             optimizer.zero_grad()
@@ -87,13 +94,15 @@ def cancer_study(site: int, address: list[str], files: list[str]) -> None:
     x, y = (torch.tensor(each[site - 1 :: 2]) for each in load_breast_cancer(return_X_y=True))
     own = Records(x[:200], x[200:], y[:200], y[200:])
     usual = {"federate.total_round_num": 3, "storage.state_dir": f"study-{site}"}
-    with p2pfl_torrent.join(nn.Linear(30, 1), address, config=[usual, *files]) as peer:
+    model = nn.Linear(30, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with p2pfl_torrent.join(model, address, config=[usual, *files], optimizer=optimizer) as peer:
         x, labels = own.x, own.y.bincount(minlength=2)
         total = peer.sum({"n": len(x), "x": x.sum(0), "xx": (x * x).sum(0), "labels": labels})
         mean = total["x"] / total["n"]
         own.normalise(mean, (total["xx"] / total["n"] - mean**2).sqrt())
         loss = nn.BCEWithLogitsLoss(pos_weight=total["labels"][0] / total["labels"][1])
-        train(peer, own, loss, rate=0.1, steps=10, size=20)
+        train(peer, own, optimizer, loss, steps=10, size=20)
 
 
 def read_hospital(path: Path) -> "pd.DataFrame":
@@ -156,9 +165,12 @@ def heart_study(site: int, address: list[str], files: list[str], folder: Path) -
     torch.manual_seed(SEED)  # secure sums need the same start weights at every site
     model, same = nn.Linear(x.shape[1], 1), {"columns": features.columns}
     usual = {"federate.total_round_num": 15, "storage.state_dir": f"heart-{site}"}
-    with p2pfl_torrent.join(model, address, peers=4, config=[usual, *files], same=same) as peer:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+    with p2pfl_torrent.join(
+        model, address, peers=4, config=[usual, *files], same=same, optimizer=optimizer
+    ) as peer:
         print_statistics(peer, table)
-        train(peer, own, nn.BCEWithLogitsLoss(), rate=0.001, steps=100, size=4)
+        train(peer, own, optimizer, nn.BCEWithLogitsLoss(), steps=100, size=4)
 
 
 def main() -> None:

@@ -19,6 +19,7 @@ import torch
 
 from benchmarks.harness import round_picture
 from p2pfl_torrent import LinksObserved, Peer, join
+from p2pfl_torrent.learning.sgd import SGD
 from testnet.link_namespaces import NetworkNamespace
 
 STARTS = ("head", "same", "random")
@@ -149,9 +150,11 @@ def _site(
     model, times, exact, received, unused = _model(workload, number), [], [], 0, 0
     torch.manual_seed(number)
     noise = [torch.randn_like(each) for each in model.parameters()]
+    optimizer = SGD(model.parameters(), lr=1e-3, momentum=0)
     peer = join(
         model, address, peers=count, rounds=workload.rounds, listen=f"/ip4/{place.address}/tcp/0",
         config=settings, on_address=None if address else parent.send, show_progress=False,
+        optimizer=optimizer,
     )  # fmt: skip
     assert isinstance(peer, Peer)
     events = peer.events()
@@ -159,7 +162,8 @@ def _site(
         for _ in peer.rounds():
             times.append(time.monotonic())
             for parameter, change in zip(model.parameters(), noise, strict=True):
-                parameter.data.add_(change, alpha=1e-3)
+                parameter.grad = -change
+            optimizer.step()
             report = peer.exchange(num_samples=100)
             observed = [each for each in events.drain() if isinstance(each, LinksObserved)]
             unused += report.bytes_duplicate + sum(each.unused_bytes for each in observed)

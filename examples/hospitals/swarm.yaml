@@ -5,3 +5,6 @@ federate:
   total_round_num: 3  # a short rehearsal; docs/how-to/good-model.md has the settings for a study
   mode: auto
   start_weights: same  # every hospital loads the pretrained model itself
+  drift_correction: auto  # for unlike data; it doubles the traffic
+chunk:
+  norm_policy: auto  # one BatchNorm for all scanners

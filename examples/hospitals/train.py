@@ -58,6 +58,7 @@ def main():
     parser.add_argument("--model", default="microsoft/resnet-18", help="its name or folder")
     parser.add_argument("--classes", type=int, default=10)
     parser.add_argument("--size", type=int, default=32, help="pixels; 224 for real pictures")
+    parser.add_argument("--pooled", type=int, default=1440, help="training pictures of all sites")
     arguments = parser.parse_args()
     config = p2pfl_torrent.PeerConfig.load(*arguments.config)
     data = load_pictures(Path("data/train"), arguments.size)
@@ -72,7 +73,8 @@ def main():
     site = p2pfl_torrent.attach(
         model,
         num_samples=len(data),
-        steps_per_round=len(batches),  # average after each epoch
+        # A round has the steps of an epoch on all hospitals' pictures.
+        steps_per_round=max(len(batches), arguments.pooled // batches.batch_size),
         config=arguments.config,
         optimizer=optimizer,
         evaluate=lambda model: evaluate(model, test_data),

@@ -24,7 +24,12 @@ model, optimizer, loader = accelerator.prepare(
 )
 
 site = p2pfl_torrent.attach(
-    model, address, num_samples=len(data), total_steps=EPOCHS, steps_per_round=1
+    model,
+    address,
+    num_samples=len(data),
+    total_steps=EPOCHS,
+    steps_per_round=1,
+    optimizer=optimizer,
 )
 for _ in range(EPOCHS):
     for inputs, labels in loader:

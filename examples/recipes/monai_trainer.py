@@ -37,7 +37,14 @@ trainer = SupervisedTrainer(
 )
 
 steps = EPOCHS * trainer.state.epoch_length
-site = p2pfl_torrent.attach(model, address, num_samples=len(data), total_steps=steps, rounds=EPOCHS)
+site = p2pfl_torrent.attach(
+    model,
+    address,
+    num_samples=len(data),
+    total_steps=steps,
+    rounds=EPOCHS,
+    optimizer=trainer.optimizer,
+)
 # A handler of EPOCH_COMPLETED would run after those that validate and save.
 trainer.add_event_handler(Events.ITERATION_COMPLETED, lambda: site.step())
 trainer.run()

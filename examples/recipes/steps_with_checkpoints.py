@@ -30,6 +30,7 @@ site = p2pfl_torrent.attach(
     model,
     address,
     num_samples=len(x),
+    optimizer=optimizer,
     total_steps=STEPS,
     steps_per_round=20,
     steps_done=step,

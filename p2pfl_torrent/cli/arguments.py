@@ -144,7 +144,7 @@ def _init(commands: Any) -> None:
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     _add_consortium_options(command)
     add("--rounds", type=_whole_number(1), metavar="R",
-        help="number of rounds (20); with 20 or more, the aggregator is nesterov")  # fmt: skip
+        help="number of rounds (20)")  # fmt: skip
     add("--uplink", type=_megabits, metavar="MBIT",
         help="Mbit/s that this peer can send, as network.uplink")  # fmt: skip
     add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")

@@ -254,7 +254,8 @@ class FederateSection:
         "fedavg",
         "how updates become one model: `fedavg`, `fedprox`, `scaffold`, `fedmedian`, "
         "`trimmed_mean`, `krum`, `multi_krum`, `fedadam`, `fedyogi`, `fedadagrad`, `nesterov`, or "
-        "one that the program registered",
+        "one that the program registered. Try `nesterov` if a site cannot take as many steps as "
+        "training on all data would; it can spoil a GAN",
         "best if you trust all members; docs/how-to/aggregators.md has the others",
         Bounds(1, 64),
         normalize=_aggregator,
@@ -427,9 +428,10 @@ class FederateSection:
     )
     drift_correction: Literal["off", "on", "auto"] = shared_key(
         "off",
-        "`on` keeps each site from drifting towards its own data. It needs `optimizer=`, doubles "
-        "the traffic, and keeps two more copies of the trained weights on the device. `auto` is "
-        "`on` unless another setting conflicts; `off` suits sites with similar data",
+        "`on` keeps each site from drifting towards its own data. It needs `optimizer=` and "
+        "two more copies of the trained weights on the device, and sends mean gradients, which "
+        "doubles the traffic. `auto` is `on` unless another setting conflicts; `off` suits sites "
+        "with similar data",
         "plain FedAvg; docs/how-to/good-model.md says what it gains",
     )
 

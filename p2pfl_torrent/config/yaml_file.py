@@ -24,6 +24,7 @@ _PARSER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # in C, 10 to 20 times 
 _STANDARD = "tag:yaml.org,2002:"
 _SCALARS = ("str", "int", "float", "bool", "timestamp")  # explicit tags of plain values
 _NULLS = ("", "~", "null", "Null", "NULL")
+_YIELDING = ("norm_policy", "auto")  # `init` writes this line; scripts may add their own beside it
 
 _Event = Any  # one of yaml's event classes, which have different attributes
 
@@ -124,10 +125,10 @@ class _DocumentBuilder:
                     merged = {**base, **merged}  # the first section takes precedence
             elif not isinstance(name, str):
                 raise _error("not a key", event)
-            elif name in own:
-                raise _error(f"{shorten(name)} is there twice", event)
-            else:
+            elif name not in own or (name, own[name]) == _YIELDING:
                 own[name] = value
+            elif (name, value) != _YIELDING:
+                raise _error(f"{shorten(name)} is there twice", event)
         return {**merged, **own}
 
 

@@ -19,8 +19,8 @@ import torch
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.training_task import choose_part
-from p2pfl_torrent.config import annotated_yaml, combine_sources, config_warnings, list_keys
-from p2pfl_torrent.config.stages import unread_keys
+from p2pfl_torrent.config import annotated_yaml, config_warnings, list_keys
+from p2pfl_torrent.config.stages import unread_keys, yielded_corrections
 from p2pfl_torrent.core.model.aggregators import FEDAVG
 from p2pfl_torrent.integrations.exchange_schedule import _close_abandoned
 from p2pfl_torrent.peer.peer_identity import identity_of
@@ -100,19 +100,27 @@ def test_the_mode_is_chosen_for_the_peers_and_their_links(options, mode, topolog
 )
 def test_new_files_have_the_recommended_settings(options) -> None:
     assert main(["init", *options.split()]) == 0
-    keys = PeerConfig.load("swarm.yaml").federate
-    assert (keys.total_round_num, keys.aggregator) == (20, "nesterov")
-    assert (keys.server_lr, keys.server_beta1) == (1, 0.5)
-    plain = combine_sources("swarm.yaml", {"federate.aggregator": "fedavg"})
-    assert not list(unread_keys(plain, FEDAVG))
+    config = PeerConfig.load("swarm.yaml")
+    assert (config.federate.total_round_num, config.federate.aggregator) == (20, "fedavg")
+    assert config.federate.drift_correction == config.chunk.norm_policy == "auto"
+    assert not list(yielded_corrections(config))
+    assert not list(unread_keys(config, FEDAVG))
     assert ("mode: auto" in Path("swarm.yaml").read_text()) == ("--mode" not in options)
 
 
-@pytest.mark.parametrize("options", ["--rounds 19", "--mode neighbour", "--mode fragment"])
-def test_a_short_run_or_one_without_a_common_model_takes_the_plain_mean(options) -> None:
-    assert main(["init", *options.split()]) == 0
+@pytest.mark.parametrize("mode", ["neighbour", "fragment"])
+def test_a_run_without_a_common_model_has_no_corrections(mode) -> None:
+    assert main(["init", "--mode", mode]) == 0
     config = PeerConfig.load("swarm.yaml")
-    assert config.federate.aggregator == "fedavg"
+    assert (config.federate.drift_correction, config.chunk.norm_policy) == ("off", "average")
+
+
+@pytest.mark.parametrize("line", ["\nchunk:\n", "  norm_policy: auto\n"])
+def test_a_script_can_add_its_own_norm_policy_to_a_new_file(line) -> None:
+    assert main(["init"]) == 0
+    file = Path("swarm.yaml")
+    file.write_text(file.read_text().replace(line, f"{line}  norm_policy: local\n"))
+    assert PeerConfig.load(file).chunk.norm_policy == "local"
 
 
 def test_topology_and_uplink_are_not_asked_for_if_the_mode_is_auto(monkeypatch, capsys) -> None:
@@ -285,6 +293,7 @@ def test_sites_start_with_the_same_weights_and_train_with_other_random_numbers(
         train_epoch(model, *others)
 
     program["train"] = train
+    program["POOLED_SAMPLES"] = 0  # so that the round is one epoch
     program["main"]()
     program["main"]()
     assert torch.equal(*weights)

@@ -38,6 +38,10 @@ FEATURES = {  # the settings, and what the peers get
     "noise": (merged(NOISE, {"chunk": {"norm_policy": "recalibrate"}}), "calibration"),
     "secure sums": (SECURE, ""),
     "scaffold": ({"federate": {"aggregator": "scaffold"}}, "controls"),
+    "corrections": (
+        merged(AUTO, {"federate": {"drift_correction": "on"}, "chunk": {"norm_policy": "restate"}}),
+        "",
+    ),
     "magnitude": (method("magnitude"), "gradients"),
     "snip": (method("snip"), "gradients"),
     "fisher": (method("fisher"), "gradients"),
@@ -123,12 +127,14 @@ def test_both_sites_end_with_one_model(feature, tmp_path):
     in_process(train_together, feature, tmp_path)
 
 
-@pytest.mark.parametrize("feature", ["auto", "scaffold", "magnitude", "snip", "fisher"])
+@pytest.mark.parametrize(
+    "feature", ["auto", "corrections", "scaffold", "magnitude", "snip", "fisher"]
+)
 def test_a_device_without_float64(feature, tmp_path):
     in_process(train_together, feature, tmp_path, False)
 
 
-@pytest.mark.parametrize("feature", ["auto", "scaffold", "snip", "fisher"])
+@pytest.mark.parametrize("feature", ["auto", "corrections", "scaffold", "snip", "fisher"])
 def test_a_model_that_moves_to_the_device_in_a_round(feature, tmp_path):
     in_process(train_together, feature, tmp_path, True, True)
 

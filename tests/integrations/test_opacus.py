@@ -4,6 +4,7 @@ import pytest
 import torch
 from opacus import GradSampleModule
 from opacus.optimizers import DPOptimizer
+from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl_torrent import GradientStats
@@ -71,3 +72,35 @@ async def test_gradient_stats_read_the_private_gradients(tmp_path):
 
     assert one.reports[2].importance_method == "magnitude"
     assert have_equal_parameters(one, other)
+
+
+@pytest.mark.thorough
+@pytest.mark.filterwarnings("ignore:Full backward hook")
+@pytest.mark.parametrize("passes_wrapper", [True, False])
+async def test_only_gradients_with_noise_reach_the_correction_of_drift(tmp_path, passes_wrapper):
+    """The mean gradient that is sent equals the change of the weights, which Opacus protects."""
+    optimizers = {}
+
+    def options(site):
+        plain = torch.optim.SGD(site.model.parameters(), lr=1)
+        private = DPOptimizer(plain, noise_multiplier=1.0, max_grad_norm=1.0, expected_batch_size=4)
+        optimizers[site.number] = private
+        return {"optimizer": private if passes_wrapper else plain}
+
+    async def train(site, round):
+        optimizer = optimizers[site.number]
+        for is_skipped in (True, False, True):  # as BatchMemoryManager splits batches
+            optimizer.zero_grad()
+            (1000 * site.model(torch.ones(4, 64))).mean().backward()
+            optimizer.signal_skip_step(is_skipped)
+            optimizer.step()
+
+    sites = Sites(tmp_path, 2, {"federate": {"drift_correction": "on", "total_round_num": 1}})
+    one, _ = await sites.run(model_of, train, options=options)
+
+    state = load_file(sites.state_dir(0) / "checkpoints" / "round-1.safetensors")
+    for name, start in one.starts[1].items():
+        noisy_gradient = start - one.final[name]
+        assert noisy_gradient.std() > 0.1
+        sent = state[f"{name.removeprefix('_module.')}:c"]
+        torch.testing.assert_close(sent, noisy_gradient / 2)

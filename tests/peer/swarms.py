@@ -15,6 +15,7 @@ from p2pfl_torrent import AsyncPeer, PeerConfig, RoundReport
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.learning.sgd import SGD
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.swarm_member import SwarmMember
@@ -41,7 +42,8 @@ class Member:
         # 66 KB, so that chunks consist of several blocks of 1 KiB.
         layers = (nn.Linear(64, 128, bias=False), nn.ReLU(), nn.Linear(128, 64, bias=False))
         self.model = nn.Sequential(*layers)
-        self.peer = AsyncPeer(config, self.model)
+        self._optimizer = SGD(self.model.parameters(), lr=1, momentum=0)
+        self.peer = AsyncPeer(config, self.model, optimizer=self._optimizer)
         self.number = number
         self.num_samples = 10 * number
         self.reports: list[RoundReport] = []
@@ -88,9 +90,9 @@ class Member:
     def _train(self, round: int) -> None:
         """Change the weights, differently for each member and round."""
         generator = torch.Generator().manual_seed(1000 * self.number + round)
-        with torch.no_grad():
-            for weight in self.model.parameters():
-                weight.add_(0.1 * torch.randn(weight.shape, generator=generator))
+        for weight in self.model.parameters():
+            weight.grad = -0.1 * torch.randn(weight.shape, generator=generator)
+        self._optimizer.step()
 
 
 BeforeExchange = Callable[[Member, int], Awaitable[None]]

@@ -10,6 +10,7 @@ from pathlib import Path
 import trio
 
 from p2pfl_torrent import PeerConfig, RoundFinished
+from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.call_origins import CallOrigins
@@ -136,7 +137,8 @@ class Site:
         self._ended.set()
 
     async def _loop(self, peer: ArrayPeer) -> None:
-        weights, origins = peer.start_weights(), CallOrigins()
+        weights = start = peer.start_weights()
+        origins = CallOrigins()
         for round in peer.rounds():
             self.round = round
             samples = samples_of(self.number) if peer.is_drawn else 0
@@ -150,9 +152,21 @@ class Site:
                     await trio.sleep(self._case.trainings[self.number] / STEPS)
                     peer.progress(step + 1, STEPS, None)
             self._enter("waiting")
-            result = await peer.exchange({n: weights[n].copy() for n in TENSORS}, samples, {})
+            result = await peer.exchange(self._update(start, weights), samples, {})
             peer.finished(result.report)
             weights = result.weights or weights
+            start = result.weights or start
+
+    def _update(self, start: Weights, trained: Weights) -> Weights:
+        """Return the weights and, as the files of ``init`` need them, mean gradients."""
+        update = {name: trained[name].copy() for name in TENSORS}
+        plan = self._peer.member.plan
+        if plan.terms.drift_correction:
+            sums = {name: (start[name] - trained[name], STEPS) for name in TENSORS}
+            update |= next_controls(
+                plan.model, start, sums.get, is_resumed=False, is_masked=self._case.is_secure
+            )
+        return update
 
 
 async def _sum(peer: ArrayPeer, origins: CallOrigins, value: int) -> int:

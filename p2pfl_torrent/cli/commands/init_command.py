@@ -15,11 +15,11 @@ from p2pfl_torrent.cli.consortium_files import SECURE_SUMS, RunFiles, first_site
 from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site, with_local_keys
 from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
 from p2pfl_torrent.cli.training_task import configured_recipe
-from p2pfl_torrent.config import PeerConfig, annotated_yaml, list_keys
+from p2pfl_torrent.config import PeerConfig, annotated_yaml, combine_sources, list_keys
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice
 from p2pfl_torrent.config.key_texts import written_keys
+from p2pfl_torrent.config.stages import DRIFT_KEY, NORM_KEY, conflicting_setting
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
-from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
 from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.learning.recipes import RECIPES
@@ -61,11 +61,11 @@ DAY = 86400.0
 OTHER_DEFAULTS = {"federate.join_timeout": DAY}
 """Values that differ from the defaults, as people start their peers by hand, one after another."""
 
-ROUNDS = 20  # with `nesterov`, the recommendation of docs/how-to/good-model.md
+ROUNDS = 20  # the recommendation of docs/how-to/good-model.md
 
 COMMENTED_KEYS = (
-    "federate.min_members", "bittorrent.timeout", "chunk.compression", "network.bootstrap",
-    "storage.state_dir", "storage.run_dir", "task.partition", "task.device",
+    "federate.min_members", "federate.aggregator", "bittorrent.timeout", "chunk.compression",
+    "network.bootstrap", "storage.state_dir", "storage.run_dir", "task.partition", "task.device",
 )  # fmt: skip
 """Keys that users often need next: written as comments. ``--all`` writes all others, too."""
 
@@ -105,7 +105,7 @@ def run(arguments: Namespace) -> int:
             continue
         if is_interactive and getattr(arguments, question.option) is None:
             config = _ask(config, question)
-    config = _with_outer_step(config)
+    config = _with_corrections(config)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
     keys = [question.key for question in QUESTIONS]
     keys += ["federate.mode", *(["network.uplink"] if arguments.mode == "reduce" else [])]
@@ -205,11 +205,10 @@ def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
     return config.with_values(**values)
 
 
-def _with_outer_step(config: PeerConfig) -> PeerConfig:
-    """Choose ``nesterov`` if the run has the recommended rounds, and a common model."""
-    if config.federate.total_round_num < ROUNDS or not MODES[config.federate.mode].has_common_model:
-        return config
-    return config.with_values(federate__aggregator="nesterov")
+def _with_corrections(config: PeerConfig) -> PeerConfig:
+    """Add the corrections for unlike data that work with the other settings."""
+    keys = [key for key in (DRIFT_KEY, NORM_KEY) if not conflicting_setting(config, key)]
+    return combine_sources(config, dict.fromkeys(keys, "auto"))
 
 
 def _write_for_sites(

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.norm_layers import exchanged_norms
 from p2pfl_torrent.learning.state import Module
 
-FAR = 0.4  # the median channel's distance, in the swarm's standard deviations
+FAR = 0.3  # standard deviations in the median channel; chance gives a site of 30 samples about 0.2
 LASTING = 3  # rounds; a gap that is due to noise changes its sign sooner
 
 
@@ -57,12 +57,12 @@ class StatisticsCheck:
         """Return the median channel's distance. Only the gap that all last rounds had counts.
 
         While the swarm's statistics move, a site with fewer steps lags behind, whatever its data.
-        So their movement is subtracted.
+        So their movement in a round is subtracted.
         """
         gap = partial(statistics_gap, prefix=prefix, eps=self._layers[prefix])
         gaps = np.array([gap(common, own) for common, own in self._rounds])
         lasting = np.clip(0, gaps.min(axis=0), gaps.max(axis=0))
-        movement = gap(self._rounds[-1][0], self._rounds[0][0])
+        movement = gap(self._rounds[-1][0], self._rounds[0][0]) / (LASTING - 1)
         return float(np.median(np.hypot(*np.maximum(0, np.abs(lasting) - np.abs(movement)))))
 
 

@@ -10,6 +10,8 @@ import trio
 from p2pfl_torrent import JoinError, P2PFLError, P2PFLWarning, WaitingForMembers
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.core.model.chunking import checkpoint_layout, write_tensors
+from p2pfl_torrent.core.model.server_optimizers import first_state
+from p2pfl_torrent.core.model.tensors import model_hash
 from p2pfl_torrent.peer.joining import record_download
 from p2pfl_torrent.peer.model_export import export_model
 from p2pfl_torrent.peer.model_record import verify_files
@@ -34,13 +36,15 @@ async def finished(names, keys=None, run=""):
 
 
 async def first_run(names, *, behind):
-    """Run two rounds, of which some sites lack the last; return the hash of each round's model."""
+    """Run two rounds, of which some sites lack the last; return the hash of a start from that."""
     init(*names, options="--rounds 2")
     members = await finished(names)
+    state = members[0].swarm_member.plan.state
+    weights = {name: tensor.numpy() for name, tensor in members[0].model.state_dict().items()}
     for name in behind:
         await trio.Path(f"state-{name}/checkpoints/round-2.safetensors").unlink()
     assert main(["next", "swarm.yaml", "--rounds", "1"]) == 0
-    return [report.model_hash for report in members[0].reports]
+    return model_hash(state, first_state(state, weights)).hex()
 
 
 def verified_at(state_dir):
@@ -70,7 +74,7 @@ async def test_the_next_run_goes_back_to_a_saved_model_or_warns_that_it_does_not
 
 
 async def test_sites_with_an_older_model_move_to_the_latest():
-    hashes = await first_run("abc", behind="ab")
+    latest = await first_run("abc", behind="ab")
     early = [site(name, run="-2") for name in "ab"]
     async with running(*early):
         await until(lambda: all(each.events_of(WaitingForMembers) for each in early))
@@ -78,11 +82,12 @@ async def test_sites_with_an_older_model_move_to_the_latest():
         await all_done(early)
     for name in "abc":
         verified = verified_at(f"state-{name}-2")
-        assert (verified.genesis.initial_hash, verified.earlier_runs[0].round) == (hashes[1], 2)
+        assert (verified.genesis.initial_hash, verified.earlier_runs[0].round) == (latest, 2)
 
 
 async def test_a_site_that_must_check_the_start_weights_is_stopped_if_it_lacks_the_latest():
-    hashes, same = await first_run("ab", behind="a"), {"federate.start_weights": "same"}
+    latest = await first_run("ab", behind="a")
+    same = {"federate.start_weights": "same"}
     early = site("a", same, "-2")
 
     async def follow_the_advice():
@@ -94,7 +99,7 @@ async def test_a_site_that_must_check_the_start_weights_is_stopped_if_it_lacks_t
         nursery.start_soon(follow_the_advice)
         await until(lambda: bool(early.events_of(WaitingForMembers)))
         await finished("b", same, "-2")
-    assert verified_at("state-a-2").genesis.initial_hash == hashes[1]
+    assert verified_at("state-a-2").genesis.initial_hash == latest
 
 
 async def test_a_site_whose_later_model_comes_too_late_joins_with_a_warning():
@@ -116,6 +121,7 @@ async def test_a_site_whose_later_model_comes_too_late_joins_with_a_warning():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.filterwarnings("ignore:Because of privacy.clip_norm, auto means")
 async def test_a_dropped_site_returns_and_every_record_has_all_runs(monkeypatch):
     monkeypatch.setattr(record_download, "PART_BYTES", 300)
     noise = {"privacy.clip_norm": 1, "privacy.noise_multiplier": 1}
