@@ -173,7 +173,10 @@ class RoundRunner:
         num_samples = num_samples if life.is_drawn else 0
         if self._reporter is None:
             await life.prepare_exchange(has_data=num_samples != 0)
+            had_enough = life.can_exchange
             await self._check(arrays, num_samples)
+            if had_enough and not life.can_exchange:  # members were lost during the check
+                await life.prepare_exchange(has_data=num_samples != 0)
             if life.can_exchange:
                 reporter, manifest = RoundReporter(self.context, life, began), None
                 if life.needs_update and num_samples:
