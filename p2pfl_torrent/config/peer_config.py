@@ -329,7 +329,7 @@ ConfigSource = PeerConfig | str | os.PathLike[str] | Mapping[str, Any]
 def update_spec(config: PeerConfig, model: ModelSpec) -> ModelSpec:
     """Return the tensors that peers exchange: the model, and control variates if there are any."""
     if is_in_force(config, DRIFT_KEY):
-        return with_controls(model, has_shares=True)
+        return with_controls(model, shares_dtype="I32" if config.federate.secure_sums else "F32")
     return make_aggregator(config.federate.aggregator).update_spec(model)
 
 

@@ -38,6 +38,7 @@ class Need(Enum):
     SAME_MEMBERS = "the same members to train in every round"
     PLAIN_MEAN = "the mean of the members' values, weighted by their samples"
     CURRENT_VALUES = "updates without changes from earlier rounds"
+    WIDE_RANGE = "a codec for values of any size"
     OWN_CONTROLS = "the control variates for itself"
     FREE_WEIGHTS = "a training that does not compare the weights with those of the round's start"
 
@@ -91,10 +92,11 @@ DRIFT_KEY = "federate.drift_correction"
 NORM_KEY = "chunk.norm_policy"
 
 _IN_STEP = (Need.COMMON_MODEL, Need.TIMELY_MODEL, Need.SAME_MEMBERS)
+_MEAN_GRADIENTS = (Need.PLAIN_MEAN, Need.CURRENT_VALUES, Need.WIDE_RANGE, Need.OWN_CONTROLS)
 _CORRECTIONS = {
     DRIFT_KEY: Stage(
         f"{DRIFT_KEY}: on",
-        dict.fromkeys((*_IN_STEP, Need.PLAIN_MEAN, Need.CURRENT_VALUES, Need.OWN_CONTROLS), True),
+        dict.fromkeys((*_IN_STEP, *_MEAN_GRADIENTS), True),
         {Need.ONLY_PARAMETERS: True},
     ),
     NORM_KEY: Stage(f"{NORM_KEY}: restate", dict.fromkeys((*_IN_STEP, Need.FREE_WEIGHTS), True)),
@@ -208,6 +210,7 @@ def _encode(config: Sections) -> Iterator[Stage]:
     }
     prevents = dict.fromkeys((Need.DENSE_VALUES, Need.WHOLE_FILES), codec.is_layered)
     prevents[Need.CURRENT_VALUES] = codec.keeps_unsent
+    prevents[Need.WIDE_RANGE] = codec.name == "fp16"
     yield Stage(f"chunk.compression: {codec.name}", needs, prevents, codec.reads)
     if chunk.delta:  # a masked update is a change in any case
         yield Stage("chunk.delta", {Need.COMMON_MODEL: True})

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -22,6 +23,9 @@ from p2pfl_torrent.learning.optimizers import (
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.wrappers import parameters_by_name
 
+SAMPLED_STEPS = 15  # of a round, whose gradients give the usual norm
+SPIKE = 5.0  # times that norm; a larger mean comes from a few outliers
+
 Adjustments = Iterable[tuple[str, Array]]
 """The name of a parameter with the offset of its gradients, or the prefix of a BatchNorm layer
 with the `NormValues` of the swarm's layer and of the restated one."""
@@ -34,12 +38,25 @@ class _GradientSum:
     Attributes:
         optimizer: the first that has taken a step. Another one might use the same gradient again.
         skipped: how many of the steps a fused optimizer has skipped; counted on the device.
+        norms: of the first gradients.
     """
 
     optimizer: object
     total: torch.Tensor
     steps: int = 0
     skipped: torch.Tensor | int = 0
+    norms: list[torch.Tensor] = field(default_factory=list)
+
+    def without_spike(self, steps: int) -> torch.Tensor:
+        """Return the sum on the CPU, shrunk to the usual size if a spike dominates it.
+
+        Adam limits the step of one huge gradient, but as an offset it would act for many rounds.
+        """
+        total = self.total.cpu()
+        norms = torch.stack([norm.to(self.total.device) for norm in self.norms]).cpu()
+        norms = norms[norms.isfinite() & (norms > 0)]
+        excess = float(total.norm() / steps / norms.median()) if len(norms) else 0.0
+        return total / excess if excess > SPIKE else total
 
 
 class CorrectedSteps:
@@ -101,10 +118,10 @@ class CorrectedSteps:
             if parameter is None or parameter not in trained:
                 continue
             values = torch.from_numpy(array)
-            if name in norms:
-                self._norms[parameter] = norms[name], values.to(parameter.device, _wide(parameter))
-            else:
+            if name not in norms:
                 self._offsets[parameter] = _wide_zeros(parameter).copy_(values)
+            elif self.needs_gradient(f"{name}bias") and self._parameters[f"{name}bias"] in trained:
+                self._norms[parameter] = norms[name], values.to(parameter.device, _wide(parameter))
         if not self._hooks:  # new ones would make torch compile the step again
             self._install_hooks()
 
@@ -151,7 +168,7 @@ class CorrectedSteps:
         found = self._sums.get(self._parameters[name]) if name in self._parameters else None
         if found is None or not (steps := found.steps - int(found.skipped)):
             return None
-        return found.total.cpu().numpy(), steps
+        return found.without_spike(steps).numpy(), steps
 
     @torch.no_grad()
     def _before_step(self, optimizer: Any) -> None:
@@ -170,13 +187,23 @@ class CorrectedSteps:
             if parameter in self._sums and self._sums[parameter].optimizer is optimizer
             if not gradient.is_sparse
         }
-        for parameter in corrected:
-            self._sums[parameter].steps += 1
+        scale = gradient_scale(optimizer)
+        for parameter, gradient in corrected.items():
+            self._count(parameter, gradient, scale)
             self._follow_device(parameter)
         if (overflow := getattr(optimizer, "found_inf", None)) is not None:
-            self._correct_scaled(corrected, gradient_scale(optimizer), overflow)
+            self._correct_scaled(corrected, scale, overflow)
         else:
             self._correct(corrected)
+
+    def _count(
+        self, parameter: torch.Tensor, gradient: torch.Tensor, scale: torch.Tensor | None
+    ) -> None:
+        found = self._sums[parameter]
+        found.steps += 1
+        if found.steps <= SAMPLED_STEPS:
+            norm = torch.linalg.vector_norm(gradient, dtype=found.total.dtype)
+            found.norms.append(norm if scale is None else norm / scale.to(norm).reshape(()))
 
     def _follow_device(self, parameter: torch.Tensor) -> None:
         """Move a parameter's tensors if the program has moved the model."""
@@ -228,7 +255,15 @@ def _find_obstacle(model: nn.Module, optimizers: Iterable[Any]) -> str:
             return "LBFGS compares losses, which corrected gradients do not match"
         if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
             return f"a {type(optimizer).__name__} takes no hooks, unlike the optimizers of torch"
+        if _extends_a_step(type(optimizer)):  # a hook would send gradients that still lack noise
+            return f"the step of {type(optimizer).__name__} may change gradients for its base class"
     return ""
+
+
+def _extends_a_step(kind: type) -> bool:
+    """Whether a class overrides the step of a complete optimizer."""
+    bases = (base for base in kind.__mro__ if base is not optim.Optimizer and "step" in vars(base))
+    return len({inspect.unwrap(vars(base)["step"]) for base in bases}) > 1
 
 
 def _parameters_of(optimizer: Any) -> Iterator[torch.Tensor]:

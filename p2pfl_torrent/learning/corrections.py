@@ -26,7 +26,6 @@ class Corrections:
 
     Args:
         spec: the model's exchanged tensors.
-        is_masked: whether the swarm has secure sums.
 
     Attributes:
         norms: the ``eps`` of each layer that is restated, by the prefix of its tensors' names.
@@ -40,11 +39,9 @@ class Corrections:
         *,
         corrects_drift: bool,
         restates_norms: bool,
-        is_masked: bool = False,
     ) -> None:
         self._spec = spec
         self._steps = steps
-        self._is_masked = is_masked
         self._corrects_drift = corrects_drift
         self._measured = corrected_names(spec) if corrects_drift else []
         self.norms = exchanged_norms(model, spec, NormValues._fields) if restates_norms else {}
@@ -95,7 +92,6 @@ class Corrections:
                 self._start,
                 self._steps.gradient_sum,
                 is_resumed=self._is_resumed,
-                is_masked=self._is_masked,
             )
         return update
 

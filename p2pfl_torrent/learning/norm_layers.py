@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, Literal, cast, get_args
@@ -45,13 +46,22 @@ def _is_named_as_norm(module: nn.Module, kinds: Sequence[str] = _NORM_KINDS) -> 
 
 
 def batch_norms(model: nn.Module) -> dict[str, nn.Module]:
-    """Return a model's BatchNorm layers, by the prefix of their tensors' names."""
+    """Return a model's BatchNorm layers, by the prefix of their tensors' names.
+
+    A layer that shares a tensor with another module is left out.
+    """
     unwrapped = name_unwrapper(model)
+    owners = Counter(tensor for module in model.modules() for tensor in _own_tensors(module))
     return {
         unwrapped(f"{path}.".removeprefix(".")): module
         for path, module in model.named_modules()
         if _is_named_as_norm(module, ["BatchNorm"]) and hasattr(module, "eps")
+        if all(owners[tensor] == 1 for tensor in _own_tensors(module))
     }
+
+
+def _own_tensors(module: nn.Module) -> list[torch.Tensor]:
+    return [*module.parameters(recurse=False), *module.buffers(recurse=False)]
 
 
 def exchanged_norms(model: nn.Module, spec: ModelSpec, tensors: Sequence[str]) -> dict[str, float]:

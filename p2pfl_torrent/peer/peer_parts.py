@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -105,6 +106,9 @@ class PeerParts:
         on_report: Callable[[RoundReport], object],
     ) -> RoundReport:
         """As ``LocalModel.apply_result``."""
+        has_ended_alone = result.weights is None and result.report.next_round > result.report.round
+        if has_ended_alone and not self.model.steps.is_closed:  # the model may still be restated
+            result = replace(result, weights=self.inner.start_weights())
         self._close_if_over()
         return self.model.apply_result(result, before, on_report)
 

@@ -37,6 +37,7 @@ def terms_of(settings):
         ("federate.importance_weighting", True, [DRIFT_KEY]),
         ("privacy.clip_norm", 1, [DRIFT_KEY]),
         ("chunk.compression", "topk", [DRIFT_KEY]),
+        ("chunk.compression", "fp16", [DRIFT_KEY]),
         ("bittorrent.fill", "recycle", [DRIFT_KEY]),
     ],
 )

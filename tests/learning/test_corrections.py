@@ -83,14 +83,37 @@ def test_an_optimizer_steps_as_if_the_loss_had_the_offset(make, dtype):
     model, plain = line(dtype), line(dtype)
     optimizer, plain_optimizer = make(model.parameters()), make(plain.parameters())
     site = Site(model, optimizer)
-    for slope in (64, -2, 2**-6):
+    for slope in (64, -32, 2**-6):
         backward(model, slope)
         optimizer.step()
         backward(plain, slope + SWARM - OWN)
         plain_optimizer.step()
 
     assert torch.equal(model.weight, plain.weight)
-    np.testing.assert_allclose(site.update()["weight:c"], (2 * OWN + 62 + 2**-6) / 5, rtol=1e-6)
+    np.testing.assert_allclose(site.update()["weight:c"], (2 * OWN + 32 + 2**-6) / 5, rtol=1e-6)
+
+
+@pytest.mark.parametrize("position", [0, 20])
+def test_one_huge_gradient_does_not_become_the_offset_of_later_rounds(position):
+    model = line()
+    site = Site(model, optimizer := optim.Adam(model.parameters()))
+    for step in range(30):
+        backward(model, 1e5 if step == position else 1)
+        optimizer.step()
+    np.testing.assert_allclose(site.update()["weight:c"], (2 * OWN + 30) / 32, rtol=1e-5)
+
+
+def test_no_gradient_is_read_before_a_subclass_has_added_its_noise():
+    class Private(optim.SGD):
+        def step(self):
+            model.weight.grad += torch.randn(3)
+            super().step()
+
+    model = line()
+    site = Site(model, optimizer := Private(model.parameters(), lr=1))
+    backward(model, 1)
+    optimizer.step()
+    assert not site.update()["weight:c"].any()
 
 
 def test_a_step_with_a_closure_is_corrected():
@@ -268,6 +291,18 @@ def test_a_critics_step_leaves_the_generators_graph_usable():
     critic(fake).square().sum().backward()
     optimizers[0].step()
     assert generator[0].running_mean.tolist() == [2, 2, 2]
+
+
+@pytest.mark.parametrize("kind", ["tied", "frozen bias"])
+def test_a_layer_whose_bias_must_not_move_is_not_restated(kind):
+    model = norm().extend(norm())
+    if kind == "tied":
+        model[1].bias = model[0].bias
+    else:
+        model[0].bias.requires_grad_(False)
+    Site(model, optimizer := optim.SGD(model.parameters(), lr=0))
+    train(model, optimizer, 1)
+    assert torch.equal(model[0].bias, norm()[0].bias)
 
 
 def test_frozen_layers_and_those_without_weights_or_statistics_are_sent_as_they_are():

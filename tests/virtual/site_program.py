@@ -163,9 +163,7 @@ class Site:
         plan = self._peer.member.plan
         if plan.terms.drift_correction:
             sums = {name: (start[name] - trained[name], STEPS) for name in TENSORS}
-            update |= next_controls(
-                plan.model, start, sums.get, is_resumed=False, is_masked=self._case.is_secure
-            )
+            update |= next_controls(plan.model, start, sums.get, is_resumed=False)
         return update
 
 

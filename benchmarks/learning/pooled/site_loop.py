@@ -87,7 +87,6 @@ class SiteLearner:
             CorrectedSteps(loop.model, loop.optimizers),
             corrects_drift=self._config.federate.drift_correction == "on",
             restates_norms=self._config.chunk.norm_policy == "restate",
-            is_masked=self._config.federate.secure_sums,
         )
 
     def train(self, round: int, start: Arrays) -> tuple[Arrays, int]:

@@ -23,18 +23,18 @@ CONTROL_SUFFIX = ":c"  # follows the tensor's name in the name of its control va
 SHARES = ":gradient_shares"  # see ``drift_correction``
 
 
-def with_controls(spec: ModelSpec, *, has_shares: bool = False) -> ModelSpec:
+def with_controls(spec: ModelSpec, *, shares_dtype: str = "") -> ModelSpec:
     """Return the spec of a model and its control variates, which follow all its tensors.
 
     Each trained tensor has one: ``name:c``, in float64 for an F64 tensor and float32 for others.
 
     Args:
-        has_shares: whether to add the buffer ``SHARES``, with a value for each control variate.
+        shares_dtype: if given, the buffer ``SHARES`` follows, with a value for each of them.
     """
     added = _controls(spec)
     buffers = spec.buffers
-    if has_shares:
-        added += (TensorSpec(SHARES, "F32", (len(added),)),)
+    if shares_dtype:
+        added += (TensorSpec(SHARES, shares_dtype, (len(added),)),)
         buffers |= {SHARES}
     names = frozenset(tensor.name for tensor in added)
     return ModelSpec((*spec.tensors, *added), spec.aliases, buffers, controls=names)

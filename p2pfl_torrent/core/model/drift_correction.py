@@ -11,6 +11,10 @@ A site without a c_i trains uncorrected, and takes c for c_i and n for m.
 The corrections must cancel in the swarm's mean, because Adam turns even a tiny constant rest into
 full steps. So a site that has no gradient of a parameter sends zeros, and all sites add c - s c_i,
 where s is the share of the weight of the sites that have had one.
+
+With secure sums, a sum with the other sites' zeros would hide nothing, and s would reveal their
+numbers of samples. So ``SHARES`` has integers, whose mean is not weighted, and a c_i is sent and
+used only while all sites have gradients.
 """
 
 from __future__ import annotations
@@ -23,8 +27,7 @@ from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX, SHARES
 from p2pfl_torrent.core.model.own_tensors import OWN_SUFFIX
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 
-WHOLE_SHARE = 2.0**-4  # stands for s = 1; as small as a weight's change, to fit a secure sum
-ALL_SITES = 0.97  # the least s that counts as 1, since a secure sum rounds it down
+WHOLE_SHARE = 4096  # stands for s = 1
 STEPS = SHARES + OWN_SUFFIX
 """The number of steps m of each parameter; 0 if the site has no c_i for it."""
 
@@ -44,25 +47,23 @@ def gradient_offsets(model: ModelSpec, start: Arrays) -> Iterator[tuple[str, Arr
         start: the swarm's tensors at the start of the round, and this site's own.
     """
     for index, name in enumerate(corrected_names(model)):
-        if _earlier_steps(start, index):
+        if _earlier_steps(start, index) and not _is_withheld(start, index):
             own = np.multiply(start[name + CONTROL_SUFFIX + OWN_SUFFIX], _share(start, index))
             yield name, np.asarray(np.subtract(start[name + CONTROL_SUFFIX], own))
 
 
 def next_controls(
-    model: ModelSpec, start: Arrays, gradient_sum: GradientSum, *, is_resumed: bool, is_masked: bool
+    model: ModelSpec, start: Arrays, gradient_sum: GradientSum, *, is_resumed: bool
 ) -> dict[str, Array]:
     """Return this site's new control variates, with ``SHARES`` and ``STEPS``.
 
     Args:
         is_resumed: whether the round's steps may have been taken before a restart. A parameter
             without gradients then keeps its c_i.
-        is_masked: whether the swarm has secure sums. A sum with the other sites' zeros would hide
-            nothing, so a c_i is then sent only if all sites had gradients in the last round.
     """
     names = corrected_names(model)
-    steps = np.zeros(len(names), np.float32)
-    shares = np.zeros(len(names), np.float32)
+    steps = np.zeros(len(names), start[SHARES].dtype)
+    shares = np.zeros_like(steps)
     controls: dict[str, Array] = {}
     for index, name in enumerate(names):
         control = name + CONTROL_SUFFIX
@@ -76,7 +77,7 @@ def next_controls(
             controls[control] = before
             steps[index] = earlier
         shares[index] = WHOLE_SHARE if steps[index] else 0
-        if not steps[index] or (is_masked and _share(start, index) < ALL_SITES):
+        if not steps[index] or _is_withheld(start, index):
             controls[control] = np.zeros(before.shape, before.dtype)
             steps[index] = 0
     return {**controls, SHARES: shares, STEPS: steps}
@@ -84,6 +85,11 @@ def next_controls(
 
 def _share(start: Arrays, index: int) -> float:
     return min(1.0, max(0.0, float(start[SHARES][index]) / WHOLE_SHARE))
+
+
+def _is_withheld(start: Arrays, index: int) -> bool:
+    has_secure_sums = np.issubdtype(start[SHARES].dtype, np.integer)
+    return has_secure_sums and _share(start, index) < 1
 
 
 def _earlier_steps(start: Arrays, index: int) -> int:

@@ -41,7 +41,6 @@ class SiteCorrections:
             steps,
             corrects_drift=corrects_drift,
             restates_norms=is_in_force(config, NORM_KEY),
-            is_masked=config.federate.secure_sums,
         )
         applies = {DRIFT_KEY: corrects_drift, NORM_KEY: bool(self._corrections.norms)}
         self._keys = [key for key in applies if applies[key]]

@@ -70,11 +70,11 @@ def _advice(config: PeerConfig, model: Module, spec: ModelSpec) -> str:
     """Return what to do about unlike statistics; empty if they need no check."""
     if config.federate.overlap:  # each aggregate is a round older than the update
         return ""
-    weights = {f"{prefix}weight" for prefix in exchanged_norms(model, spec, NormValues._fields)}
-    if weights <= spec.frozen:
+    layers = exchanged_norms(model, spec, NormValues._fields)
+    if all(spec.frozen & {f"{prefix}weight", f"{prefix}bias"} for prefix in layers):
         return (
-            f"Keep frozen layers in evaluation mode, or train their weights with {NORM_KEY}: "
-            "restate."
+            f"{NORM_KEY}: restate mends that if the layer's weight and bias are trained. Keep a "
+            "pretrained layer that is frozen in evaluation mode."
         )
     if config.chunk.norm_policy != "average":
         return ""

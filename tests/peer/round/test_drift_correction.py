@@ -128,6 +128,7 @@ async def test_secure_sums_do_not_reveal_the_gradients_of_the_only_site_that_has
 
     states = [load_file(path) for path in study.state_dir(0).glob("checkpoints/*.safetensors")]
     assert {bool(state["weight:c"].any()) for state in states} == {False}
+    assert {state[":gradient_shares"].max().item() for state in states} == {4096 // 3}  # unweighted
     assert len(study.warned("the other sites then do not correct")) == 2
 
 
