@@ -241,15 +241,27 @@ def test_the_first_step_gives_a_layer_the_sites_statistics_and_keeps_its_functio
     torch.testing.assert_close(model.eval()(X), norm().eval()(X))
 
 
-def test_the_update_computes_the_sites_function_with_the_swarms_statistics():
-    model = norm()
+def test_the_update_has_the_weights_converted_back_and_the_sites_statistics():
+    [layer] = model = norm()
     site = Site(model, optimizer := optim.Adam(model.parameters(), 0.05), corrects_drift=False)
     train(model, optimizer, 5)
 
-    sent = site.sent_model()
-    torch.testing.assert_close(sent(X), model.eval()(X))
-    assert sent[0].running_mean.abs().max() < 0.5
-    assert site.update()["0.running_var:own"].tolist() == model[0].running_var.tolist()
+    [sent] = site.sent_model()
+    torch.testing.assert_close(sent.weight, layer.weight / 3)
+    torch.testing.assert_close(sent.bias, layer.bias - 2 * sent.weight, atol=1e-4, rtol=0)
+    assert all(map(torch.equal, sent.buffers(), layer.buffers()))
+
+
+def test_a_constant_channel_is_sent_with_a_variance_that_covers_its_distance():
+    model = norm()
+    site = Site(model, optimizer := optim.SGD(model.parameters(), lr=0), variance=1e-6)
+    for _ in range(2):
+        model(torch.full((4, 3), 2.0)).sum().backward()
+        optimizer.step()
+
+    update = site.update()
+    np.testing.assert_allclose(update["0.running_var"], (2 / MAX_LEVERAGE) ** 2)
+    assert update["0.running_var:own"].max() < 1e-6
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -7,8 +7,7 @@ site trains a *restated* layer, which has its own statistics and computes the sw
     weight' = r weight;  bias' = bias + d weight
 
 These are the r and d of Batch Renormalization (Ioffe 2017), held fixed for a round. The update has
-the trained layer converted back, statistics included. It thus computes the site's function, and
-the average does not jump when a site is missing from it.
+the weight and the bias converted back, and the site's own statistics.
 """
 
 from __future__ import annotations
@@ -65,7 +64,6 @@ class Restatement:
     """
 
     def __init__(self, start: Arrays, own: Arrays, prefix: str, eps: float) -> None:
-        self._eps = eps
         self.common = common = NormValues.read(start, prefix)
         mean, variance = (widened(own[prefix + name]) for name in STATISTICS)
         ratio, self._shift = _ratio_and_shift(start, own, prefix, eps)
@@ -75,20 +73,18 @@ class Restatement:
         self.restated = NormValues.read(exact.rounded(start, prefix), prefix)
 
     def convert_back(self, trained: NormValues) -> NormValues:
-        """Return the swarm's layer, with the changes that training has made to the restated one."""
+        """Return the layer to send: the swarm's, with what training has changed in this one."""
         common = self.common
         change = NormValues(*map(np.subtract, trained, self.restated))
         weight_change = change.weight / self._divisor
-        widening = (self._deviation(trained) - self._deviation(self.restated)) / self._divisor
-        return NormValues(
-            common.weight + weight_change,
-            common.bias + change.bias - self._shift * weight_change,
-            common.running_mean + change.running_mean - self._shift * widening,
-            np.maximum(0, common.running_var + widening * (2 * self._deviation(common) + widening)),
-        )
-
-    def _deviation(self, layer: NormValues) -> Vector:
-        return _deviation(layer.running_var, self._eps)
+        weight = common.weight + weight_change
+        bias = common.bias + change.bias - self._shift * weight_change
+        if not (change.running_mean.any() or change.running_var.any()):  # in evaluation mode
+            return common._replace(weight=weight, bias=bias)
+        # If a channel has another constant at each site, the mean variance must not become 0.
+        least = np.square((trained.running_mean - common.running_mean) / MAX_LEVERAGE)
+        variance = np.maximum(trained.running_var, least)
+        return NormValues(weight, bias, trained.running_mean, variance)
 
 
 def statistics_spec(model: ModelSpec) -> ModelSpec:
