@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.common import EvaluateIns, FitIns, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.compat.common import recorddict_compat as compat
@@ -15,15 +14,12 @@ from flwr.supercore.corestate.utils import context_from_bytes, context_to_bytes
 from flwr.supercore.task_identity import TaskIdentity
 
 from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.integrations.flower_metrics import COUNT, Metrics, weighted_means
 from p2pfl_torrent.learning.tensor_module import Tensors, as_module
-from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import join
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.system import files
 
-COUNT = "num-examples"
-
-Metrics = dict[str, Any]
 Reply = tuple[list[Any], int, Metrics]
 
 
@@ -75,7 +71,7 @@ def run_client_app(
                         f"Round {round} lacks this site's evaluation, which raised {error!r}."
                     )
                     count, metrics = 0, {}
-                evaluations[round] = _weighted_means(peer, count, _only(metrics, int, float, list))
+                evaluations[round] = weighted_means(peer, count, _only(metrics, int, float, list))
             if saved:
                 saved.with_suffix(".part").write_bytes(context_to_bytes(context))
                 files.replace(saved.with_suffix(".part"), saved)
@@ -125,26 +121,3 @@ def _call_client_fn(app: Any, context: Any, kind: str, tensors: Tensors, config:
 
 def _only(metrics: Metrics, *types: type) -> Metrics:
     return {name: value for name, value in metrics.items() if isinstance(value, types)}
-
-
-def _weighted_means(peer: Peer | DistributedPeer, count: int, metrics: Metrics) -> Metrics:
-    """Average numbers and lists over all sites, weighted by their numbers of examples."""
-    if peer.config.privacy.noise_multiplier:  # epsilon would not cover a sum
-        return metrics
-    terms = {name: _finite_terms(value, count) for name, value in metrics.items()}
-    sums = dict(peer.sum({**terms, COUNT: count} if count else {}))
-    total = sums.pop(COUNT, 0)
-    return {name: _mean(np.asarray(summed), total) for name, summed in sums.items()}
-
-
-def _finite_terms(metric: Any, count: int) -> Any:
-    """Return a metric's weighted values, and flags for each infinity; NaN sets both."""
-    values = np.asarray(metric, float)
-    finite = np.where(np.isfinite(values), values, 0)
-    return np.stack([count * finite, ~(values < np.inf), ~(values > -np.inf)])
-
-
-def _mean(summed: Any, total: int) -> Any:
-    above, below = summed[1:] > 0
-    cases = [above & below, above, below]
-    return np.select(cases, [np.nan, np.inf, -np.inf], summed[0] / total).tolist()

@@ -16,6 +16,7 @@ from safetensors.numpy import load_file
 
 from p2pfl_torrent import P2PFLWarning, UpdateError
 from p2pfl_torrent.cli.command_line import main
+from p2pfl_torrent.integrations import flower
 from tests.integrations.test_site import ALONE, together
 from tests.stage import two_terminals
 
@@ -168,3 +169,21 @@ def test_fractions_for_an_array_of_integers_are_refused(monkeypatch):
     app, start = ClientApp(lambda context: Client().to_client()), [np.zeros(2), np.array([0])]
     with pytest.raises(UpdateError, match="'1' has integers"):
         importlib.import_module("flower_site").run_client_app(app, ArrayRecord(start), **ALONE)
+
+
+def test_no_metric_ends_a_training():
+    def program(number, _, options):
+        class Client(NumPyClient):
+            def fit(self, arrays, config):
+                return [arrays[0] + 1], 1, {}
+
+            def evaluate(self, arrays, config):
+                metrics = [{"auc": 0.9, "perplexity": 2.0}, {"perplexity": 1e307}][number]
+                return float(number), 100, metrics if config["server-round"] == 1 else {"x" * 99: 1}
+
+        app = ClientApp(lambda context: Client().to_client())
+        return flower.run_client_app(app, ArrayRecord([np.zeros(1)]), **options)[1]
+
+    with pytest.warns(P2PFLWarning, match="leave out"):
+        results = together(program, rounds=2)
+    assert results == [{1: {"loss": 0.5, "perplexity": np.inf}, 2: {"loss": 0.5}}] * 2
