@@ -16,7 +16,9 @@ class RunningLoss:
 
     def add(self, loss: torch.Tensor | float) -> None:
         """Add the loss of one batch."""
-        self._sum += loss.detach().float().mean() if isinstance(loss, torch.Tensor) else float(loss)
+        if hasattr(loss, "detach"):  # also the loss of Opacus's ghost clipping, which is no tensor
+            loss = loss.detach()
+        self._sum += loss.float().mean() if isinstance(loss, torch.Tensor) else float(loss)
         self._count += 1
 
     def take_own_mean(self) -> float | None:

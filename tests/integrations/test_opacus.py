@@ -2,12 +2,14 @@
 
 import pytest
 import torch
-from opacus import GradSampleModule
+from opacus import GradSampleModule, PrivacyEngine
 from opacus.optimizers import DPOptimizer
 from safetensors.torch import load_file
 from torch import nn
+from torch.utils.data import DataLoader
 
 from p2pfl_torrent import GradientStats
+from tests.integrations.test_site import alone
 from tests.peer.sites import Sites
 
 
@@ -104,3 +106,22 @@ async def test_only_gradients_with_noise_reach_the_correction_of_drift(tmp_path,
         assert noisy_gradient.std() > 0.1
         sent = state[f"{name.removeprefix('_module.')}:c"]
         torch.testing.assert_close(sent, noisy_gradient / 2)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # of Opacus
+def test_a_step_takes_the_loss_of_ghost_clipping():
+    plain = nn.Linear(4, 2)
+    model, _, criterion, _ = PrivacyEngine().make_private(
+        module=plain,
+        optimizer=torch.optim.SGD(plain.parameters(), lr=0.1),
+        data_loader=DataLoader(torch.ones(2, 4)),
+        noise_multiplier=1.0,
+        max_grad_norm=1.0,
+        grad_sample_mode="ghost",
+    )
+    site = alone(model, rounds=1)
+    loss = criterion(model(torch.ones(2, 4)), torch.tensor([0, 1]))
+
+    site.step(loss)
+
+    assert site.reports[0].metrics == {"loss": loss.item()}
