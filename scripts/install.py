@@ -86,8 +86,34 @@ def install_with_uv(arguments: list[str]) -> int:
     settings = pip_settings()
     if settings.get("no-index", "").lower() in ("1", "true", "yes", "on"):
         command.append("--no-index")
+    command += [*CONSTRAINTS, *arguments]
     variables = uv_variables(settings)
-    return subprocess.run([*command, *CONSTRAINTS, *arguments], env=variables).returncode
+    while code := subprocess.run(command, env=variables).returncode:
+        if not skip_unreachable_index(command, variables):
+            break
+    return code
+
+
+def skip_unreachable_index(command: list[str], variables: dict[str, str]) -> bool:
+    """Remove an index on which uv fails from its variables. Returns whether there was one."""
+    extras = variables.get("UV_INDEX", "").split()
+    if not extras:
+        return False
+    trial = command if "--dry-run" in command else [*command, "--dry-run"]
+    plain = {**variables, "UV_NO_WRAP": "1", "NO_COLOR": "1"}
+    errors = subprocess.run(trial, env=plain, capture_output=True).stderr.decode(errors="replace")
+    failed = " ".join(line for line in errors.splitlines() if "Failed to fetch" in line)
+    for index in [*extras, *variables.get("UV_DEFAULT_INDEX", "").split()]:
+        place = index.rpartition("://")[2].rpartition("@")[2].rstrip("/")  # without a password
+        if f"{place}/" in failed:
+            print(f"The index at {place} cannot be reached. Skipping it, as pip does.", flush=True)
+            if index in extras:
+                extras.remove(index)
+            else:
+                variables["UV_DEFAULT_INDEX"] = extras.pop()
+            variables["UV_INDEX"] = " ".join(extras)
+            return True
+    return False
 
 
 if __name__ == "__main__":
