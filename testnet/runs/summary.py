@@ -139,8 +139,10 @@ def _round(round: int, by_peer: Mapping[str, RoundReport]) -> dict[str, Any]:
 
 
 def _mean_scores(reports: Sequence[RoundReport]) -> dict[str, float | None]:
-    """Return the peers' mean of each score of the merged model."""
+    """Return the peers' mean of each score of the merged model; without one, of their own."""
     scores = [report.scores("after") for report in reports]
+    if not any(scores):
+        scores = [report.scores("before") for report in reports]
     names = dict.fromkeys(name for each in scores for name in each)
     return {name: mean(each.get(name) for each in scores) for name in names}
 
