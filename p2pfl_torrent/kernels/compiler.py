@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from p2pfl_torrent.kernels.loading import CODE_MARK
 from p2pfl_torrent.system.processes import lower_priority, read_pipe
 
 
@@ -87,7 +88,7 @@ def main() -> None:
     except Exception as error:  # noqa: BLE001 - the parent shows the last line to the user
         traceback.print_exc()
         sys.exit(f"{type(error).__name__}: {error}".splitlines()[0])
-    sys.stdout.buffer.write(code)
+    sys.stdout.buffer.write(CODE_MARK + code + CODE_MARK)
 
 
 if __name__ == "__main__":

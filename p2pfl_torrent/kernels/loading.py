@@ -20,6 +20,7 @@ SWITCH_VARIABLE = "P2PFL_TORRENT_KERNELS"
 MIN_MODEL_BYTES = 2_000_000  # with less, loading takes longer than a short run saves
 COMPILE_SECONDS = 1800.0  # a hundred times the usual time, since the compiler has a low priority
 EXIT_SECONDS = 5.0
+CODE_MARK = b"\n--- machine code ---\n"  # around it, since Python may print at its start or exit
 
 
 class KernelError(Exception):
@@ -143,4 +144,5 @@ def _run_compiler() -> bytes:
         if status:
             lines = errors.read().decode(errors="replace").strip().splitlines()
             raise RuntimeError(lines[-1] if lines else f"the compiler ended with status {status}")
-        return output.read()
+        _, code, _ = output.read().split(CODE_MARK)
+        return code

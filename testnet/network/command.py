@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import subprocess
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from testnet.testnet_errors import BackendError
 
@@ -63,3 +65,9 @@ def batch(tool: str, enter: Sequence[str], commands: Sequence[str]) -> None:
 def _short(command: Sequence[str]) -> str:
     text = shlex.join(command)
     return text if len(text) <= 200 else f"{text[:200]}..."
+
+
+def printed_object(output: str) -> dict[str, Any]:
+    """Return the JSON object that a module has printed, among whatever Python itself prints."""
+    lines = [line for line in output.splitlines() if line.startswith("{")]
+    return dict(json.loads(lines[-1] if lines else output))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -16,6 +15,7 @@ from rich.table import Table
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from testnet.backends import PROBE, Backend, ProcessSpec
 from testnet.network import probe
+from testnet.network.command import printed_object
 from testnet.plans.plan import LinkShape, PeerPlan, Plan
 from testnet.testnet_errors import TestnetError
 
@@ -281,8 +281,7 @@ def _rates(backend: Backend, address: str, peer: PeerPlan) -> dict[str, Any]:
 
 def _probe(backend: Backend, peer: PeerPlan, words: Sequence[str]) -> dict[str, Any]:
     said = backend.run_command(peer.name, ["python", "-m", MODULE, *words], COMMAND_SECONDS)
-    found: dict[str, Any] = json.loads(said)
-    return found
+    return printed_object(said)
 
 
 def of_all(measured: int, links: int) -> str:

@@ -18,7 +18,7 @@ from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
 
-from testnet.network.command import run_command
+from testnet.network.command import printed_object, run_command
 from testnet.processes.forkserver import drop_privileges
 from testnet.programs import mounts, work_directory
 from testnet.programs.layout import CHANGED, DATA, MAX_ENTRIES, WORK, Source
@@ -36,7 +36,7 @@ def find_failures(folder: Path, originals: Sequence[str]) -> dict[str, str]:
     """Try overlays for a peer, and return the folders that cannot have one, with the reasons."""
     request(folder, Source("", covered=originals))
     try:
-        return dict(json.loads(run_command([sys.executable, "-m", MODULE, str(folder)])))
+        return printed_object(run_command([sys.executable, "-m", MODULE, str(folder)]))
     except BackendError:
         return dict.fromkeys(originals, "this user may not create mount namespaces")
     finally:

@@ -82,6 +82,16 @@ def test_kernels_with_wrong_bits_are_not_used(monkeypatch) -> None:
     assert diagnosis().startswith("missing: The compiled kernels cannot be used")
 
 
+@pytest.mark.slow
+def test_what_python_prints_is_not_taken_for_code(tmp_path, monkeypatch, compiled) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "import atexit\nprint('Welcome', end='', flush=True)\natexit.register(print, 'Goodbye')"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("p2pfl_torrent.kernels.cache.cache_paths", lambda: [tmp_path / "code"])
+    assert loading.load().keys() == compiled.keys()
+
+
 def test_the_compiler_ends_with_its_parent() -> None:
     command = [sys.executable, "-m", "p2pfl_torrent.kernels.compiler"]
     done = subprocess.run(command, input=b"", capture_output=True, cwd=ROOT)

@@ -144,3 +144,11 @@ def test_links_above_and_into_replaced_data_with_the_runs_in_the_project(project
 
     assert Path(result).read_text() == Path("../far/model").read_text() == "old"
     assert runs == "[]"
+
+
+@pytest.mark.thorough
+@needs_overlays
+def test_what_python_prints_at_its_start_is_no_failure_of_an_overlay(project, monkeypatch):
+    Path("sitecustomize.py").write_text("print('Welcome')")
+    monkeypatch.setenv("PYTHONPATH", str(project), prepend=os.pathsep)
+    assert overlays.find_failures(project.with_name("peers") / "peer-1", [str(project)]) == {}
