@@ -82,13 +82,17 @@ def _check_secure_numbers(config: Sections) -> None:
     if config.privacy.conspirators > (most := max_conspirators(members, needed)):
         raise ConfigError(
             f"privacy.conspirators is {config.privacy.conspirators}, but these secure sums "
-            f"withstand {most}: lower it, or lower federate.secure_absent."
+            f"withstand {most}: lower it, or {_withstand_more(members, needed)}."
         )
     if members * federate.max_num_samples >= 2**32:
         raise ConfigError(
             f"federate.max_num_samples is {federate.max_num_samples}: with federate.secure_sums "
             f"and {members} members it must be at most {(2**32 - 1) // members}."
         )
+
+
+def _withstand_more(members: int, needed: int) -> str:
+    return "lower federate.secure_absent" if needed < members else "add members"
 
 
 def _members_and_needed(config: Sections) -> tuple[int, int]:
@@ -118,7 +122,7 @@ def privacy_warnings(config: Sections) -> Iterator[str]:
     if config.federate.secure_sums and max_conspirators(members, needed) == 1:
         yield (
             "federate.secure_sums hides an update from any single member, but here two members "
-            "together can read it. More members, or a lower federate.secure_absent, protect better."
+            f"together can read it. To protect it better, {_withstand_more(members, needed)}."
         )
 
 

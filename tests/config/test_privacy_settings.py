@@ -101,3 +101,10 @@ def test_noise_without_a_state_directory_gets_a_warning() -> None:
     assert ["set storage.state_dir" in text for text in privacy_warnings(noisy)] == [True]
     assert not list(privacy_warnings(noisy.with_values(storage__state_dir="state")))
     assert not list(privacy_warnings(clipped))
+
+
+def test_nobody_is_advised_to_lower_a_secure_absent_of_zero() -> None:
+    [warning] = privacy_warnings(secure(3, federate__secure_absent=0))
+    with pytest.raises(ConfigError, match="withstand 1") as error:
+        secure(3, federate__secure_absent=0, privacy__conspirators=2)
+    assert "secure_absent" not in f"{warning} {error.value}"

@@ -47,8 +47,14 @@ class Rounding:
 
     @property
     def mostly_lost(self) -> list[str]:
-        """The tensors of which most changes were rounded to 0."""
-        return [name for name, count in self.changed.items() if 2 * self.lost[name] > count]
+        """The tensors of which most changes were rounded to 0.
+
+        The bias of a layer whose weight learns is left out. Softmax or a norm layer often cancels
+        such a bias, and its changes are then only rounding errors.
+        """
+        lost = [name for name, count in self.changed.items() if 2 * self.lost[name] > count]
+        learned = {name for name, count in self.changed.items() if count}.difference(lost)
+        return [name for name in lost if f"{name.removesuffix('.bias')}.weight" not in learned]
 
 
 @dataclass(frozen=True, slots=True)

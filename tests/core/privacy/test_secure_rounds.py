@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.secure_sums.fixed_point import Rounding
 from p2pfl_torrent.core.secure_sums.sum_messages import (
     MAX_LISTS,
     Deal,
@@ -310,3 +311,9 @@ def test_a_member_without_secrets_is_not_asked_again() -> None:
     world.mask(range(3))
     world.assert_exact(world.average(), range(3))
     assert world.members[0].machine.next_request(3) is None
+
+
+def test_a_lost_bias_is_not_reported_if_its_layer_learns() -> None:
+    lost = ["key.bias", "slow.weight", "slow.bias", "frozen.bias"]
+    rounding = Rounding(changed=Counter(["key.weight", *lost]), lost=Counter(lost))
+    assert rounding.mostly_lost == lost[1:]
