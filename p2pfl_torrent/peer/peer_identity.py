@@ -15,5 +15,7 @@ def identity_of(state_dir: Path) -> PeerId:
     Raises:
         IdentityError: the key file cannot be read or created.
     """
-    state_dir.mkdir(0o700, parents=True, exist_ok=True)
+    if not state_dir.is_dir():
+        state_dir.mkdir(0o700, parents=True, exist_ok=True)
+        (state_dir / ".gitignore").write_bytes(b"*\n")  # the key must never be committed
     return PeerId(Identity.load_or_create(state_dir / "identity.key").peer_id)

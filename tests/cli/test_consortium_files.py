@@ -147,3 +147,10 @@ def test_the_files_of_two_sites_cannot_be_mixed():
     assert run(f"init {FOUR} --yes") == 0
     with pytest.raises(ConfigError, match="give only this site's own file"):
         PeerConfig.load("swarm.yaml", "site-north.yaml", "site-south.yaml")
+
+
+def test_git_ignores_new_folders_with_keys_and_no_others():
+    assert run("init --site north --site south --authority keys --yes") == 0
+    assert run("id .") == 0
+    ignored = {path.parent.name: path.read_text() for path in Path().rglob(".gitignore")}
+    assert ignored == dict.fromkeys(["state-north", "state-south", "keys"], "*\n")
