@@ -52,7 +52,8 @@ class Peer:
         model: any ``torch.nn.Module``. Its ``state_dict`` is exchanged, except for what
             ``chunk.include``, ``exclude`` and ``norm_policy`` leave out.
         evaluate: returns the model's scores, which the report shows for before and after each
-            merge. It is called in the thread that calls ``exchange``, which also raises its errors.
+            merge. So it also gets this site's own model, and should not keep a best checkpoint.
+            It is called in the thread that calls ``exchange``, which also raises its errors.
             An error after the merge does not undo the round. The model's mode and running
             statistics, and torch's random state, are restored after each call.
         optimizer: one, or a list of all; needed by ``federate.drift_correction``,
