@@ -120,7 +120,7 @@ def test_an_attached_moving_average_is_about_as_good_as_the_model():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("saved_after", [2 * STEPS, 3 * STEPS + 5])
+@pytest.mark.parametrize("saved_after", [2 * STEPS, ROUNDS * STEPS - 5])
 def test_a_site_that_is_stopped_and_resumes_from_its_checkpoint(saved_after, tmp_path):
     def second(config):
         config = {**config, "storage.state_dir": tmp_path}

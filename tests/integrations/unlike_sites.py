@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 from p2pfl_torrent import attach
 
-ROUNDS, STEPS, RATE = 4, 12, 0.03
+ROUNDS, STEPS, RATE = 6, 12, 0.03
 PLAIN = {
     "federate.mode": "auto",
     "federate.total_round_num": ROUNDS,
