@@ -6,7 +6,7 @@ import argparse
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from p2pfl_torrent import __version__
@@ -25,6 +25,15 @@ WEEK_SECONDS, CENTURY_DAYS = 604_800, 36_500  # in seconds, in days
 MAX_MODEL_MB, MAX_MBITS = 1e7, 1e6  # in MB, in Mbit/s: above any real model and link
 UNITS = {"seconds": (TIME, "s"), "days": (TIME, "d"), "MB": (SIZE, "MB"), "Mbit/s": (RATE, "Mbit")}
 SHELLS = ("bash", "zsh", "fish")
+
+TASKS = {
+    "try it on this machine": ("demo", "run", "simulate"),
+    "set up a swarm": ("init", "id", "invite", "topology", "next"),
+    "take part": ("join", "bootstrap", "watch"),
+    "get the results": ("report", "export", "verify"),
+    "set up this machine": ("doctor", "completion"),
+}
+"""The headings under which ``--help`` lists the commands."""
 
 EPILOG = """\
 example:
@@ -53,11 +62,12 @@ def _parser(*, simulates: bool) -> CommandParser:
         prog="p2pfl-torrent",
         description="Federated learning without a server: peers exchange model updates the way "
         "BitTorrent exchanges files.",
-        epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"p2pfl-torrent {__version__}")
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    commands = parser.add_subparsers(
+        dest="command", required=True, metavar="COMMAND", help="one of the commands below"
+    )
     _init(commands)
     _demo(commands)
     _run(commands)
@@ -74,7 +84,15 @@ def _parser(*, simulates: bool) -> CommandParser:
     _doctor(commands)
     _completion(commands)
     _simulate(commands, _scenarios() if simulates else {})
+    parser.epilog = "\n".join([*_list_by_task(commands.choices), EPILOG])
     return parser
+
+
+def _list_by_task(commands: Mapping[str, argparse.ArgumentParser]) -> Iterator[str]:
+    for task, names in TASKS.items():
+        yield f"{task}:"
+        yield from (f"  {name:12}{commands[name].description}" for name in names)
+        yield ""
 
 
 def _add_command(
@@ -84,7 +102,6 @@ def _add_command(
     command: argparse.ArgumentParser = commands.add_parser(
         name,
         aliases=others,
-        help=summary,
         description=f"{summary[0].upper()}{summary[1:]}.",
         epilog=f"example:\n  {example}",
         formatter_class=argparse.RawDescriptionHelpFormatter,

@@ -18,6 +18,7 @@ from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.system.processes import usable_cores
 
+TERMINAL_CODE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")  # sets a colour, or moves the cursor
 SHOWN_LINES = 20  # of a program's output
 SHOWN_BYTES = 1 << 14
 NOT_JOINED = (
@@ -80,10 +81,11 @@ def threads_per_copy(copies: int) -> int:
 
 
 def last_lines(output: Path) -> list[str]:
-    """Return the last lines of a file with a program's output."""
+    """Return the last lines of a file with a program's output, without a terminal's codes."""
     with output.open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - SHOWN_BYTES))
-        return file.read().decode(errors="replace").splitlines()[-SHOWN_LINES:]
+        text = TERMINAL_CODE.sub("", file.read().decode(errors="replace"))
+    return text.splitlines()[-SHOWN_LINES:]
 
 
 def run_program(command: Sequence[str]) -> None:

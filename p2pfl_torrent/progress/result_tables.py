@@ -27,7 +27,7 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
     Args:
         rounds: the number of each round, and the peers' reports of it.
     """
-    cut_short = any(report.completeness < 1 for _, reports in rounds for report in reports)
+    cut_short = any(r.completeness < 1 and not r.solo for _, reports in rounds for r in reports)
     viable = ("viable",) if cut_short else ()
     lacking = any(len(r.counted) < r.expected for _, reports in rounds for r in reports)
     counted = ("counted",) if lacking else ()
@@ -54,7 +54,7 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
             str(number_),
             f"{max((r.seconds for r in reports), default=0):.1f} s",
             *(_attendance(reports) for _ in counted),
-            f"{mean([r.completeness for r in reports]) or 0:.0%}",
+            _completeness(reports),
             *(f"{sum(r.viable for r in reports)}/{len(reports)}" for _ in viable),
             *(average_cell(reports) for _ in average),
             size(sum(r.bytes_payload for r in reports)),
@@ -76,6 +76,11 @@ def _score_cell(reports: Sequence[RoundReport], name: str) -> str:
     before = mean(score(report, f"{name}_before") for report in reports)
     after = mean(report.scores("after").get(name) for report in reports)
     return number(before) if after is None else change(before, after)
+
+
+def _completeness(reports: Sequence[RoundReport]) -> str:
+    share = mean([report.completeness for report in reports if not report.solo])
+    return "-" if share is None else f"{share:.0%}"
 
 
 def _attendance(reports: Sequence[RoundReport]) -> str:

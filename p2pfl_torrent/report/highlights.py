@@ -36,6 +36,7 @@ from p2pfl_torrent.wording import (
 )
 
 MAX_SENTENCES = 5  # most peers with a sentence each; more are summarised
+MAX_FINDINGS = 5
 LAST_MERGES = 3  # over which a site's scores are compared
 FAR_WORSE = {1: 0.2, -1: 1.0}  # by direction: a score loses a fifth, or an error doubles
 ABSENT = ("missing", "dead")
@@ -74,8 +75,33 @@ def headline(run: RunSummary) -> str:
     return f"{', '.join(parts)}{lacking and f': {lacking}'}."
 
 
+def findings(run: RunSummary) -> tuple[list[str], list[str]]:
+    """Divide ``highlights`` into the few that matter most, in that order, and the details.
+
+    The result comes first. Each kind of finding gets one sentence, so that none hides the others.
+    """
+    links = slow_links(run)
+    kinds = (
+        _learning(run),
+        _models(run),
+        (sentence for name in run.score_names() for sentence in _harmed_sites(run, name)),
+        _secure_sums(run),
+        _attacks(run),
+        _ends(run),
+        _absent(run, links),
+        _late(run),
+        _privacy(run),
+        _links(run, links),
+        _not_emulated(run),
+    )
+    sentences = highlights(run)
+    firsts = (next((each for each in kind if each in sentences), None) for kind in kinds)
+    main = list(filter(None, firsts))[:MAX_FINDINGS]
+    return main, [sentence for sentence in sentences if sentence not in main]
+
+
 def highlights(run: RunSummary) -> list[str]:
-    """Return a sentence for each notable fact, the most important first."""
+    """Return a sentence for each notable fact, ordered by topic."""
     links = slow_links(run)
     return [
         *_learning(run),

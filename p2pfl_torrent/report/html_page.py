@@ -11,7 +11,7 @@ from statistics import median_low
 from p2pfl_torrent.fleetlog.run_history import RoundAttendance, average_cell, score
 from p2pfl_torrent.report import choice_tables
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
-from p2pfl_torrent.report.highlights import headline, highlights
+from p2pfl_torrent.report.highlights import findings, headline
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
 from p2pfl_torrent.report.plotting import DARK, NARROW, WIDE, Plot, format_bytes, to_svg, variables
 from p2pfl_torrent.report.round_attendance import (
@@ -52,15 +52,16 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
     when = datetime.fromtimestamp(run.began, timezone.utc).strftime("%Y-%m-%d %H:%M UTC")
     took = duration(run.ended - run.began)
     attended = round_attendance(run)
+    main, details = findings(run)
     parts = [
         html_head(f"{run.name}: report"),
         f"<header><h1>{escape(run.name)}</h1><p class=when>{when}, {took}</p>",
         f"<p class=headline>{escape(headline(run))}</p>",
-        "<ul>",
-        *(f"<li>{escape(sentence)}</li>" for sentence in highlights(run)),
-        "</ul></header><main>",
+        _html_list(main),
+        "</header><main>",
         *(html_figure(plot) for plot in drawn),
         "</main>",
+        f"<section><h2>Further findings</h2>{_html_list(details)}</section>" if details else "",
         *_attendance(run, attended),
         *_depths(run),
         *_rounds(run, attended),
@@ -73,6 +74,11 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         "</body></html>\n",
     ]
     return "\n".join(parts)
+
+
+def _html_list(sentences: Sequence[str]) -> str:
+    items = "\n".join(f"<li>{escape(sentence)}</li>" for sentence in sentences)
+    return f"<ul>{items}</ul>"
 
 
 def html_head(title: str) -> str:

@@ -217,7 +217,7 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table:
         if many and well and label not in unlimited:
             continue
         reports = list(peer.reports.values())
-        complete = sum(r.completeness for r in reports) / len(reports) if reports else None
+        complete = mean([report.completeness for report in reports if not report.solo])
         table.add_row(
             seat.device,
             label,

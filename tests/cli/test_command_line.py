@@ -11,6 +11,7 @@ import pytest
 
 from p2pfl_torrent import __version__
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.cli.arguments import _parser
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 BOOTSTRAP = [sys.executable, "-m", "p2pfl_torrent", "bootstrap"]
@@ -20,7 +21,10 @@ COMMANDS = ["demo", "bootstrap", "join"]
 def test_help_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     out = capsys.readouterr().out
-    assert all(command in out for command in COMMANDS)
+    [action] = _parser(simulates=False)._subparsers._group_actions
+    for command in action.choices.values():
+        assert out.count(command.description) == 1
+    assert "get the results:\n  report " in out
 
 
 @pytest.mark.parametrize("command", COMMANDS)

@@ -108,6 +108,15 @@ def test_new_files_have_the_recommended_settings(options) -> None:
     assert ("mode: auto" in Path("swarm.yaml").read_text()) == ("--mode" not in options)
 
 
+@pytest.mark.parametrize("options", ["", "--site a --site b", "--sites 3 --secure-sums"])
+def test_commented_keys_show_the_values_in_force(options) -> None:
+    assert main(["init", *options.split()]) == 0
+    text, count = re.subn(r"(?m)^  # (\w+: \S+)$", r"  \1", Path("swarm.yaml").read_text())
+    Path("uncommented.yaml").write_text(text)
+    assert count > 3
+    assert PeerConfig.load("uncommented.yaml") == PeerConfig.load("swarm.yaml")
+
+
 @pytest.mark.parametrize("mode", ["neighbour", "fragment"])
 def test_a_run_without_a_common_model_has_no_corrections(mode) -> None:
     assert main(["init", "--mode", mode]) == 0

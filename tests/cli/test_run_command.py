@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 from torch.testing import assert_close
 
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.cli.program_copy import last_lines
 
 
 @pytest.fixture(autouse=True)
@@ -87,3 +88,8 @@ def test_an_option_of_run_after_the_program_is_pointed_out(capsys) -> None:
     Path("mine.py").write_text("import argparse\nargparse.ArgumentParser().parse_args()")
     assert main(["run", "--peers", "1", "mine.py", "--run-dir=trial"]) == 1
     assert "If --run-dir is meant for run, write it before mine.py" in capsys.readouterr().err
+
+
+def test_a_programs_last_lines_have_no_codes_for_the_terminal() -> None:
+    Path("output").write_bytes(b"\x1b[1;32mloaded\x1b[0m\n50%\x1b[A\n")
+    assert last_lines(Path("output")) == ["loaded", "50%"]

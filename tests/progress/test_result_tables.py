@@ -23,6 +23,13 @@ def test_the_table_of_rounds_counts_the_peers_with_a_viable_round() -> None:
     assert line[header.index("viable")] == "2/3"
 
 
+def test_a_round_without_an_exchange_is_not_shown_as_incomplete() -> None:
+    solo = report(1, completeness=0.0, viable=False, closed_by="solo")
+    header, line = drawn(result_tables.rounds_table([(1, [solo])]), 100)[:2]
+    assert "viable" not in header
+    assert "%" not in line
+
+
 def test_the_table_of_rounds_counts_merged_updates_if_some_are_missing() -> None:
     lacking = report(1, owners=owners("complete", "complete", "absent"), expected=3)
     header, line = (t.split() for t in drawn(result_tables.rounds_table([(1, [lacking])]), 100)[:2])

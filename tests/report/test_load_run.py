@@ -10,7 +10,7 @@ import pytest
 from p2pfl_torrent.core.round_report import PrivacyLoss
 from p2pfl_torrent.core.user_events import Left, RoundFinished
 from p2pfl_torrent.fleetlog import FAULTS, FleetEvent, NoRunError
-from p2pfl_torrent.report.highlights import headline, highlights
+from p2pfl_torrent.report.highlights import findings, headline, highlights
 from p2pfl_torrent.report.html_page import create_plots
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.round_attendance import (
@@ -57,7 +57,7 @@ def test_an_update_that_was_merged_in_a_later_round_is_shown_as_counted(tmp_path
 
 
 def test_waiting_for_an_update_that_never_came_is_not_blamed_on_a_link(tmp_path: Path) -> None:
-    run_summary = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4)}))))
+    run_summary = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4), (2, 3)}))))
     del run_summary.peers["peer-4"].reports[1]  # it was still training
     for label in ("peer-1", "peer-2", "peer-3"):
         rounds = run_summary.peers[label].rounds
@@ -67,7 +67,7 @@ def test_waiting_for_an_update_that_never_came_is_not_blamed_on_a_link(tmp_path:
 
 
 def test_a_peer_is_not_named_among_those_that_did_not_wait_for_it(tmp_path: Path) -> None:
-    run_summary = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4)}))))
+    run_summary = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4), (2, 3)}))))
     # In the mode reduce, a late peer downloads the same averages, and reports itself as missing.
     rounds = run_summary.peers["peer-4"].rounds
     rounds[1] = replace(rounds[1], report=run_summary.peers["peer-1"].reports[1])
@@ -325,3 +325,14 @@ def test_the_privacy_loss_and_incomplete_secure_sums_are_stated(tmp_path: Path) 
         "Changes of peer-1 were cut in round 3: raise federate.secure_range.",
         "Most changes of peer-1 were rounded to 0 in round 2: lower federate.secure_range.",
     ]
+
+
+def test_a_page_opens_with_the_result_and_a_few_findings_of_different_kinds(tmp_path) -> None:
+    faults = Written(killed={2: 2, 3: 3}, absent=frozenset({(1, 4), (2, 3)}))
+    run = load_run(write_demo(tmp_path, faults))
+    main, details = findings(run)
+
+    assert main[0].startswith("Accuracy was")
+    assert 3 <= len(main) <= 5
+    assert details
+    assert sorted(main + details) == sorted(highlights(run))

@@ -171,8 +171,9 @@ def _write_for_named_sites(
     sites = with_local_keys(sites, path.parent)
     common |= member_keys(sites, common, arguments.bootstrap or ())
     own = {site: first_site_keys(site, part) for part, site in enumerate(sites, 1)}
-    files, default = RunFiles(path, common, own), PeerConfig()
-    commented = {key: attrgetter(key)(default) for key in offered if not key.startswith("storage.")}
+    files = RunFiles(path, common, own)
+    chosen = PeerConfig.from_mapping(common)
+    commented = {key: attrgetter(key)(chosen) for key in offered if not key.startswith("storage.")}
     files.write(commented, arguments.authority and Path(arguments.authority), arguments.days)
     print(*files.instructions(PROGRAM, arguments.days), *_write_program(path, config), sep="\n")
     return 0

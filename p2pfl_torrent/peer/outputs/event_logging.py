@@ -27,6 +27,7 @@ from p2pfl_torrent.core.user_events import (
     WaitingForWork,
     WarningIssued,
 )
+from p2pfl_torrent.progress.event_text import describe_event
 from p2pfl_torrent.runlog import exchange_line
 
 log = logging.getLogger("p2pfl_torrent.peer")
@@ -58,27 +59,19 @@ LEVELS: Mapping[type[PeerEvent], int] = {
 }
 """The levels of events. All others happen many times a round: DEBUG."""
 
-_OPTIONAL = (
-    "advice",
-    "choice",
-    "names",
-    "missing",
-    "refused",
-)  # fields that are left out of a line if they are empty
-
 
 def log_event(event: PeerEvent, with_names: Callable[[str], str] = str) -> None:
-    """Log an event, if its level is enabled."""
+    """Log an event, if its level is enabled: in words, or at DEBUG with all its fields."""
     level = LEVELS.get(type(event), logging.DEBUG)
     if isinstance(event, WaitingForMembers) and event.advice:
         level = logging.WARNING
     if log.isEnabledFor(level):
-        line = event_line(event)  # that of Joined lists the names with their PeerIds
-        log.log(level, "%s", line if isinstance(event, Joined) else with_names(line))
+        sentence = describe_event(event, with_names) if level > logging.DEBUG else None
+        log.log(level, "%s", with_names(sentence or event_line(event)))
 
 
 def event_line(event: PeerEvent) -> str:
     """Format an event as its name and ``name=value`` pairs."""
     values = ((each.name, getattr(event, each.name)) for each in fields(event))
-    pairs = (f"{name}={value}" for name, value in values if value or name not in _OPTIONAL)
+    pairs = (f"{name}={value}" for name, value in values)
     return exchange_line(event) or f"{type(event).__name__} {' '.join(pairs)}"

@@ -27,18 +27,19 @@ def test_advice_to_a_waiting_peer_is_a_warning(caplog: pytest.LogCaptureFixture)
     caplog.set_level(logging.INFO, "p2pfl_torrent")
     for advice in ("", "Start one."):
         EventFeed().emit(WaitingForMembers(1, 5, 60.0, advice))
-    assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
-        ("INFO", "WaitingForMembers members=1 wanted=5 in_seconds=60.0"),
-        ("WARNING", "WaitingForMembers members=1 wanted=5 in_seconds=60.0 advice=Start one."),
-    ]
+    assert [record.levelname for record in caplog.records] == ["INFO", "WARNING"]
+    assert caplog.messages[1].endswith("Start one.")
 
 
 def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
     feed = EventFeed()
     caplog.set_level(logging.INFO, "p2pfl_torrent")
+    logged = []
     for event in EXAMPLES:
+        caplog.clear()
         feed.emit(event)
-    logged = [(record.levelname, record.getMessage().split()[0]) for record in caplog.records]
+        logged += [(record.levelname, type(event).__name__) for record in caplog.records]
+        assert "=" not in caplog.text
     assert logged == [
         ("INFO", "Joined"),
         ("INFO", "WaitingForMembers"),
@@ -50,11 +51,11 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
         ("INFO", "StateProgress"),
         ("INFO", "RoundStarted"),
         ("INFO", "ImportanceSwitched"),
-        ("WARNING", "refused"),
-        ("WARNING", "unusable"),
-        ("WARNING", "outvoted"),
+        ("WARNING", "BlockRefused"),
+        ("WARNING", "UpdateRefused"),
+        ("WARNING", "AverageRejected"),
         ("WARNING", "PeerDropped"),
-        ("INFO", "finished"),
+        ("INFO", "RoundFinished"),
         ("WARNING", "WarningIssued"),
         ("INFO", "Participation"),
         ("INFO", "Left"),
