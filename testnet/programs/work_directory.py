@@ -8,6 +8,7 @@ import os
 import shutil
 import stat
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -22,6 +23,7 @@ from testnet.programs.layout import (
     plan_layout,
 )
 
+REMOVING_THREADS = 64  # on some drives, each removal waits for milliseconds
 UNFINISHED, STAMPS, ORIGINS = ".new", ".json", ".origins"  # suffixes, beside the directory
 
 
@@ -94,10 +96,7 @@ def keep_only_results(work: Path) -> None:
         return
     created = json.loads(record.read_text() or "{}")
     origins = origins_of(work)
-    for name, entry in _entries(work):
-        if created.get(name) == (stamp := _stamp(entry)):
-            with suppress(OSError):  # a folder that has results
-                (os.unlink if stamp else os.rmdir)(entry)
+    _remove([entry for name, entry in _entries(work) if created.get(name) == _stamp(entry)])
     folder = work.parent.resolve()
     for name, original in {**origins.roots, CHANGED: "/"}.items():
         if _is_own(folder, name):
@@ -109,6 +108,24 @@ def keep_only_results(work: Path) -> None:
         work.with_name(linked_name(work.name)).rmdir()
     work.with_suffix(ORIGINS).unlink(missing_ok=True)
     record.unlink()
+
+
+def _remove(entries: list[os.DirEntry[str]]) -> None:
+    """Remove files and links, and then the folders that have no results."""
+
+    def unlink(part: int) -> None:
+        for entry in files[part * share : (part + 1) * share]:
+            with suppress(OSError):
+                os.unlink(entry)
+
+    files = [entry for entry in entries if not entry.is_dir(follow_symlinks=False)]
+    share = len(files) // REMOVING_THREADS + 1
+    with ThreadPoolExecutor(REMOVING_THREADS) as pool:
+        list(pool.map(unlink, range(REMOVING_THREADS)))
+    for entry in entries:
+        if entry.is_dir(follow_symlinks=False):
+            with suppress(OSError):
+                os.rmdir(entry)
 
 
 def remove_unchanged(changes: Path, original: str) -> None:
