@@ -582,8 +582,8 @@ class L2NormSection:
 
     depth_boost: float = local_key(
         0.3,
-        "extra weight of the deepest layer",
-        "later layers change a little more",
+        "extra weight of the deepest module",
+        "later modules change a little more",
         Bounds(0, 100),
     )
     normalize_by_size: bool = local_key(
@@ -683,7 +683,7 @@ class ChunkSection:
     )
     architecture: Cutting = shared_key(
         "auto",
-        "how the model is cut: along layers and attention blocks, in sizes that suit such a "
+        "how the model is cut: along modules and attention blocks, in sizes that suit such a "
         "model; `uniform`: into `num_chunks` equal parts",
         "finds out what kind of model it is; docs/specs/chunking.md has the sizes",
     )
@@ -720,7 +720,7 @@ class ChunkSection:
         "parameters that need no gradient: `send` them like others, keep them and `compare` their "
         "hash, or keep them `local`; `auto`: `compare` in a callback that gets the configuration, "
         "and with `federate.mode: auto` without `include`, else `send`",
-        "a loop of your own may unfreeze layers later",
+        "a loop of your own may unfreeze modules later",
     )
     compression: Literal["none", "progressive", "fp16", "bf16", "int8", "topk"] = shared_key(
         "none",
@@ -756,7 +756,7 @@ class ChunkSection:
     )
     norm_policy: Literal["average", "local", "recalibrate", "restate", "auto"] = shared_key(
         "average",
-        "normalisation layers: `average` them, keep them `local`, or `recalibrate` them on your "
+        "normalisation modules: `average` them, keep them `local`, or `recalibrate` them on your "
         "data. `restate` makes one BatchNorm fit sites with unlike data; it needs `optimizer=`, "
         "and no more traffic. `auto` is `restate` unless another setting conflicts",
         "plain FedAvg; docs/how-to/good-model.md compares them",
