@@ -144,12 +144,16 @@ def test_pages_that_the_source_mentions_exist() -> None:
 CITED_BY_RELEASES = (
     "docs/how-to/aggregators.md",
     "docs/how-to/chunks.md",
+    "docs/how-to/good-model.md",
     "docs/how-to/network.md",
     "docs/how-to/privacy.md",
     "docs/how-to/secure-a-swarm.md",
     "docs/how-to/slow-links.md",
     "docs/reference/configuration.md",
+    "docs/reference/modes.md",
     "docs/results/README.md",
+    "docs/results/pooled.md",
+    "docs/specs/chunking.md",
 )
 """Pages that earlier releases name in their messages, and in the files that ``init`` wrote."""
 
