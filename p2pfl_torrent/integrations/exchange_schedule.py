@@ -26,7 +26,7 @@ from p2pfl_torrent.learning.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
-from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
+from p2pfl_torrent.peer.outputs.departures import describe_stranding
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.wording import counted
@@ -224,8 +224,8 @@ class ExchangeSchedule(ABC):
             self._link.print(f"  the model is the swarm's only at the end of {which}")
         if self._first_step != self._training.step:
             self._link.print(
-                f"  rounds have another length now, so the checkpoint's step {self._training.step} "
-                f"counts as {self._first_step}"
+                f"  in this plan, the checkpoint's step {self._training.step} counts as "
+                f"{self._first_step}"
             )
         if self.step_count:
             skipped = self.step_count - self._first_step
@@ -442,14 +442,9 @@ class ExchangeSchedule(ABC):
         is_shared, federate = self.config.bittorrent.enable, self.config.federate
         is_solo = is_shared and (report.solo or (report.alone and report.members == 1))
         if is_solo and report.next_round == report.round and self._link.give_up_round():
-            self.is_over, self._has_own_training = True, False
-            model = f"the model of round {report.round - 1}, which may lack their updates"
-            self._warn_of_result(
-                "Other sites have ended their training, so this site has discarded its own of "
-                f"round {report.round} of {federate.total_round_num}, and ends with "
-                f"{model if report.round > 1 else 'the start weights'}. "
-                f"{STOP_TOGETHER} To go on, start all sites again."
-            )
+            self.is_over = True
+            self._has_own_training = False
+            self._warn_of_result(describe_stranding(report.round, federate.total_round_num))
             return
         self._begin_round()
         self._has_own_training = is_solo or (is_shared and federate.overlap and not self.is_over)

@@ -80,6 +80,14 @@ class LoopSchedule(ExchangeSchedule):
     def _make_plan(self) -> StepPlan:
         return self._plan
 
+    def _checkpoint_step(self, round: int) -> int:
+        """A loop that too few members have ended early has counted on to its last step."""
+        step = super()._checkpoint_step(round)
+        is_same_plan = self._stored is not None and self._stored.current == self._plan
+        if is_same_plan and step >= self._plan.total and round < self._plan.rounds:
+            return self._plan.end_of(round - 1)
+        return step
+
     def _check_changed_total(self) -> None:
         """Warn if it is unknown whether the loop has more epochs now, or more steps in each."""
         if self._stored is None or self._history.is_resized or self._plan.steps_per_round:
@@ -173,7 +181,9 @@ class LoopSchedule(ExchangeSchedule):
             f"Start it again to continue. {STOP_TOGETHER} If the loop is complete, correct "
             "total_steps, and call site.step() after each step."
         )
-        if self.reports and self.reports[-1].solo and self.config.bittorrent.enable:
+        if not self._calls and self._first_step < self._training.step:
+            advice = f"Start it again, and let the loop begin after step {self._first_step}."
+        elif self.reports and self.reports[-1].solo and self.config.bittorrent.enable:
             advice = "Too few sites were left to average with: start all sites again."
         self._warn_of_result(
             f"The loop has ended after step {self.step_count} of {self.planned_steps}, in round "

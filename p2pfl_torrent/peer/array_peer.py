@@ -269,7 +269,10 @@ class ArrayPeer:
             )
         elif self.member.was_finished:
             linger = self.config.bittorrent.linger if self.config.bittorrent.enable else 0
-            stays = f" This peer stays for up to {duration(linger)}, in case others lack the model."
+            stays = (
+                f" This peer stays for up to {duration(linger)}, in case others lack the model. "
+                "`p2pfl-torrent export` writes it to a file at once."
+            )
             message = (
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "

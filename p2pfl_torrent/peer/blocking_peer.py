@@ -299,7 +299,7 @@ class Peer:
 
         Numbers are skipped when this peer catches up with the others. A number is repeated if no
         other member took part. The rounds end early if ``privacy.max_epsilon`` is reached,
-        or by ``federate.patience``.
+        by ``federate.patience``, or by the file ``go-on`` while too few members are left.
         """
         self._running_token()
         return self._inner.rounds()

@@ -56,8 +56,10 @@ class ScheduleLink:
         self.result_warnings = [] if parts is None else parts.inner.feed.warnings.about_result
 
     def set_phase(self, phase: TrainerPhase) -> None:
-        """Record whether a trainer runs, which tells the sums in its hooks from the others."""
+        """Record whether a schedule runs, which also tells the sums in its hooks from others."""
         self._origins.trainer = phase
+        if self._parts is not None:
+            self._parts.inner.member.has_schedule = phase is not TrainerPhase.ENDED
 
     def print(self, text: str) -> None:
         """Print a line at rank 0, if progress is shown."""

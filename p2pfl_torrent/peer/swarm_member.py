@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 
@@ -15,9 +15,10 @@ from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.genesis import Genesis
-from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
+from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL, FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.own_activity import FAILING, STUCK
+from p2pfl_torrent.core.lifecycle.stranding import until_stranded
 from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.membership.member_messages import Welcome
 from p2pfl_torrent.core.membership.statements import Farewell
@@ -62,7 +63,7 @@ from p2pfl_torrent.peer.local.stored_record import start_record, start_record_do
 from p2pfl_torrent.peer.local.stored_sums import start_value_sums
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.outputs.departures import Departures, farewell_after
+from p2pfl_torrent.peer.outputs.departures import Departures, describe_stranding, farewell_after
 from p2pfl_torrent.peer.outputs.participation import participation
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
@@ -99,6 +100,7 @@ class SwarmMember:
 
     Attributes:
         was_finished: whether this peer had finished all rounds before it was started.
+        has_schedule: whether a schedule drives the rounds, which ends them rather than train alone.
         final_weights: the swarm's weights after ``leave``; None if nothing is exchanged.
     """
 
@@ -225,7 +227,10 @@ class SwarmMember:
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
-        self.is_deserted = False  # whether the last exchange lacked members that left for good
+        self.is_deserted = False  # whether the last exchange lacked members that will not come
+        self.has_schedule = False
+        self._is_stranded = False  # whether the last exchange was abandoned for lack of members
+        self._had_final_model = False  # in its own state directory, when it was started
         self._resumed_round = 0  # a round that this peer had begun before it was started again
         self._has_joined = self._is_exchanging = False
         self._departures = Departures(self.life, lists_sites=bool(config.swarm.sites))
@@ -275,6 +280,7 @@ class SwarmMember:
         own, damage = await self.runtime.load_own_state()
         if own is not None and self._decisions is not None:
             self._decisions.follow(own.round - 1)
+        self._had_final_model = own is not None and own.round > self.life.total
         had_initial_weights = 0 in self.checkpoints.rounds()
         procedure = JoinProcedure(self.life, own, damage, has_bootstrap=self._has_bootstrap)
         with self._joining:
@@ -401,7 +407,7 @@ class SwarmMember:
 
     def has_next_round(self) -> bool:
         """Whether there is a round to train. If the privacy budget is used up, warn of that."""
-        if self.round > self.life.total:
+        if self.round > self.life.total or self._is_stranded:
             return False
         if self._accountant.allows_update(self.round):
             return True
@@ -432,14 +438,38 @@ class SwarmMember:
         self._is_exchanging = True
         try:
             self._warn_of_departures()
-            result = await self._user_rounds.run(arrays, num_samples, metrics, started_at)
+            with self._cancelled_if_stranded() as scope:
+                result = await self._user_rounds.run(arrays, num_samples, metrics, started_at)
         finally:
             self._is_exchanging = False
+        self.is_deserted = self._is_stranded = scope.cancelled_caught
+        if self._is_stranded:
+            if not self.has_schedule:
+                warning = describe_stranding(self.life.round, self.life.total)
+                self._local.feed.emit(WarningIssued(f"{FINAL_MODEL}: stranded", warning))
+            return self.rounds.abandoned_result(metrics, started_at)
         with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
             await self.keeper.confirm()
             await self._outliers.review(result)
         self.is_deserted = result.report.solo and self._departures.are_final()
         return replace(result, report=self._review(replace(result.report, num_samples=num_samples)))
+
+    @contextmanager
+    def _cancelled_if_stranded(self) -> Iterator[trio.CancelScope]:
+        scope = trio.CancelScope()
+        watching = trio.CancelScope()
+
+        async def watch() -> None:
+            with watching:
+                await until_stranded(self.life, needs_request=not self.has_schedule)
+                scope.cancel()
+
+        self._nursery.start_soon(watch)
+        try:
+            with scope:
+                yield scope
+        finally:
+            watching.cancel()
 
     def _note_member_change(self, event: MemberChanged) -> None:
         if self._has_joined:
@@ -498,6 +528,9 @@ class SwarmMember:
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
         self.value_sums.places.leave()
+        if self._is_stranded:  # it may only be cut off, so the others should wait for it
+            self._farewell = Farewell.STOPPED
+            return await self.leave()
         with self.life.activity.call(Task.WAITING):
             await self._user_rounds.drain()
         self.life.end_training()
@@ -510,11 +543,11 @@ class SwarmMember:
                 self._local.feed.emit(event)
         if self.life.round > self.life.total:
             self._sharing.delete_patches()
-        await self.leave()
+        return await self.leave()
 
     async def _hand_over(self) -> None:
         """Stay until the others have finished this peer's last round, and adopt their model."""
-        taken = await FinalHandover(self.life).run(is_restart=self.was_finished)
+        taken = await FinalHandover(self.life).run(is_restart=self._had_final_model)
         if taken is not None and self._last_report is not None:
             self._has_adopted = True
             report = replace(self._last_report, model_hash=taken.base_hash.hex(), attested=True)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Set
-from contextlib import suppress
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -17,6 +17,7 @@ from p2pfl_torrent.system.files import read_file, remove
 
 ABSENCES, GO_ON = "absences.json", "go-on"
 _ID_PREFIX = "12D3KooW"  # of every PeerId
+_IN_WORD = r"""[^\s,"']"""
 
 
 class _Absences(msgspec.Struct):
@@ -42,19 +43,37 @@ def save_absences(state_dir: Path, swarm: bytes, saved: SavedAbsences) -> None:
     replace_file(state_dir / ABSENCES, [msgspec.json.encode(_Absences(1, swarm.hex(), saved))])
 
 
-def take_go_on(state_dir: Path, away: Set[PeerId], names: Mapping[str, str]) -> Set[PeerId]:
-    """Delete the file ``go-on``, and return the members that the user has given up by it.
+class GoOn(NamedTuple):
+    """The contents of the file ``go-on``.
 
-    These are the members that are away or, if the file names sites, those among them.
+    Attributes:
+        members: those that it lists; None if it applies to all.
+        unknown: its words that are no names of sites.
+    """
+
+    members: Set[PeerId] | None
+    unknown: tuple[str, ...] = ()
+
+
+def take_go_on(state_dir: Path, names: Mapping[str, str]) -> GoOn | None:
+    """Read and delete the file ``go-on``; None if there is none.
 
     Args:
         names: of the sites, by PeerId.
     """
-    with suppress(OSError):
-        text = read_file(state_dir / GO_ON).replace(b"\0", b"").decode(errors="ignore")  # or UTF-16
+    try:
+        data = read_file(state_dir / GO_ON)
         remove(state_dir / GO_ON)
-        words = text.replace(",", " ").lstrip("\ufeff").split()
-        listed = {peer for peer, name in names.items() if name in words}
-        listed.update(word for word in words if word.startswith(_ID_PREFIX))
-        return {member for member in away if member in listed or not listed}
-    return frozenset()
+    except OSError:
+        return None
+    encoding = "utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
+    text = data.decode(encoding, errors="ignore").replace("\0", "")
+    listed = set()
+    for peer, name in sorted(names.items(), key=lambda item: -len(item[1])):
+        text, count = re.subn(rf"(?<!{_IN_WORD}){re.escape(name)}(?!{_IN_WORD})", ",", text)
+        if count:
+            listed.add(PeerId(peer))
+    words = re.findall(f"{_IN_WORD}+", text)
+    listed.update(word for word in words if word.startswith(_ID_PREFIX))
+    unknown = tuple(word for word in words if word not in listed) if names else ()
+    return GoOn(listed if listed or unknown else None, unknown)

@@ -320,7 +320,10 @@ def test_an_attached_peer_stays_in_the_swarm_after_the_last_round():
 
 
 @pytest.mark.parametrize("stored", [None, "{", ""], ids=["plan", "damaged plan", "empty plan"])
-def test_a_finished_run_says_at_once_that_added_steps_need_rounds(stored, tmp_path, capsys):
+def test_a_finished_run_says_at_once_that_added_steps_need_rounds(
+    stored, tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setattr("p2pfl_torrent.peer.progress_output.repeat_at_exit", lambda lines: None)
     options = {"rounds": 2, "storage__state_dir": str(tmp_path)}
     round_ends(alone(total_steps=2, **options))
     if stored is not None:

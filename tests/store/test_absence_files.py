@@ -26,9 +26,18 @@ def test_version_1_is_read_and_a_damaged_file_is_ignored(tmp_path):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize(
-    ("text", "members"), [("", {A, B}), ("\r\n", {A, B}), (f"{B}\n", {B}), ("north", {A})]
+    ("text", "members", "unknown"),
+    [
+        ("", None, ()),
+        ("\r\n", None, ()),
+        (f"{B}\n", {B}, ()),
+        ("Märy", {A}, ()),
+        ('"St Märy"', {B}, ()),
+        ("St Märy, Märy", {A, B}, ()),
+        ("Märyy", set(), ("Märyy",)),
+    ],
 )
-def test_go_on_applies_once(tmp_path, text, members, encoding):
+def test_go_on_applies_once(tmp_path, text, members, unknown, encoding):
     (tmp_path / "go-on").write_text(text, encoding)
-    assert take_go_on(tmp_path, {A, B}, {A: "north"}) == members
-    assert not take_go_on(tmp_path, {A, B}, {})
+    assert take_go_on(tmp_path, {A: "Märy", B: "St Märy"}) == (members, unknown)
+    assert take_go_on(tmp_path, {}) is None

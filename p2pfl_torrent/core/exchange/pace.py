@@ -40,7 +40,7 @@ class Pace:
     """
 
     def __init__(self, local: PeerId, terms: RoundTerms, *, is_open: bool = True) -> None:
-        self.facts = Facts(local, terms, NO_PATIENCE)
+        self.facts = Facts(local, terms, NO_PATIENCE, is_open=is_open)
         self.absences = Absences(self.facts, is_open=is_open)
         self.activities: dict[PeerId, Activity] = {}
         self.last_activities: dict[PeerId, Activity] = {}
@@ -63,6 +63,7 @@ class Pace:
         facts.round, facts.began_at, facts.owed_at, self._worked = round, now, now, 0.0
         facts.waited_since, facts.delivered = math.inf, frozenset()
         facts.too_few_since = facts.unsettled_at = -math.inf
+        facts.waives_all = False
         self._review(now)
 
     def set_activity(self, member: PeerId, activity: Activity | None, now: float) -> None:
@@ -89,12 +90,24 @@ class Pace:
         has_lost_work = facts.owing() & roster.dead and now >= facts.began_at + LONG_ROUND
         had_too_few = facts.has_too_few
         facts.live, facts.drawn, facts.dead, facts.left = live, drawn, roster.dead, roster.left
+        facts.is_wait_ended &= facts.has_too_few
         if facts.has_too_few and not had_too_few:
             facts.too_few_since = now
         elif has_lost_work or (had_too_few and Reason.TOO_FEW in self.reasons):
             facts.unsettled_at = now
         self.absences.set_members(roster, self.activities, now)
         self._review(now)
+
+    def go_on(self, members: Set[PeerId] | None) -> None:
+        """Record that the user gives up those of these members that are missing; None for all."""
+        facts = self.facts
+        self.absences.waive(facts.away if members is None else facts.away & members)
+        awaited = sum(not facts.absences[member].is_waived for member in facts.away)
+        is_missing = members is None or bool(members - facts.live.keys())
+        if is_missing and facts.round and len(facts.live) + awaited < facts.terms.min_members:
+            facts.is_wait_ended = True
+        if is_missing and not awaited and (facts.round or self.absences.is_restored):
+            facts.waives_all = True
 
     def advance(
         self, now: float, has_delivered: Callable[[PeerId], bool], *, has_published: bool

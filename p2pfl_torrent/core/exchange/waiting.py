@@ -33,6 +33,8 @@ RECENT_TRAININGS = 10  # the longest of these is usual, since every tenth round 
 MAX_BLOCK_SECONDS = 120.0  # a transfer keeps its pace if a block arrives at least this often
 LEAST_RATE = 125_000  # bytes per second (1 Mbit/s), for transfers whose progress is not watched
 REUNION_SECONDS = 10.0  # in an outage, members are lost and found again one after the other
+DESERTED_SECONDS = 10.0  # in which a site that has left for good may still be started again
+STRANDING_LEAD = 1.0  # seconds; at the limit itself, the round would end with this peer's weights
 
 
 class Goal(Enum):
@@ -124,6 +126,9 @@ class Facts:
         away_at: when the patience with a member that was away last ran.
         too_few_since: when too few members were left in this round.
         unsettled_at: when an outage of this peer itself may last have begun or ended.
+        is_open: whether the swarm admits any key, so that newcomers can fill it up.
+        is_wait_ended: whether this peer has stopped waiting although too few members are left.
+        waives_all: whether the user has given up all members that are missing in this round.
     """
 
     local: PeerId
@@ -145,6 +150,9 @@ class Facts:
     away_at: float = -math.inf
     too_few_since: float = -math.inf
     unsettled_at: float = -math.inf
+    is_open: bool = True
+    is_wait_ended: bool = False
+    waives_all: bool = False
 
     @property
     def has_too_few(self) -> bool:
@@ -162,6 +170,8 @@ class Facts:
 
 def decide(facts: Facts, goal: Goal, now: float) -> list[Wait]:
     """Return the members for which a peer waits now, each with the reason and the limit."""
+    if goal is Goal.SUM and facts.is_wait_ended:
+        return []
     if goal is Goal.DEAL:
         is_late = facts.terms.has_countdown or now >= training_ends_at(facts)
         if is_late or facts.has_too_few:  # with too few, the peer gathers members instead
@@ -254,6 +264,35 @@ def alone_seconds(facts: Facts, training_seconds: float = 0.0) -> float:
         return facts.patience.members
     longest = max(training_seconds, facts.work_seconds)
     return max(facts.patience.members, min(MAX_WAIT, TRAININGS * longest))
+
+
+def strands_at(facts: Facts, until: float, *, has_final_leaver: bool) -> float:
+    """Return when a site with too few members ends its rounds, rather than train on alone.
+
+    Args:
+        until: the limit of its wait for them.
+    """
+    if facts.is_open or facts.terms.has_deadline:
+        return math.inf
+    if has_final_leaver and len(facts.live) + len(facts.away) < facts.terms.min_members:
+        return min(facts.too_few_since + DESERTED_SECONDS, until - STRANDING_LEAD)
+    return until - STRANDING_LEAD if patience_seconds(facts) else math.inf
+
+
+def members_to_gather(facts: Facts, usual: int, given_up: Set[PeerId], final_leavers: int) -> int:
+    """Return for how many members a run waits before it continues, this peer included.
+
+    Args:
+        usual: how many it has had recently.
+        given_up: the members that are away, and whose patience is over.
+        final_leavers: the number of members that have left for good.
+    """
+    expected = len({facts.local, *facts.live, *facts.away} - given_up)
+    if not (given_up or facts.waives_all):
+        # If all others have ended their loops, the run was paused, and all of them will return.
+        is_under_way = facts.round and facts.absences
+        expected = max(expected, usual - final_leavers) if is_under_way else usual
+    return min(usual, max(facts.terms.min_members, expected))
 
 
 def training_ends_at(facts: Facts) -> float:

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.exchange.state_votes import (
     MAX_EXTENSIONS,
     quorum_round,
 )
+from p2pfl_torrent.core.exchange.waiting import members_to_gather
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.membership.membership_machine import Membership
@@ -27,13 +28,18 @@ PAUSE = 0.2  # seconds between two checks of the members
 ASK_PAUSE = 1.0  # seconds between two requests for the round that the members are in
 ANSWER_LIFETIME = 3.0  # seconds; members that began without this peer are soon in a later round
 REMINDER = 30.0  # seconds after which an unchanged number of members is reported again
+LATER_REMINDER = 600.0  # seconds between further reports of a long wait
 RECENT_ROUNDS = 3  # finished rounds that show how many members a run had before it stopped
 
 # A peer cannot tell whether the missing members are only late, or have finished and left.
 MISSED_THE_END = (
-    "If the others have finished the run, start one of them again: it provides the final model."
+    "If the others have finished the run, start one of them again: it provides the final model. "
+    "Or ask one of them for the file that `p2pfl-torrent export` writes."
 )
 GO_ON = "To go on without them, create a file named go-on in each site's state directory."
+END_ROUNDS = (
+    "To end with the last average instead, create a file named go-on in the state directory."
+)
 
 
 class Step(Enum):
@@ -168,17 +174,14 @@ class Gatherer:
         self._is_answered = False
         self._none_has_begun = False  # whether all that were last asked are in no round
         self._sent = runtime.bytes_sent(), -math.inf  # and when that number last grew
-        self._reported = (0, -math.inf)  # number of members in the last report, and its time
+        self._reported = (0, -math.inf)  # number of members in the last report; the next one's time
 
     @property
     def needed(self) -> int:
         """The number of members to wait for, without those whose patience is over."""
-        facts = self._pace.facts
         gone = self._pace.absences.given_up(self._runtime.now()) - self._membership.joining()
-        if not gone:
-            return self._needed
-        expected = {facts.local, *facts.live, *facts.away} - gone
-        return min(self._needed, max(self._terms.min_members, len(expected)))
+        final_leavers = len(self._membership.left_for_good())
+        return members_to_gather(self._pace.facts, self._needed, gone, final_leavers)
 
     def here(self, own_round: int) -> Gathering:
         """The peers that are online. ``own_round`` is ``Gathering.own``."""
@@ -258,16 +261,21 @@ class Gatherer:
 
     def _report(self, gathering: Gathering, now: float, seconds_left: float) -> None:
         """Report the number of members when it changes, and again from time to time."""
-        members, (previous, reported_at) = gathering.here, self._reported
-        if members == previous and now < reported_at + REMINDER:
+        members = gathering.here
+        previous, remind_at = self._reported
+        if members == previous and now < remind_at:
             return
-        self._reported = members, now
+        is_long = members == previous and seconds_left > LATER_REMINDER
+        self._reported = members, now + (LATER_REMINDER if is_long else REMINDER)
         is_stuck = gathering.is_restart and previous == members < self.needed
         advice = MISSED_THE_END if is_stuck else ""
         away = self._pace.facts.away - self._membership.joining()
-        if away and members >= self._terms.min_members and not self._terms.has_deadline:
+        has_enough = members >= self._terms.min_members
+        if self._pace.facts.round and not has_enough and not self._terms.has_deadline:
+            advice = f"{advice} {END_ROUNDS}".lstrip()
+        elif has_enough and not self._terms.has_deadline:
             advice = f"{advice} {GO_ON}" if is_stuck else ""
-            if (patience := self._pace.facts.patience.away) is not None:
+            if away and (patience := self._pace.facts.patience.away) is not None:
                 since = max(self._pace.facts.absences[member].since for member in away)
                 seconds_left = min(seconds_left, max(0.0, since + patience - now))
         self._runtime.emit(WaitingForMembers(members, self.needed, round(seconds_left, 1), advice))

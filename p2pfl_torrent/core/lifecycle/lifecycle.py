@@ -27,7 +27,7 @@ from p2pfl_torrent.core.exchange.waiting import (
     patience_seconds,
 )
 from p2pfl_torrent.core.genesis import Genesis
-from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Step, members_needed
+from p2pfl_torrent.core.lifecycle.gathering import END_ROUNDS, PAUSE, Gatherer, Step, members_needed
 from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
@@ -103,6 +103,7 @@ class Lifecycle:
         self._phase: PeerPhase = "joining"
         self._recent_members = recent_members
         self._is_published = False
+        self._gathers_until = -math.inf
         self._final: TakenState | None = None  # the result of a run that ended without this peer
 
     # --- the phase ---------------------------------------------------------------------------
@@ -272,9 +273,11 @@ class Lifecycle:
         until = max(until, self._absent_until())
         while True:
             self._advance(PhaseEvent.WAIT_BEGINS)
+            self._gathers_until = until
             try:
                 await self._wait_for_members(until - now())
             finally:
+                self._gathers_until = -math.inf
                 self._advance(PhaseEvent.WAIT_ENDS)
             await self._wait_for_partners(has_data=has_data)
             if self.can_exchange or self._absent_until() <= now():
@@ -301,6 +304,13 @@ class Lifecycle:
         with self.activity.waiting():
             await self._wait_while(is_awaited)
         return has_to_wait
+
+    @property
+    def too_few_until(self) -> float:
+        """Until when the exchange waits because too few members are left; -inf if it does not."""
+        if not self.pace.facts.has_too_few or self.phase == "aggregating":
+            return -math.inf
+        return max(self._gathers_until, self._absent_until())
 
     def _absent_until(self) -> float:
         """Return until when the round waits for members that are away."""
@@ -345,7 +355,8 @@ class Lifecycle:
                 return
             if members != reported:
                 left, reported = round(until - runtime.now(), 1), members
-                runtime.emit(WaitingForMembers(members, self.round_terms.min_members, left))
+                advice = "" if self.round_terms.has_deadline else END_ROUNDS
+                runtime.emit(WaitingForMembers(members, self.round_terms.min_members, left, advice))
             await runtime.sleep(PAUSE)
 
     def _announce_no_update(self) -> None:

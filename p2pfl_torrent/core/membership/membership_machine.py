@@ -170,15 +170,21 @@ class Membership:
         """Members that have left."""
         return self._roster.with_status("left")
 
+    def left_for_good(self) -> frozenset[PeerId]:
+        """Members that have left before the end of the run, and do not mean to return."""
+        return frozenset(peer for peer, each in self._farewells().items() if each and each.is_final)
+
+    def _farewells(self) -> dict[PeerId, Farewell | None]:
+        records = filter(None, map(self.member_table.get, self.left()))
+        return {PeerId(record.peer): read_farewell(record.addrs) for record in records}
+
     def revoked(self) -> frozenset[PeerId]:
         """Members whose access was revoked or has ended. They are among the dead, too."""
         return frozenset(peer for peer in self.dead() if not self._is_allowed(peer))
 
     def away(self) -> frozenset[PeerId]:
         """Other peers that are not live, but may be again: they are dead, stopped or joining."""
-        records = filter(None, map(self.member_table.get, self.left()))
-        farewells = {PeerId(record.peer): read_farewell(record.addrs) for record in records}
-        stopped = {peer for peer, each in farewells.items() if each and not each.is_final}
+        stopped = {peer for peer, each in self._farewells().items() if each and not each.is_final}
         found = (stopped | self.dead() | self.joining()) - {self.local}
         return frozenset(filter(self._is_allowed, found))
 

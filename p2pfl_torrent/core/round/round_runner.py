@@ -217,6 +217,19 @@ class RoundRunner:
             self._hand_in.finish(was_lost=report.late)
         return result
 
+    def abandoned_result(self, metrics: Mapping[str, float], began: float) -> ExchangeResult:
+        """Return the last aggregate, for a call that was cancelled and has left its round open."""
+        report = report_without_merging(
+            round=self.round,
+            next_round=self.round,
+            closed_by=SOLO,
+            members=self.members,
+            seconds=self.now() - began,
+            model_hash=self.base_hash.hex(),
+            metrics=metrics,
+        )
+        return ExchangeResult(self.start_weights(), report)
+
     async def drain(self) -> None:
         """Wait for exchanges in the background, of which there are none without overlap."""
 

@@ -7,8 +7,10 @@ from contextlib import suppress
 import trio
 
 from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.core.errors import quoted, shorten
 from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.absence_files import GO_ON, load_absences, save_absences, take_go_on
@@ -31,11 +33,18 @@ async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
     absences = life.pace.absences
     saved = absences.save(trio.current_time())
     sites = SiteNames(local.config).by_id
-    take_go_on(local.state_dir, frozenset(), sites)  # an old file would apply to all members
+    take_go_on(local.state_dir, sites)  # an old file would apply to all members
     while True:
         await trio.sleep(INTERVAL)
-        if members := take_go_on(local.state_dir, life.pace.facts.away, sites):
-            absences.waive(members)
+        request = take_go_on(local.state_dir, sites)
+        if request is not None and request.unknown:
+            message = (
+                f"The file go-on was ignored: {quoted(' '.join(request.unknown))} is no site. "
+                f"Create it again, empty or with some of: {shorten(', '.join(sites.values()))}."
+            )
+            local.feed.emit(WarningIssued(message, message), is_urgent=True)
+        elif request is not None:
+            life.pace.go_on(request.members)
             life.runtime.feed(Tick())
         current = absences.save(trio.current_time())
         if current != saved and local.config.storage.state_dir:

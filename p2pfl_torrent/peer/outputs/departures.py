@@ -45,6 +45,17 @@ def farewell_after(error: BaseException) -> Farewell:
     return Farewell.STOPPED if is_stop else Farewell.ERROR
 
 
+def describe_stranding(round: int, total: int) -> str:
+    """Say that this site ends its rounds, because too few members are left in this one."""
+    model = f"the model of round {round - 1}, which may lack their updates"
+    return (
+        "Other sites have ended their training or stay away, so this site ends its rounds. It has "
+        f"discarded its training of round {round} of {total}, and holds "
+        f"{model if round > 1 else 'the start weights'}. {STOP_TOGETHER} To go on, start all "
+        "sites again."
+    )
+
+
 def describe_farewell(life: Lifecycle) -> str:
     """Say whether the others wait for this peer, which has left; empty unless rounds are left."""
     farewell = life.membership.farewell

@@ -93,6 +93,7 @@ def lifecycle(runtime: Any) -> Lifecycle:
         local=PeerId("e"),
         roster=lambda: [SimpleNamespace(peer=peer, joined_round=1) for peer in runtime.others()],
         joining=frozenset,
+        left_for_good=frozenset,
         member_table={},
         left_at_start={},
     )
@@ -138,6 +139,14 @@ async def test_with_default_settings_two_of_five_begin_after_a_countdown() -> No
     first, *_, last = (describe_event(event, str) for event in runtime.events)
     assert first == "waits up to 2 min for 4 more members: 1 of 5 are here"
     assert re.fullmatch(r"waits up to [\d.]+ s for 3 more members: 2 of 5 are here", last or "")
+
+
+async def test_a_long_wait_is_reported_every_ten_minutes() -> None:
+    runtime: Any = FakeRuntime()
+    runtime.members = list
+    await lifecycle(runtime).gatherer(1240.0).wait(own_round=1)
+    seconds = [event.in_seconds for event in runtime.events]
+    assert seconds == pytest.approx([1240, 1210, 610, 10], abs=1.0)
 
 
 async def test_members_that_leave_while_they_are_asked_do_not_count() -> None:

@@ -1,0 +1,33 @@
+"""Notices when a peer that is left with too few members should end its rounds."""
+
+from __future__ import annotations
+
+from p2pfl_torrent.core.exchange.waiting import strands_at
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+
+PAUSE = 0.25  # seconds between two checks while too few members are left
+IDLE_PAUSE = 2.0  # and otherwise
+
+
+async def until_stranded(life: Lifecycle, *, needs_request: bool) -> None:
+    """Return when the exchange that is under way should be abandoned, with its round left open.
+
+    The peer may only be cut off, so it must record no round that the others know nothing of.
+
+    Args:
+        needs_request: whether only the user can end the wait, by ``go-on``.
+    """
+    runtime = life.runtime
+    facts = life.pace.facts
+    while True:
+        await runtime.sleep(PAUSE if facts.has_too_few else IDLE_PAUSE)
+        if runtime.now() >= (until := life.too_few_until):
+            continue
+        if facts.is_wait_ended:
+            return
+        if needs_request or life.membership.joining():
+            continue
+        has_final_leaver = bool(life.membership.left_for_good())
+        if runtime.now() >= strands_at(facts, until, has_final_leaver=has_final_leaver):
+            life.pace.go_on(None)
+            return
