@@ -100,7 +100,7 @@ class Consortium:
     def go_on(self, *peers):
         for peer in peers:
             pace = self[peer].life.pace
-            pace.absences.waive(pace.facts.away)
+            pace.go_on(None)
             self.network.feed(peer, Tick())
 
     def rounds_with(self, site, seen_by=SMALL):

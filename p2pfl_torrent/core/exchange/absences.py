@@ -194,6 +194,29 @@ class Absences:
 
     # --- queries -----------------------------------------------------------------------------
 
+    def __contains__(self, member: PeerId) -> bool:
+        """Whether a member was lost, and has not counted in a round since."""
+        return member in self._absences
+
+    def first_rounds(self) -> dict[PeerId, int]:
+        """Return ``Absence.first_round`` of each such member."""
+        return {member: each.first_round for member, each in self._absences.items()}
+
+    def num_dead(self) -> int:
+        """Return how many of the members that are away were declared dead."""
+        return len(self._facts.away & self._facts.dead)
+
+    def num_given_up(self) -> int:
+        """Return how many of the members that are away were given up, as of the last review."""
+        return sum(self._absences[member].is_given_up for member in self._facts.away)
+
+    def timeout_at(self, joining: Set[PeerId]) -> float:
+        """Return when ``absence_timeout`` is over for all but these; inf if it does not apply."""
+        away = self._facts.away - joining
+        if not away or (patience := self._facts.patience.away) is None:
+            return math.inf
+        return max(self._absences[member].since for member in away) + patience
+
     def awaited(self, now: float) -> list[PeerId]:
         """Return the members that are away, and whose patience still runs."""
         if not self._facts.away:

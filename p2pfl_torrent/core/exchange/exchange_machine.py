@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import random
 from collections.abc import Mapping
-from functools import partial
 from types import MappingProxyType
 
 from msgspec.structs import replace
@@ -152,7 +151,7 @@ class ExchangeMachine:
                 state.draw = state.draw.with_returned(state.terms, event.live)
             event = replace(event, live=state.draw.awaited_from(event.live))
         state.live, state.dead = MappingProxyType(dict(event.live)), event.dead
-        state.members.update(event.live, state.pace.facts.absences)  # also from before a restart
+        state.members.update(event.live, state.pace.absences.first_rounds())  # also restored ones
         drawn = None if state.draw is None else state.draw.drawn
         state.pace.set_members(self._roster, state.live, drawn, now)
         effects = self.route.members_changed(event)
@@ -336,22 +335,23 @@ class ExchangeMachine:
         if state.clock is None or state.phase in ("missed", "closed"):
             return []
         pace.advance(
-            now, partial(self._release_absent, now), has_published=state.phase != "training"
+            now,
+            self._has_delivered,
+            has_published=state.phase != "training",
+            has_common_model=self.route.has_common_model,
         )
         members = state.training(self.route.group.keys())
         change = state.clock.advance(members, now, pace.reasons, pace.late_owners)
         return [] if change is None else [self._report_deadline(change, now)]
 
-    def _release_absent(self, now: float, member: PeerId) -> bool:
-        """Follow others that have gone on; return whether the round can do without a member."""
-        state, route = self.state, self.route
-        if route.has_common_model and state.pace.absences.follow_later_round(now):
-            return True
+    def _has_delivered(self, member: PeerId) -> bool:
+        """Whether the round can do without a member that is away."""
+        state = self.state
         # A minority may be cut off itself, with updates that the others still need.
         is_majority = (
             len(state.live) > len(state.pace.expected_back) and not state.has_too_few_members
         )
-        return self.inbox.is_left_behind() or (is_majority and route.has_delivered(member))
+        return self.inbox.is_left_behind() or (is_majority and self.route.has_delivered(member))
 
     def _predicted_miss(self, now: float) -> float:
         """Share of the missing bytes that will not arrive by the deadline."""

@@ -16,11 +16,15 @@ from p2pfl_torrent.core.exchange.waiting import (
     Patience,
     Reason,
     Wait,
+    alone_seconds,
     decide,
+    members_to_gather,
+    patience_seconds,
+    strands_at,
     training_ends_at,
 )
 from p2pfl_torrent.core.genesis import RoundTerms
-from p2pfl_torrent.core.membership.activity import Activity, Task
+from p2pfl_torrent.core.membership.activity import Activity, Stance, Task
 from p2pfl_torrent.core.peers import PeerId
 
 NO_PATIENCE = Patience(0.0, 0.0, 0.0, is_members_set=True, away=0.0)
@@ -40,8 +44,9 @@ class Pace:
     """
 
     def __init__(self, local: PeerId, terms: RoundTerms, *, is_open: bool = True) -> None:
-        self.facts = Facts(local, terms, NO_PATIENCE, is_open=is_open)
-        self.absences = Absences(self.facts, is_open=is_open)
+        self.terms = terms
+        self._facts = Facts(local, terms, NO_PATIENCE, is_open=is_open)
+        self.absences = Absences(self._facts, is_open=is_open)
         self.activities: dict[PeerId, Activity] = {}
         self.last_activities: dict[PeerId, Activity] = {}
         self.late_owners: Set[PeerId] = frozenset()
@@ -53,9 +58,13 @@ class Pace:
 
     # --- what happens ------------------------------------------------------------------------
 
+    def set_patience(self, patience: Patience) -> None:
+        """Record how long this peer waits. Until then, it waits for nobody that is away."""
+        self._facts.patience = patience
+
     def begin_round(self, round: int, now: float, *, is_caught_up: bool) -> None:
         """Go on to another round; ``is_caught_up`` if its weights came from other members."""
-        facts = self.facts
+        facts = self._facts
         self._count_time(now)
         self.absences.end_round(is_caught_up=is_caught_up)
         if facts.round and not self.absences.awaited(now):
@@ -85,7 +94,7 @@ class Pace:
         now: float,
     ) -> None:
         """Record a roster. ``live`` and ``drawn`` are as in ``Facts``."""
-        facts = self.facts
+        facts = self._facts
         self._count_time(now)
         has_lost_work = facts.owing() & roster.dead and now >= facts.began_at + LONG_ROUND
         had_too_few = facts.has_too_few
@@ -100,7 +109,7 @@ class Pace:
 
     def go_on(self, members: Set[PeerId] | None) -> None:
         """Record that the user gives up those of these members that are missing; None for all."""
-        facts = self.facts
+        facts = self._facts
         self.absences.waive(facts.away if members is None else facts.away & members)
         awaited = sum(not facts.absences[member].is_waived for member in facts.away)
         is_missing = members is None or bool(members - facts.live.keys())
@@ -110,18 +119,28 @@ class Pace:
             facts.waives_all = True
 
     def advance(
-        self, now: float, has_delivered: Callable[[PeerId], bool], *, has_published: bool
+        self,
+        now: float,
+        has_delivered: Callable[[PeerId], bool],
+        *,
+        has_published: bool,
+        has_common_model: bool,
     ) -> None:
         """Bring ``reasons`` up to date. Call this after each event.
 
         Args:
             has_delivered: whether the round needs nothing more of a member that is away.
+            has_common_model: whether this peer can follow members that are in a later round.
         """
-        facts = self.facts
+        facts = self._facts
         # The user may have given a member up, and the patience grows with a first training.
         is_due = now >= self._changes_at or Reason.AWAY in self.reasons
         if not facts.terms.has_deadline and (self.awaits_absent or facts.delivered):
-            before, facts.delivered = facts.delivered, set(filter(has_delivered, facts.away))
+            before = facts.delivered
+            if facts.away and has_common_model and self.absences.follow_later_round(now):
+                facts.delivered = set(facts.away)
+            else:
+                facts.delivered = set(filter(has_delivered, facts.away))
             is_due |= before != facts.delivered
         if is_due:
             self._count_time(now)
@@ -130,7 +149,7 @@ class Pace:
 
     def _distrust_overdue(self, now: float, *, has_published: bool) -> None:
         """Ignore the activities of the members that have owed their updates for too long."""
-        facts = self.facts
+        facts = self._facts
         is_due = now >= training_ends_at(facts) and not facts.terms.is_set("train_timeout")
         if not is_due or not (overdue := facts.owing() - {facts.local}):
             return
@@ -142,7 +161,7 @@ class Pace:
 
     def _count_time(self, now: float) -> None:
         """Account for the time since the last review, before the facts change."""
-        facts, since, self._reviewed_at = self.facts, self._reviewed_at, now
+        facts, since, self._reviewed_at = self._facts, self._reviewed_at, now
         if facts.owing():
             facts.owed_at = now
         if self.absences.awaited(since):
@@ -154,7 +173,7 @@ class Pace:
             self._worked += now - since
 
     def _review(self, now: float) -> None:
-        facts = self.facts
+        facts = self._facts
         trusted = facts.activities = {
             member: activity
             for member, activity in self.activities.items()
@@ -182,13 +201,55 @@ class Pace:
         """The members that are away and whose patience runs, as of the last event."""
         return self.absences.awaited(self._reviewed_at)
 
+    @property
+    def is_in_run(self) -> bool:
+        """Whether this peer has begun a round."""
+        return self._facts.round > 0
+
+    @property
+    def has_too_few(self) -> bool:
+        """Whether there are too few live members for an exchange."""
+        return self._facts.has_too_few
+
+    @property
+    def is_wait_ended(self) -> bool:
+        """Whether this peer has stopped waiting although too few members are left."""
+        return self._facts.is_wait_ended
+
+    @property
+    def waited_since(self) -> float:
+        """Since when any member announces that it waits in this round or a later one."""
+        return self._facts.waited_since
+
+    @property
+    def patience_seconds(self) -> float:
+        """How long rounds wait for a member, from its first loss on."""
+        return patience_seconds(self._facts)
+
+    def alone_seconds(self, training_seconds: float) -> float:
+        """As ``waiting.alone_seconds``."""
+        return alone_seconds(self._facts, training_seconds)
+
+    def strands_at(self, until: float, *, has_final_leaver: bool) -> float:
+        """As ``waiting.strands_at``."""
+        return strands_at(self._facts, until, has_final_leaver=has_final_leaver)
+
+    def members_to_gather(self, usual: int, given_up: Set[PeerId], final_leavers: int) -> int:
+        """As ``waiting.members_to_gather``."""
+        return members_to_gather(self._facts, usual, given_up, final_leavers)
+
+    def stances_on_this_peer(self) -> set[Stance]:
+        """Return what the live members announce about this peer's absence."""
+        stances = (each.stance_on(self._facts.local) for each in self._facts.activities.values())
+        return {stance for stance in stances if stance is not None}
+
     def waits(self, goal: Goal, now: float) -> list[Wait]:
         """Return what keeps this peer from a goal now."""
-        return decide(self.facts, goal, now)
+        return decide(self._facts, goal, now)
 
     def sum_waits(self, present: Set[PeerId], began_at: float, now: float) -> list[Wait]:
         """Return what a sum waits for, given the members in it and the time of the call."""
-        return decide(replace(self.facts, delivered=present, began_at=began_at), Goal.SUM, now)
+        return decide(replace(self._facts, delivered=present, began_at=began_at), Goal.SUM, now)
 
     def next_wakeup(self, now: float) -> float:
         """When ``reasons`` changes, unless something happens before."""

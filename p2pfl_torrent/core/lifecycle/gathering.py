@@ -18,7 +18,6 @@ from p2pfl_torrent.core.exchange.state_votes import (
     MAX_EXTENSIONS,
     quorum_round,
 )
-from p2pfl_torrent.core.exchange.waiting import members_to_gather
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.membership.membership_machine import Membership
@@ -164,7 +163,7 @@ class Gatherer:
         self._runtime = runtime
         self._membership = membership
         self._pace = pace
-        self._terms = pace.facts.terms
+        self._terms = pace.terms
         self._needed = needed
         self._seconds = seconds
         self.until = runtime.now() + seconds
@@ -181,7 +180,7 @@ class Gatherer:
         """The number of members to wait for, without those whose patience is over."""
         gone = self._pace.absences.given_up(self._runtime.now()) - self._membership.joining()
         final_leavers = len(self._membership.left_for_good())
-        return members_to_gather(self._pace.facts, self._needed, gone, final_leavers)
+        return self._pace.members_to_gather(self._needed, gone, final_leavers)
 
     def here(self, own_round: int) -> Gathering:
         """The peers that are online. ``own_round`` is ``Gathering.own``."""
@@ -269,15 +268,13 @@ class Gatherer:
         self._reported = members, now + (LATER_REMINDER if is_long else REMINDER)
         is_stuck = gathering.is_restart and previous == members < self.needed
         advice = MISSED_THE_END if is_stuck else ""
-        away = self._pace.facts.away - self._membership.joining()
         has_enough = members >= self._terms.min_members
-        if self._pace.facts.round and not has_enough and not self._terms.has_deadline:
+        if self._pace.is_in_run and not has_enough and not self._terms.has_deadline:
             advice = f"{advice} {END_ROUNDS}".lstrip()
         elif has_enough and not self._terms.has_deadline:
             advice = f"{advice} {GO_ON}" if is_stuck else ""
-            if away and (patience := self._pace.facts.patience.away) is not None:
-                since = max(self._pace.facts.absences[member].since for member in away)
-                seconds_left = min(seconds_left, max(0.0, since + patience - now))
+            until = self._pace.absences.timeout_at(self._membership.joining())
+            seconds_left = min(seconds_left, max(0.0, until - now))
         self._runtime.emit(WaitingForMembers(members, self.needed, round(seconds_left, 1), advice))
 
 

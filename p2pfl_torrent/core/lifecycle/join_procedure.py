@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
-from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS, patience_seconds
+from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
@@ -67,9 +67,10 @@ class JoinProcedure:
 
     async def _doubt_many_deaths(self) -> None:
         """Wait briefly if most former members count as dead: the rest may have been cut off."""
-        facts, until = self._life.pace.facts, self._runtime.now() + REUNION_SECONDS
-        while not facts.terms.has_deadline and self._runtime.now() < until:
-            if not 0 < len(self._runtime.others()) < len(facts.away & facts.dead):
+        pace = self._life.pace
+        until = self._runtime.now() + REUNION_SECONDS
+        while not pace.terms.has_deadline and self._runtime.now() < until:
+            if not 0 < len(self._runtime.others()) < pace.absences.num_dead():
                 return
             await self._runtime.sleep(PAUSE)
 
@@ -201,11 +202,10 @@ class JoinProcedure:
         life, pace = self._life, self._life.pace
         if life.round_terms.has_deadline or round > life.total:
             return False
-        stances = {each.stance_on(life.machine.local) for each in pace.facts.activities.values()}
-        if stances - {None}:
+        if stances := pace.stances_on_this_peer():
             return Stance.AWAITED in stances
         # The others may not have announced that yet. In round 1, nobody knows how long rounds are.
-        is_patient = round == 1 or patience_seconds(pace.facts) > 0
+        is_patient = round == 1 or pace.patience_seconds > 0
         return is_patient and (pace.absences.is_restored or life.membership.joined_before > 0)
 
     def _too_few(self, gatherer: Gatherer) -> str:

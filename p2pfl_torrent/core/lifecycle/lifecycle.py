@@ -23,8 +23,6 @@ from p2pfl_torrent.core.exchange.waiting import (
     ABSENT,
     Goal,
     Patience,
-    alone_seconds,
-    patience_seconds,
 )
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import END_ROUNDS, PAUSE, Gatherer, Step, members_needed
@@ -90,7 +88,7 @@ class Lifecycle:
         self.wait_reports = WaitReports(runtime, machine.state, membership)
         self.activity = OwnActivity(runtime, machine, membership, self.wait_reports)
         self.pace = machine.state.pace
-        self.pace.facts.patience = patience
+        self.pace.set_patience(patience)
         if sums is not None and not self.round_terms.has_deadline:
             sums.wait_for_absent = self._wait_for_absent
         self.round = 0
@@ -124,7 +122,7 @@ class Lifecycle:
         not leave as a finished peer, for which they would not wait.
         """
         self.membership.farewell = farewell
-        if not farewell.is_final and patience_seconds(self.pace.facts):
+        if not farewell.is_final and self.pace.patience_seconds:
             self.membership.result = None
 
     def stop(self) -> None:
@@ -269,7 +267,7 @@ class Lifecycle:
         if not self._needs_members:
             return
         now = self.runtime.now
-        until = now() + alone_seconds(self.pace.facts, self.activity.training_seconds)
+        until = now() + self.pace.alone_seconds(self.activity.training_seconds)
         until = max(until, self._absent_until())
         while True:
             self._advance(PhaseEvent.WAIT_BEGINS)
@@ -308,7 +306,7 @@ class Lifecycle:
     @property
     def too_few_until(self) -> float:
         """Until when the exchange waits because too few members are left; -inf if it does not."""
-        if not self.pace.facts.has_too_few or self.phase == "aggregating":
+        if not self.pace.has_too_few or self.phase == "aggregating":
             return -math.inf
         return max(self._gathers_until, self._absent_until())
 

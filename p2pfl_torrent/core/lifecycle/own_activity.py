@@ -21,7 +21,6 @@ from p2pfl_torrent.core.exchange.waiting import (
     TRAININGS,
     Goal,
     Reason,
-    patience_seconds,
     stuck_after,
 )
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
@@ -176,7 +175,7 @@ class OwnActivity:
                 self._reports.report(
                     self._goal, is_long_round=self._long_round == self._state.round
                 )
-                self._membership.keeps_position = patience_seconds(self._pace.facts) > 0
+                self._membership.keeps_position = self._pace.patience_seconds > 0
                 await self._check_if_left_behind()
                 await runtime.sleep(INTERVAL)
         finally:
@@ -255,7 +254,7 @@ class OwnActivity:
 
     def _check_if_stuck(self, now: float) -> None:
         """Leave the roster if others wait, and the program gives no sign of work."""
-        waited = now - max(self._pace.facts.waited_since, self._returned_at) + NOTICE_SECONDS
+        waited = now - max(self._pace.waited_since, self._returned_at) + NOTICE_SECONDS
         allowed = stuck_after(self._terms, self.usual_seconds)
         is_suspicious = min(waited, now - self._worked_at) >= allowed / 4
         if is_suspicious and self.sensor is not None and self.sensor.has_noticed_work():

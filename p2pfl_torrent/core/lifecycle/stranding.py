@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from p2pfl_torrent.core.exchange.waiting import strands_at
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 
 PAUSE = 0.25  # seconds between two checks while too few members are left
@@ -18,16 +17,16 @@ async def until_stranded(life: Lifecycle, *, needs_request: bool) -> None:
         needs_request: whether only the user can end the wait, by ``go-on``.
     """
     runtime = life.runtime
-    facts = life.pace.facts
+    pace = life.pace
     while True:
-        await runtime.sleep(PAUSE if facts.has_too_few else IDLE_PAUSE)
+        await runtime.sleep(PAUSE if pace.has_too_few else IDLE_PAUSE)
         if runtime.now() >= (until := life.too_few_until):
             continue
-        if facts.is_wait_ended:
+        if pace.is_wait_ended:
             return
         if needs_request or life.membership.joining():
             continue
         has_final_leaver = bool(life.membership.left_for_good())
-        if runtime.now() >= strands_at(facts, until, has_final_leaver=has_final_leaver):
-            life.pace.go_on(None)
+        if runtime.now() >= pace.strands_at(until, has_final_leaver=has_final_leaver):
+            pace.go_on(None)
             return

@@ -148,8 +148,7 @@ class EverybodyRoute(Route):
         effects = super().members_changed(roster)
         before, self._last_live = self._last_live, self.exchange.live
         if not self.exchange.round_terms.has_deadline:  # a member that returns may be ahead too
-            absences = self.exchange.pace.facts.absences
-            before = {**{peer: each.first_round for peer, each in absences.items()}, **before}
+            before = {**self.exchange.pace.absences.first_rounds(), **before}
         ahead = filter(self._is_ahead, before.keys() & roster.live.keys())
         self._gone_ahead.update(peer for peer in ahead if before[peer] <= self.exchange.round)
         if self._caught_up_round:  # newcomers may have announced an update
@@ -243,7 +242,7 @@ class EverybodyRoute(Route):
     def _is_ahead(self, member: PeerId) -> bool:
         """Whether a member sits out the next round, or is back for it, and may have an update."""
         exchange = self.exchange
-        is_back = member in exchange.pace.facts.absences and not exchange.round_terms.has_deadline
+        is_back = member in exchange.pace.absences and not exchange.round_terms.has_deadline
         last = exchange.round if is_back else exchange.round + 1
         return self.has_common_model and exchange.live[member] > last
 

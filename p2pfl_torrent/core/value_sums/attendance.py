@@ -38,7 +38,7 @@ class SumAttendance:
         now: float,
         drawn: Set[PeerId] = frozenset(),
     ) -> None:
-        terms = pace.facts.terms
+        terms = pace.terms
         self.offers = {local: own}
         self.passed: set[PeerId] = set()
         self.live = live
@@ -124,7 +124,7 @@ class SumAttendance:
             self._deadline = min(self._deadline, now + self._terms.exchange_timeout)
         if self._place.is_in_loop:  # one that joins in this round may skip the place
             unknown = [m for m in unknown if live[m] <= self._place.round or m not in self._pauses]
-        given_up = sum(self._pace.facts.absences[m].is_given_up for m in self._pace.facts.away)
+        given_up = self._pace.absences.num_given_up()
         is_lacking = unknown or len(live) + given_up < self._expected or self._lacks_members
         return now >= self._deadline or not is_lacking
 

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 import trio
 
 from p2pfl_torrent.core.errors import ConfigError, UpdateError
-from p2pfl_torrent.core.exchange.waiting import patience_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
 from p2pfl_torrent.core.peers import PeerId, is_hidden
@@ -67,7 +66,7 @@ def describe_farewell(life: Lifecycle) -> str:
         return (
             "The others go on without this site until it returns, because rounds have a deadline."
         )
-    if not (seconds := patience_seconds(life.pace.facts)):
+    if not (seconds := life.pace.patience_seconds):
         return (
             "The others go on without this site if enough remain. To make them wait for a site "
             "that is stopped, set federate.absence_timeout at every site."

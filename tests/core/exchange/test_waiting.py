@@ -35,7 +35,7 @@ def set_roster(pace, live, now=0, **gone):
 def after_loss(usual=3600, patience=UNSET, is_open=True, **terms):
     """Return the pace of "a", which has lost "c" at the time 0."""
     pace = Pace("a", structs.replace(TERMS, **terms), is_open=is_open)
-    pace.facts.patience = patience
+    pace.set_patience(patience)
     set_roster(pace, "abc")
     pace.begin_round(2, 0, is_caught_up=False)
     pace.set_activity("a", Activity(2, Task.WAITING, 1, has_published=True), 0)
@@ -87,7 +87,7 @@ def test_a_training_that_begins_within_the_patience_gets_its_own_day():
 def test_only_an_open_swarm_lets_a_member_take_the_place_of_another(is_open):
     pace = after_loss(is_open=is_open)
     pace.set_activity("b", Activity(2, Task.TRAINING, stances=(("c", Stance.REPLACED),)), 1)
-    assert list(pace.facts.absences) == ["b" if is_open else "c"]
+    assert list(pace.absences.first_rounds()) == ["b" if is_open else "c"]
 
 
 def test_a_peer_follows_an_earlier_version_that_has_gone_on():

@@ -13,7 +13,6 @@ from typing import Any
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals
-from p2pfl_torrent.core.exchange.waiting import patience_seconds
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, shallowest_depth
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
@@ -101,9 +100,10 @@ class LayerCollector(Collector):
 
     def _is_interrupted(self, arrival: Arrival) -> bool:
         """Whether layers are late because of an absence that the round waits for."""
-        facts, owner = self._state.exchange.pace.facts, arrival.manifest.owner
-        was_away = owner in facts.absences or not self._state.downloader.has_holder(owner)
-        return was_away and not arrival.has_ended and patience_seconds(facts) > 0
+        pace = self._state.exchange.pace
+        owner = arrival.manifest.owner
+        was_away = owner in pace.absences or not self._state.downloader.has_holder(owner)
+        return was_away and not arrival.has_ended and pace.patience_seconds > 0
 
     def _observe(self, updates: Collection[UpdateId], now: float) -> ChunkArrivals:
         """Note the time of the files that have arrived since the last call."""
