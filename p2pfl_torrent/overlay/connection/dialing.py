@@ -267,13 +267,16 @@ def parse_circuit_address(peer_id: str, address: str) -> tuple[str, str]:
     return str(relay), relay_address
 
 
+OTHER_KEY = "the peer that answers there is"
+
+
 def failure_reason(error: BaseException) -> str:
     """Describe briefly why a dial failed, by the first cause in py-libp2p's chain of errors."""
     while isinstance(error.__cause__, BaseLibp2pError) and str(error.__cause__):
         error = error.__cause__
     text = str(error) or type(error).__name__
     if isinstance(error, PeerIDMismatchesPubkey):
-        return f"the peer that answers there is {text.rpartition('=')[2]}"
+        return f"{OTHER_KEY} {text.rpartition('=')[2]}"
     if isinstance(error, NEGOTIATION_ERRORS):
         if text.startswith("the stream"):  # it ended or broke
             return (

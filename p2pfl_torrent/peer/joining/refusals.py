@@ -14,7 +14,9 @@ from p2pfl_torrent.core.errors import RemoteProtocolError, shorten
 from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms
 from p2pfl_torrent.core.membership.member_messages import Join
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import JoinRefused, PeerEvent, WaitingForMembers
+from p2pfl_torrent.core.user_events import JoinRefused, PeerEvent, WaitingForMembers, WarningIssued
+from p2pfl_torrent.overlay.connection.dialing import OTHER_KEY
+from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.wording import some_of
 
 ADAPTING_SECONDS = 3.0  # a peer that adopts the swarm's terms asks again within this time
@@ -139,3 +141,16 @@ def other_swarm_reason(ours: str, theirs: str) -> str:
         f"swarm.name is {ours!r} here and {shorten(theirs)!r} there. Both sites need the file of "
         "the same run."
     )
+
+
+def warn_of_other_key(config: PeerConfig, feed: EventFeed, peer: PeerId, reason: str) -> None:
+    """Warn if a request has failed because an unknown key answers at a named site's address."""
+    sites = config.swarm.sites.values()
+    has_address = any(address.endswith(f"/{peer}") for address in config.network.bootstrap)
+    _, found, answered = reason.partition(f"{OTHER_KEY} ")
+    if found and peer in sites and has_address and not answered.startswith(tuple(sites)):
+        message = (
+            f"A peer with an unknown key answers at the address of {peer}, so that site cannot be "
+            "reached. Check its address in network.bootstrap, and that it has its identity.key."
+        )
+        feed.emit(WarningIssued(f"other key {peer}", message), is_urgent=True)

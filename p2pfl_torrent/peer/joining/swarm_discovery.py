@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -118,9 +118,16 @@ class SwarmInfo:
 
 
 class HostMemberNetwork:
-    """Sends requests of the members protocol and gossips statements, over one host."""
+    """Sends requests of the members protocol and gossips statements, over one host.
 
-    def __init__(self, host: Host, gossip: Gossip, topic: str) -> None:
+    Args:
+        on_failure: called with the peer and the reason if a request gets no answer.
+    """
+
+    def __init__(
+        self, host: Host, gossip: Gossip, topic: str, on_failure: Callable[[PeerId, str], object]
+    ) -> None:
+        self._on_failure = on_failure
         self._host = host
         self._gossip = gossip
         self._topic = topic
@@ -129,7 +136,11 @@ class HostMemberNetwork:
         self, peer: PeerId, addrs: Sequence[str], request: MemberRequest, timeout: float
     ) -> MemberResponse:
         """As ``MemberNetwork.request``."""
-        return await ask_peer(self._host, peer, addrs, request, timeout)
+        try:
+            return await ask_peer(self._host, peer, addrs, request, timeout)
+        except EdgeClosedError as error:
+            self._on_failure(peer, str(error))
+            raise
 
     async def gossip(self, data: bytes) -> None:
         """Publish a batch of signed statements."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -32,6 +33,7 @@ from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.interfaces import ByteStream
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.peer.adapters import HostDialer, open_stream
+from p2pfl_torrent.peer.joining.refusals import warn_of_other_key
 from p2pfl_torrent.peer.joining.swarm_discovery import HostMemberNetwork
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.connectivity import Connectivity
@@ -83,7 +85,12 @@ class SwarmConnection:
         self.membership = MembershipDriver(
             membership,
             genesis,
-            HostMemberNetwork(local.host, local.gossip, self._topics.members),
+            HostMemberNetwork(
+                local.host,
+                local.gossip,
+                self._topics.members,
+                partial(warn_of_other_key, local.config, local.feed),
+            ),
             terms=genesis.terms.with_schedule(exchange.round_terms),
             on_change=self._report_member_change,
             on_roster=self._update_roster,

@@ -5,11 +5,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pfl_torrent import JoinError, WaitingForMembers
+from p2pfl_torrent import JoinError, WaitingForMembers, WarningIssued
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import combine_sources
+from p2pfl_torrent.overlay.host import open_host
+from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.peer_identity import identity_of
-from tests.peer.consortium import init, on_free_ports, running, site
+from tests.peer.consortium import config_of, init, on_free_ports, running, site
 from tests.peer.swarms import Member, all_done, at_once, until
 
 
@@ -71,3 +73,12 @@ async def test_a_site_waits_while_another_is_in_the_previous_run(name, processor
         async with running(*second.values()):
             await all_done([early, *second.values()])
     assert len(early.reports[0].counted) == 3
+
+
+@pytest.mark.thorough
+async def test_a_site_says_that_another_key_answers_for_its_partner(processor_clock):
+    init("a", "b")
+    stranger = Identity.load_or_create(Path("other.key"))
+    listen = [each.replace("0.0.0.0", "127.0.0.1") for each in config_of("b").network.listen]
+    async with open_host(stranger, listen), running(a := site("a")):
+        await until(lambda: any("address of b" in e.message for e in a.events_of(WarningIssued)))
