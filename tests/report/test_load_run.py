@@ -57,7 +57,9 @@ def test_an_update_that_was_merged_in_a_later_round_is_shown_as_counted(tmp_path
 
 
 def test_waiting_for_an_update_that_never_came_is_not_blamed_on_a_link(tmp_path: Path) -> None:
-    run_summary = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4), (2, 3)}))))
+    run_summary = load_run(
+        write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4), (2, 3)})))
+    )
     del run_summary.peers["peer-4"].reports[1]  # it was still training
     for label in ("peer-1", "peer-2", "peer-3"):
         rounds = run_summary.peers[label].rounds
@@ -67,7 +69,9 @@ def test_waiting_for_an_update_that_never_came_is_not_blamed_on_a_link(tmp_path:
 
 
 def test_a_peer_is_not_named_among_those_that_did_not_wait_for_it(tmp_path: Path) -> None:
-    run_summary = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4), (2, 3)}))))
+    run_summary = load_run(
+        write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4), (2, 3)})))
+    )
     # In the mode reduce, a late peer downloads the same averages, and reports itself as missing.
     rounds = run_summary.peers["peer-4"].rounds
     rounds[1] = replace(rounds[1], report=run_summary.peers["peer-1"].reports[1])

@@ -152,3 +152,31 @@ def test_what_python_prints_at_its_start_is_no_failure_of_an_overlay(project, mo
     Path("sitecustomize.py").write_text("print('Welcome')")
     monkeypatch.setenv("PYTHONPATH", str(project), prepend=os.pathsep)
     assert overlays.find_failures(project.with_name("peers") / "peer-1", [str(project)]) == {}
+
+
+CONTINUES = """\
+import os, pathlib
+for name in "large", "data/large", "../beside/large":
+    pathlib.Path(name).write_text(pathlib.Path(name).read_text() + "+")
+    print(pathlib.Path(name).read_text())
+print(os.path.exists("deleted"))
+pathlib.Path("deleted").unlink(missing_ok=True)
+"""
+
+
+@pytest.mark.thorough
+@needs_overlays
+def test_a_restart_in_overlays_keeps_what_the_copy_has_written_and_deleted(project):
+    write("large", "deleted", "../site/large", "../beside/large")
+    enter = f"import os\nos.chdir(os.environ['{overlays.WORK_VARIABLE}'])\n"
+    Path("mine.py").write_text(enter + CONTINUES)
+    peer = project / "runs/two/peers/peer-1"
+    covered = str(project), str(project.with_name("site"))
+    overlays.request(peer, layout.Source(*covered, runs=str(project / "runs"), covered=covered))
+    command = [sys.executable, "-m", overlays.MODULE, peer, "process", "mine"]
+
+    first, second = (subprocess.check_output(command, text=True).split() for _ in range(2))
+
+    overlays.tidy(peer)
+    assert first == ["old+"] * 3 + ["True"]
+    assert second == ["old++"] * 3 + ["False"]
