@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from p2pfl_torrent.learning.state import Module
 
+# These compute nothing. Keras keeps its weights in them, and calls eval() after each epoch.
+CONTAINERS = ("ParameterDict", "ParameterList")
+
 WITHIN_ROUND = (
     "The model is in evaluation mode within a round. If the program validates there, its scores "
     "and its best checkpoint come from this site's own training, not from the swarm's model. Tell "
@@ -30,6 +33,7 @@ class ValidationCheck:
             layer
             for layer in model.modules()
             if any(each.requires_grad for each in layer.parameters(recurse=False))
+            and type(layer).__name__ not in CONTAINERS
         ]
         self._was_training = self._is_training()
 

@@ -260,3 +260,10 @@ def test_a_trainer_is_warned_if_it_chooses_a_checkpoint_within_a_round(
     with recorded_warnings() as messages:
         together(program, rounds=2)
     assert sum("its best checkpoint" in each for each in messages) == (keeps_best and interval == 1)
+
+
+def test_the_mode_of_a_mere_container_of_parameters_shows_no_validation():
+    model = nn.ModuleList([nn.ParameterDict({"kernel": torch.ones(1)})])  # as in Keras
+    check = ValidationCheck(model, checks_within_rounds=True)
+    model.eval()
+    assert check.check_step(ends_round=True) is None
