@@ -144,8 +144,11 @@ def test_pages_that_the_source_mentions_exist() -> None:
 CITED_BY_RELEASES = (
     "docs/how-to/aggregators.md",
     "docs/how-to/chunks.md",
+    "docs/how-to/compression.md",
     "docs/how-to/good-model.md",
+    "docs/how-to/modes.md",
     "docs/how-to/network.md",
+    "docs/how-to/overlap.md",
     "docs/how-to/privacy.md",
     "docs/how-to/secure-a-swarm.md",
     "docs/how-to/slow-links.md",
