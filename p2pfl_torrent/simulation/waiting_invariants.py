@@ -93,7 +93,7 @@ class WaitingInvariants(Invariants):
                 raise self._violation(process, f"{other.name} has worked, and has not counted")
 
     def counts_who_returns(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
-        """Without a deadline, a member that returns within the patience counts in every round."""
+        """Without a deadline, a member that returns in time counts in every round."""
         self._check_patience()
         if self.terms.has_deadline or not self._least_patience:
             return
