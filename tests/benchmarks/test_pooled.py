@@ -153,12 +153,25 @@ def test_missing_data_is_reported_with_the_page_that_lists_it(tmp_path, capsys):
     assert "docs/results/pooled.md lists the files" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    "name", ["choose", "report", "closest", "short", "secure", "layers", "sampling", "noise"]
-)
+def test_a_table_shows_which_runs_are_missing():
+    runs = {
+        (seed, "text", "pooled"): {"accuracy": [40 + seed, 80 + seed], "samples": [3, 1]}
+        for seed in (0, 2)
+    }
+    row, _ = pooled.summarise(runs, Experiment([], tasks=["text", "heart"]))
+    assert row == {"method": "pooled", "text": "51.0 (2.0, 2 seeds)", "heart": "-"}
+
+
+@pytest.mark.parametrize("name", pooled.EXPERIMENTS)
 def test_the_page_has_the_figures_of_the_recorded_runs(name):
     page = (RESULTS / "pooled.md").read_text("utf-8")
-    runs = pooled.read(RESULTS / "pooled/runs.jsonl")
-    for row in pooled.summarise(runs, pooled.EXPERIMENTS[name])[2:]:
-        _, *accuracies, _, distance = row.values()
-        assert (f"{distance:.2f}" if name == "choose" else " | ".join(accuracies)) in page
+    experiment = pooled.EXPERIMENTS[name]
+    rows = pooled.summarise(pooled.read(RESULTS / "pooled/runs.jsonl"), experiment)
+    if name == "choose":
+        lines = [[f"{row['distance']:.2f}"] for row in rows[2:]]
+    elif name in ("corrections", "models"):
+        lines = [[f"`{task}`", *(row[task] for row in rows)] for task in experiment.tasks]
+    else:
+        lines = [[row[task] for task in experiment.tasks] for row in rows[2:]]
+    for cells in lines:
+        assert set(cells) == {"-"} or " | ".join(cells) in page

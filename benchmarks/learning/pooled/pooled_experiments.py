@@ -24,7 +24,7 @@ SMALL_TASKS = (
     *("images", "images-unequal", "text", "text-unequal"),
     *("pretrained", "pretrained-unequal", "heart"),
 )
-SEEDS = (100, 101, 102)  # no task and no setting was chosen with these
+SEEDS = (100, 101, 102)  # the tasks were fixed with other seeds
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ EXPERIMENTS = {
             *(replace(each, feature="kill") for each in (RECOMMENDED, PLAIN)),
             *(replace(each, feature="leaves") for each in (RECOMMENDED, PLAIN)),
         ],
-        SEEDS,
+        SEEDS[:1],
         ("unet", "lora", "pretrained-unequal"),
         PLAIN,
     ),
@@ -77,13 +77,14 @@ EXPERIMENTS = {
     "smallest": Experiment(
         [],
         SEEDS,
-        ("resnet", "bank", "plays", "words", "images-unequal", "text-unequal"),
+        ("resnet", "bank", "plays", "words", "images-unequal"),
         RECOMMENDED,
         views=[
             (method, f"smallest site's {part}")
             for method in (POOLED, RECOMMENDED)
             for part in ("training", "test")
         ],
+        has_mean=False,
     ),
     "momentum": Experiment(
         [CORRECTED, replace(NESTEROV, corrected=True)], SEEDS[:1], MAIN_TASKS, NESTEROV

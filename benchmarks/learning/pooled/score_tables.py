@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable
 from pathlib import Path
 from statistics import fmean
@@ -37,31 +38,33 @@ def summarise(runs: Runs, experiment: Experiment) -> list[dict[str, object]]:
     """Return a row for each method, with each task's mean score and its range over the seeds.
 
     ``distance`` is the mean gap to pooled training, as a share of the baseline's gap.
+    Only recorded runs count, and a row that lacks a task has no mean.
     """
 
     def scores(method: Method, view: str = "") -> dict[str, list[float]]:
-        return {
-            task: [VIEWS[view](runs[seed, task, str(method)]) for seed in experiment.seeds]
-            for task in experiment.tasks
-        }
+        keys = {t: [(seed, t, str(method)) for seed in experiment.seeds] for t in experiment.tasks}
+        return {t: [VIEWS[view](runs[key]) for key in keys[t] if key in runs] for t in keys}
 
     table = {str(method): scores(method) for method in experiment.all_methods}
     table |= {f"{method}, {view}": scores(method, view) for method, view in experiment.views}
-    means = {name: fmean(map(fmean, row.values())) for name, row in table.items()}
-    gaps = {name: means[str(POOLED)] - mean for name, mean in means.items()}
-    unit = gaps[str(experiment.baseline)]
+    complete = (name for name, row in table.items() if experiment.has_mean and all(row.values()))
+    means = {name: fmean(map(fmean, table[name].values())) for name in complete}
+    pooled = means.get(str(POOLED), math.nan)
+    unit = pooled - means.get(str(experiment.baseline), math.nan)
     rows = []
     for name, by_task in table.items():
         row: dict[str, object] = {"method": name}
-        row |= {task: _cell(each) for task, each in by_task.items()}
-        if experiment.has_mean:
+        row |= {task: _cell(each, len(experiment.seeds)) for task, each in by_task.items()}
+        if name in means:
             row["mean"] = round(means[name], 1)
-        if experiment.has_mean and unit > 0:
-            row["distance"] = round(gaps[name] / unit, 2)
+        if name in means and unit > 0:
+            row["distance"] = round((pooled - means[name]) / unit, 2)
         rows.append(row)
     return rows
 
 
-def _cell(scores: list[float]) -> str:
-    mean = f"{fmean(scores):.1f}"
-    return f"{mean} ({np.ptp(scores):.1f})" if len(scores) > 1 else mean
+def _cell(scores: list[float], seeds: int) -> str:
+    if len(scores) < 2:
+        return f"{scores[0]:.1f}" if scores else "-"
+    count = f", {len(scores)} seeds" if len(scores) < seeds else ""
+    return f"{fmean(scores):.1f} ({np.ptp(scores):.1f}{count})"
