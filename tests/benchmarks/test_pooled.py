@@ -174,4 +174,4 @@ def test_the_page_has_the_figures_of_the_recorded_runs(name):
     else:
         lines = [[row[task] for task in experiment.tasks] for row in rows[2:]]
     for cells in lines:
-        assert set(cells) == {"-"} or " | ".join(cells) in page
+        assert " | ".join(cells) in page

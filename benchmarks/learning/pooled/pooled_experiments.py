@@ -90,11 +90,11 @@ EXPERIMENTS = {
         [CORRECTED, replace(NESTEROV, corrected=True)], SEEDS[:1], MAIN_TASKS, NESTEROV
     ),
     "study": Experiment(
-        [replace(RECOMMENDED, feature="fleet"), ALONE],
+        [replace(RECOMMENDED, feature="fleet"), Method("alone")],
         SEEDS[:1],
         ("whole-resnet",),
         replace(PLAIN, feature="fleet"),
-        views=[(ALONE, "on all tests")],
+        views=[(Method("alone"), "on all tests")],
     ),
     "choose": Experiment(
         [
