@@ -128,12 +128,29 @@ class Absences:
             for member in self._absences
             if member not in facts.live and not _is_stuck(activities.get(member))
         }
-        if facts.round and not facts.has_too_few and (seconds := patience_seconds(facts)):
-            for member, absence in self._absences.items():
-                # A peer that went on alone would get another model than those that wait.
+        self._give_up_members(now)
+
+    def _give_up_members(self, now: float, ahead: Collection[Activity] = ()) -> None:
+        """End the patience with each member for which it is over. Nothing else gives one up.
+
+        Args:
+            ahead: the activities of the members that this peer follows into a later round.
+        """
+        facts = self._facts
+        seconds = patience_seconds(facts) if self._absences else 0.0
+        for member, absence in self._absences.items():
+            is_away = member in facts.away
+            if not facts.round:  # no stances are announced yet
+                is_over = absence.is_waived
+            elif ahead:  # earlier versions go on without announcing a stance
+                is_over = is_away and not any(each.stance_on(member) for each in ahead)
+            elif facts.has_too_few or not seconds:
+                is_over = False
+            else:  # a peer that went on alone would get another model than those that wait
                 votes = absence.is_waived + self._count(member, *GOING_ON)
-                is_agreed = member in facts.away and 2 * votes >= len(facts.live)
-                absence.is_given_up |= is_agreed or now >= absence.since + seconds
+                is_agreed = is_away and 2 * votes >= len(facts.live)
+                is_over = is_agreed or now >= absence.since + seconds
+            absence.is_given_up |= is_over
 
     def _learn(self, member: PeerId, stance: Stance, other: PeerId, now: float) -> None:
         facts = self._facts
@@ -151,11 +168,7 @@ class Absences:
                 facts.work_seconds = max(facts.work_seconds, LONG_ROUND)
 
     def follow_later_round(self, now: float) -> bool:
-        """Return whether most others are in a later round.
-
-        If so, this peer gives up the members on which they have no stance: earlier versions go on
-        without announcing one.
-        """
+        """Give up the members without which most others have gone on; return whether they have."""
         facts = self._facts
         ahead = [each for each in facts.activities.values() if each.round > facts.round]
         if 2 * len(ahead) <= len(facts.live.keys() - {facts.local}):
@@ -163,8 +176,7 @@ class Absences:
         self._behind_since = min(self._behind_since, now)
         if now < max(self._changed_at + AGREEMENT_SECONDS, self._behind_since + REUNION_SECONDS):
             return False  # after an outage or a suspension, this peer meets the others one by one
-        for member in facts.away:
-            self._absences[member].is_given_up |= not any(each.stance_on(member) for each in ahead)
+        self._give_up_members(now, ahead)
         return True
 
     def choose_predecessor(self, now: float, *, is_founder: bool) -> bool:
@@ -181,11 +193,11 @@ class Absences:
         self.predecessor = max(vacant, key=lambda member: (absences[member].lost_at, member))
         return True
 
-    def waive(self, members: Iterable[PeerId]) -> None:
+    def waive(self, members: Iterable[PeerId], now: float) -> None:
         """Record that the user wants to go on without members that are away."""
-        for absence in map(self._absences.__getitem__, members):
-            absence.is_waived = True
-            absence.is_given_up |= not self._facts.round  # no stances are announced before that
+        for member in members:
+            self._absences[member].is_waived = True
+        self._give_up_members(now)
 
     def _forget(self, members: Collection[PeerId]) -> None:
         for member in members:

@@ -16,8 +16,8 @@ from p2pfl_torrent.core.exchange.waiting import (
     Patience,
     Reason,
     Wait,
-    alone_seconds,
     decide,
+    longest_wait,
     members_to_gather,
     patience_seconds,
     strands_at,
@@ -110,7 +110,8 @@ class Pace:
     def go_on(self, members: Set[PeerId] | None) -> None:
         """Record that the user gives up those of these members that are missing; None for all."""
         facts = self._facts
-        self.absences.waive(facts.away if members is None else facts.away & members)
+        waived = facts.away if members is None else facts.away & members
+        self.absences.waive(waived, self._reviewed_at)
         awaited = sum(not facts.absences[member].is_waived for member in facts.away)
         is_missing = members is None or bool(members - facts.live.keys())
         if is_missing and facts.round and len(facts.live) + awaited < facts.terms.min_members:
@@ -226,9 +227,9 @@ class Pace:
         """How long rounds wait for a member, from its first loss on."""
         return patience_seconds(self._facts)
 
-    def alone_seconds(self, training_seconds: float) -> float:
-        """As ``waiting.alone_seconds``."""
-        return alone_seconds(self._facts, training_seconds)
+    def longest_wait(self, reason: Reason, training_seconds: float = 0.0) -> float:
+        """As ``waiting.longest_wait``."""
+        return longest_wait(self._facts, reason, training_seconds)
 
     def strands_at(self, until: float, *, has_final_leaver: bool) -> float:
         """As ``waiting.strands_at``."""

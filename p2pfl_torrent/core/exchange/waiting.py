@@ -4,12 +4,7 @@ A time-out that the user has set is a deadline. Any other time-out counts only t
 ``decide`` returns nothing. So a round takes as long as its work does, and a member that is merely
 silent costs no more in a round of hours than in one of seconds.
 
-    reason    the member                                  is awaited until
-    --------  ------------------------------------------  ---------------------------------------
-    TRAINING  announces that it works on its update       a day after anybody began to wait
-    TRANSFER  announces that its transfers make progress  a day after the last training
-    AWAY      is lost, stopped or starting again          the patience is over
-    TOO_FEW   is away, and too few remain without it      three trainings, or ``wait_timeout``
+``longest_wait`` has a case for each row of "Who waits for whom" in docs/reference/failures.md.
 """
 
 from __future__ import annotations
@@ -47,12 +42,14 @@ class Goal(Enum):
 
 
 class Reason(Enum):
-    """Why a peer waits for a member."""
+    """Why a peer waits."""
 
-    TRAINING = auto()
-    TRANSFER = auto()
-    AWAY = auto()
-    TOO_FEW = auto()
+    MEMBERS = auto()  # a run begins, or continues after all have stopped
+    TRAINING = auto()  # a member announces that it works on its update
+    TRANSFER = auto()  # a member announces that its transfers make progress
+    AWAY = auto()  # a member is lost, stopped or starting again
+    TOO_FEW = auto()  # too few members remain for an exchange
+    FINAL_MODEL = auto()  # a member may lack the result of the last round
 
 
 ABSENT = frozenset({Reason.AWAY, Reason.TOO_FEW})
@@ -184,7 +181,7 @@ def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
     terms, owing, until = facts.terms, facts.owing(), training_ends_at(facts)
     trained_at = until if owing else min(until, max(facts.owed_at, facts.away_at))
     if goal is Goal.SUM and not terms.is_set("train_timeout"):
-        until = max(facts.began_at, facts.away_at) + MAX_WAIT
+        until = max(facts.began_at, facts.away_at) + longest_wait(facts, Reason.TRAINING)
     elif goal is Goal.LEAVE:
         until = min(until, facts.began_at + MAX_WAIT)
     for member, activity in facts.activities.items():
@@ -193,7 +190,8 @@ def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
             case Goal.CLOSE:
                 is_awaited = member in owing
                 if activity.is_transferring and activity.round <= facts.round:
-                    yield Wait(member, Reason.TRANSFER, trained_at + MAX_WAIT)
+                    seconds = longest_wait(facts, Reason.TRANSFER)
+                    yield Wait(member, Reason.TRANSFER, trained_at + seconds)
             case Goal.DEAL:
                 is_awaited = (
                     member in owing and member != facts.local and (is_training or is_behind)
@@ -208,7 +206,8 @@ def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
 
 
 def _for_absent(facts: Facts, goal: Goal) -> Iterator[Wait]:
-    patience, seconds = facts.patience, patience_seconds(facts)
+    patience = facts.patience
+    seconds = longest_wait(facts, Reason.AWAY)
     for member, absence in facts.absences.items():
         is_drawn = facts.drawn is None or member in facts.drawn
         trains = is_drawn and facts.live.get(member, absence.first_round) <= facts.round
@@ -230,7 +229,7 @@ def _for_enough(facts: Facts, goal: Goal) -> Iterator[Wait]:
         return
     until = facts.unsettled_at + REUNION_SECONDS
     if facts.has_too_few:
-        until = facts.too_few_since + alone_seconds(facts)
+        until = facts.too_few_since + longest_wait(facts, Reason.TOO_FEW)
     longest = max(MAX_WAIT, facts.patience.members)  # for a member that comes and goes
     for member in sorted(returning - facts.delivered):
         yield Wait(member, Reason.TOO_FEW, min(until, facts.absences[member].since + longest))
@@ -247,6 +246,32 @@ def _may_return(facts: Facts) -> Set[PeerId]:
 # --- limits ------------------------------------------------------------------------------------
 
 
+def longest_wait(facts: Facts, reason: Reason, training_seconds: float = 0.0) -> float:
+    """Return for how many seconds a peer waits for a reason.
+
+    Args:
+        training_seconds: the length of this peer's last training, if it is not announced yet.
+    """
+    terms = facts.terms
+    patience = facts.patience
+    match reason:
+        case Reason.MEMBERS:
+            return terms.join_timeout
+        case Reason.TRAINING:
+            return terms.train_timeout if terms.is_set("train_timeout") else MAX_WAIT
+        case Reason.TRANSFER:
+            return MAX_WAIT
+        case Reason.AWAY:
+            return patience_seconds(facts)
+        case Reason.TOO_FEW:
+            if patience.is_members_set or not _may_return(facts):
+                return patience.members
+            longest = max(training_seconds, facts.work_seconds)
+            return max(patience.members, min(MAX_WAIT, TRAININGS * longest))
+        case Reason.FINAL_MODEL:
+            return patience.linger
+
+
 def patience_seconds(facts: Facts) -> float:
     """Return how long rounds wait for a member, from its first loss on."""
     if facts.terms.has_deadline:
@@ -256,14 +281,6 @@ def patience_seconds(facts: Facts) -> float:
     members = len(facts.live) + sum(not facts.absences[each].is_given_up for each in facts.away)
     is_crowd = max(members, facts.terms.client_num) > MAX_PATIENT_MEMBERS
     return 0.0 if is_crowd or facts.work_seconds < LONG_ROUND else _trainings(facts.work_seconds)
-
-
-def alone_seconds(facts: Facts, training_seconds: float = 0.0) -> float:
-    """Return how long to wait if too few members are left, given this peer's last training."""
-    if facts.patience.is_members_set or not _may_return(facts):
-        return facts.patience.members
-    longest = max(training_seconds, facts.work_seconds)
-    return max(facts.patience.members, min(MAX_WAIT, TRAININGS * longest))
 
 
 def strands_at(facts: Facts, until: float, *, has_final_leaver: bool) -> float:
@@ -297,9 +314,9 @@ def members_to_gather(facts: Facts, usual: int, given_up: Set[PeerId], final_lea
 
 def training_ends_at(facts: Facts) -> float:
     """Return when a peer stops waiting for members that announce that they work."""
-    if facts.terms.is_set("train_timeout"):
-        return facts.began_at + facts.terms.train_timeout
-    return max(facts.waited_since, facts.away_at) + MAX_WAIT
+    is_deadline = facts.terms.is_set("train_timeout")
+    since = facts.began_at if is_deadline else max(facts.waited_since, facts.away_at)
+    return since + longest_wait(facts, Reason.TRAINING)
 
 
 def stuck_after(terms: RoundTerms, usual_seconds: float) -> float:

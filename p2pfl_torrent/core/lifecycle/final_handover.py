@@ -50,7 +50,8 @@ class FinalHandover:
             The weights that this peer took over; None if it kept its own.
         """
         taken: TakenState | None = None
-        pause, linger = FIRST_PAUSE, self._life.patience.linger
+        pause = FIRST_PAUSE
+        linger = self._life.pace.longest_wait(Reason.FINAL_MODEL)
         if distant := sorted(self._not_asked()):  # neighbours may share a model that few have
             self._sample = set(await self._runtime.ask_claims(distant, ASK_PATIENCE))
         progress_at = self._runtime.now()

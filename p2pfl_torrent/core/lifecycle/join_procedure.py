@@ -5,11 +5,11 @@ from __future__ import annotations
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
-from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS
+from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS, Reason
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.readiness import Ready, Resumed, TookOver
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
-from p2pfl_torrent.core.membership.activity import Stance
 
 
 class JoinProcedure:
@@ -31,6 +31,7 @@ class JoinProcedure:
     ) -> None:
         self._life = life
         self._runtime = life.runtime
+        self._readiness = life.readiness
         self._own = own
         self._damage = damage
         self._has_bootstrap = has_bootstrap
@@ -50,7 +51,7 @@ class JoinProcedure:
         if self._own is not None and self._own.round > life.total:
             return self._resume(self._own)
         await self._doubt_many_deaths()
-        gatherer = life.gatherer(life.round_terms.join_timeout)
+        gatherer = life.gatherer(life.pace.longest_wait(Reason.MEMBERS))
         while (step := await self._next_step(gatherer)) is Step.WAIT:
             await self._use_waiting_time(gatherer)
         if step is Step.GIVE_UP:
@@ -58,8 +59,7 @@ class JoinProcedure:
         if self._own is None and self._resumes_own_first_round(gatherer.furthest):
             self._own = await self._runtime.fetch_initial_state(gatherer.until)
         if self._own is not None and self._keeps_position(gatherer.furthest):
-            before = life.membership.joined_before or self._own.round
-            return self._resume(self._own, min(before, gatherer.furthest, self._own.round))
+            return self._resume(self._own, Resumed(self._own.round, gatherer.furthest))
         if step is Step.TAKE_OVER:
             return await self._take_over(gatherer.furthest, is_expected=gatherer.is_restart)
         assert self._own is not None  # only a peer with weights resumes
@@ -112,7 +112,7 @@ class JoinProcedure:
         if has_never_trained and not gatherer.here(self._own_round).is_restart:
             self._own = await self._runtime.fetch_initial_state(gatherer.until)
             if self._own is not None:
-                self._runtime.set_ready(self._own.round)
+                self._readiness.report(Ready(self._own.round))
                 self._was_ready = True
                 return
         await self._runtime.sleep(PAUSE)
@@ -124,8 +124,8 @@ class JoinProcedure:
         assert own is not None  # without a network, the user provides the weights
         self._resume(own)
 
-    def _resume(self, own: OwnState, joined_round: int = 0) -> None:
-        self._runtime.set_ready(joined_round or own.round)
+    def _resume(self, own: OwnState, occasion: Resumed | None = None) -> None:
+        self._readiness.report(occasion or Ready(own.round))
         self._life.begin(own.round, own.base_hash, caught_up=own.is_taken)
 
     def _announce_catching_up(self, gathering: Gathering) -> None:
@@ -136,7 +136,7 @@ class JoinProcedure:
         ahead = [round for round in gathering.ready if round > max(1, gathering.own)]
         if ahead and not self._has_announced_catching_up:
             self._has_announced_catching_up = True
-            self._runtime.set_ready(min(ahead))
+            self._readiness.report(Ready(min(ahead)))
 
     async def _begin_together(self, gatherer: Gatherer, own_round: int) -> Step:
         """Wait until all peers that are online are ready and connected, and return the next step.
@@ -144,7 +144,7 @@ class JoinProcedure:
         Members that were cut off from this peer may have finished rounds in the meantime.
         """
         had_others = bool(self._runtime.others())
-        self._runtime.set_ready(own_round)
+        self._readiness.report(Ready(own_round))
         self._was_ready = True
         until = self._runtime.now() + self._life.patience.edges
         await gatherer.until_ready(until)
@@ -166,20 +166,15 @@ class JoinProcedure:
         """
         patience = self._life.round_terms.join_timeout
         if is_expected:
-            self._runtime.set_ready(furthest)
+            self._readiness.report(Ready(furthest))
         taken = await self._life.take(1, patience)
         if taken is None:
             raise JoinError(
                 "The run is under way, but no member gave the weights of its current round within "
                 f"{patience:g} s; try again, or enter through another member."
             )
-        current = taken.round + taken.behind
-        # With sampling, the others run ahead until a round draws this peer, and then wait for it.
-        is_awaited = (is_expected or self._was_ready) and self._life.round_terms.sample
-        if self._is_awaited_back(current):
-            self._runtime.set_ready(current)
-        elif not is_awaited and (not is_expected or current > furthest):
-            self._life.join_after(current)
+        expected_in = furthest if is_expected else 0
+        self._readiness.report(TookOver(taken.round + taken.behind, expected_in, self._was_ready))
         await self._life.take_over(taken)
 
     def _keeps_position(self, furthest: int) -> bool:
@@ -189,24 +184,14 @@ class JoinProcedure:
         own, some of them may also be a round ahead.
         """
         lead = 0 if self._life.machine.route.has_common_model else 1
-        return 0 < furthest <= self._own_round + lead and self._is_awaited_back(self._own_round)
+        is_near = 0 < furthest <= self._own_round + lead
+        return is_near and self._readiness.standing().is_awaited_back(self._own_round)
 
     def _resumes_own_first_round(self, furthest: int) -> bool:
         """Whether this peer has a model of its own, and has restarted before it had stored any."""
         life = self._life
         was_member = life.pace.absences.is_restored and self._damage is None
         return was_member and furthest <= 2 and not life.machine.route.has_common_model
-
-    def _is_awaited_back(self, round: int) -> bool:
-        """Whether this peer has restarted, and the others keep their round open for it."""
-        life, pace = self._life, self._life.pace
-        if life.round_terms.has_deadline or round > life.total:
-            return False
-        if stances := pace.stances_on_this_peer():
-            return Stance.AWAITED in stances
-        # The others may not have announced that yet. In round 1, nobody knows how long rounds are.
-        is_patient = round == 1 or pace.patience_seconds > 0
-        return is_patient and (pace.absences.is_restored or life.membership.joined_before > 0)
 
     def _too_few(self, gatherer: Gatherer) -> str:
         """The message of the JoinError when too few members came in time."""

@@ -23,11 +23,13 @@ from p2pfl_torrent.core.exchange.waiting import (
     ABSENT,
     Goal,
     Patience,
+    Reason,
 )
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import END_ROUNDS, PAUSE, Gatherer, Step, members_needed
 from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
+from p2pfl_torrent.core.lifecycle.readiness import CaughtUp, Readiness, SitsOut
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
 from p2pfl_torrent.core.membership.membership_machine import Membership
@@ -86,7 +88,8 @@ class Lifecycle:
         self.sums = sums
         self.is_networked = is_networked
         self.wait_reports = WaitReports(runtime, machine.state, membership)
-        self.activity = OwnActivity(runtime, machine, membership, self.wait_reports)
+        self.readiness = Readiness(runtime, machine.state, membership, lambda: self.total)
+        self.activity = OwnActivity(runtime, machine, membership, self.wait_reports, self.readiness)
         self.pace = machine.state.pace
         self.pace.set_patience(patience)
         if sums is not None and not self.round_terms.has_deadline:
@@ -267,7 +270,7 @@ class Lifecycle:
         if not self._needs_members:
             return
         now = self.runtime.now
-        until = now() + self.pace.alone_seconds(self.activity.training_seconds)
+        until = now() + self.pace.longest_wait(Reason.TOO_FEW, self.activity.training_seconds)
         until = max(until, self._absent_until())
         while True:
             self._advance(PhaseEvent.WAIT_BEGINS)
@@ -358,10 +361,7 @@ class Lifecycle:
             await runtime.sleep(PAUSE)
 
     def _announce_no_update(self) -> None:
-        draw, local = self.machine.state.draw, self.machine.local
-        may_be_awaited = draw is None or local in draw.drawn | draw.runners_up
-        if may_be_awaited and self._awaited_from <= self.round:
-            self.runtime.set_ready(self.round + 1)
+        self.readiness.report(SitsOut(self.round))
 
     async def _has_missed_the_end(self) -> bool:
         """Whether the other members had finished the run, and were started again.
@@ -424,13 +424,6 @@ class Lifecycle:
             and known.held.count
             for known in self.machine.registry
         )
-
-    @property
-    def _awaited_from(self) -> float:
-        """The round from which the others wait for this peer's updates; infinite if they do not."""
-        local = self.machine.local
-        rounds = (each.joined_round for each in self.membership.roster() if each.peer == local)
-        return next(rounds, float("inf"))
 
     # --- one exchange ------------------------------------------------------------------------
 
@@ -512,7 +505,8 @@ class Lifecycle:
             taken = await self.take(missed + 1, self.round_terms.exchange_timeout)
             if taken is not None:
                 await self.take_over(taken)
-                self._rejoin(missed, opened_at, taken.behind)
+                was_away = self.activity.was_away_since(opened_at)
+                self.readiness.report(CaughtUp(self.round, missed, taken.behind, was_away))
                 return taken
             # No member has weights of a later round. What has arrived can still be averaged.
             self.runtime.feed(ev.CloseMissedRound())
@@ -532,34 +526,3 @@ class Lifecycle:
         if self.is_networked and not self.round_terms.has_deadline:
             self._announce_no_update()
         self.begin(self.round + 1, base_hash)
-
-    def _rejoin(self, missed: int, missed_since: float, behind: int) -> None:
-        """After a missed round, announce from which round on others should wait for this peer.
-
-        Without a deadline they wait for it at once, and so they do for a peer that was only slow.
-        A peer that was away begins the current round late. With a deadline, the others should not
-        wait for its update before the next one, but merge it if it arrives in time. So a peer that
-        is suspended again and again delays nobody.
-
-        This happens once for each return. If the others never waited, a peer that trains no faster
-        than they do would be late in every round.
-
-        Another member may still be in a round that this peer has skipped, and must stop waiting for
-        it there.
-        """
-        was_away = self.activity.was_away_since(missed_since)
-        if was_away and self.round_terms.has_deadline and self._awaited_from < float("inf"):
-            self.join_after(self.round + behind)
-        elif not self.round_terms.has_deadline:
-            if max(missed + 1, self._awaited_from) < self.round:
-                self.runtime.set_ready(self.round)
-
-    def join_after(self, round: int) -> None:
-        """Announce that the others should wait for this peer only after this round.
-
-        They wait in this round already if they are too few for a secure sum without it.
-        """
-        others = (each for each in self.membership.roster() if each.peer != self.machine.local)
-        num_ready = sum(each.joined_round <= round for each in others)
-        is_needed = self.sums is not None and num_ready < self.round_terms.min_members
-        self.runtime.set_ready(round if is_needed else round + 1)

@@ -23,6 +23,7 @@ from p2pfl_torrent.core.exchange.waiting import (
     Reason,
     stuck_after,
 )
+from p2pfl_torrent.core.lifecycle.readiness import Readiness, Ready, TooLate
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
 from p2pfl_torrent.core.membership.activity import Activity, Task
@@ -63,9 +64,11 @@ class OwnActivity:
         machine: ExchangeMachine,
         membership: Membership,
         reports: WaitReports,
+        readiness: Readiness,
     ) -> None:
         self.has_temporary_key = False
         self._reports = reports
+        self._readiness = readiness
         self.sensor: WorkSensor | None = None
         self.has_late_weights = False
         self.training_seconds, self.was_regular = 0.0, True
@@ -116,7 +119,7 @@ class OwnActivity:
         if was_stuck:
             self._stuck_at = self._runtime.now()
             self.announce()
-            self._runtime.set_ready(self._state.round)
+            self._readiness.report(Ready(self._state.round))
         if task is Task.LEAVING and self._announced is not None:
             self.announce()  # or an earlier activity would stand for good after a quick handover
         self._announce_if_prompt()
@@ -236,10 +239,9 @@ class OwnActivity:
     def _excuse_if_too_late(self, now: float) -> None:
         """Let the others go on, if this peer is back from an outage after collecting has ended."""
         state = self._state
-        if state.phase == "training" and self.was_away_since(state.opened_at):
-            is_awaited = state.joined.get(state.local, math.inf) <= state.round
-            if is_awaited and self._machine.route.has_collected(now):
-                self._runtime.set_ready(state.round + 1)
+        is_back = state.phase == "training" and self.was_away_since(state.opened_at)
+        if is_back and self._machine.route.has_collected(now):
+            self._readiness.report(TooLate(state.round))
 
     async def _check_if_left_behind(self) -> None:
         """After an outage, ask for the others' round: they may not publish for long, or ever."""
@@ -296,7 +298,7 @@ class OwnActivity:
             is_chosen = absences.choose_predecessor(now, is_founder=is_founder)
             has_update = state.phase == "training" or state.registry.find(state.local, state.round)
             if is_chosen and is_awaited and has_update:
-                self._runtime.set_ready(state.round)
+                self._readiness.report(Ready(state.round))
 
     @property
     def _goal(self) -> Goal | None:
