@@ -41,6 +41,7 @@ def first_state_dir(folder: Path) -> Path:
 
 
 @pytest.mark.filterwarnings("ignore:An earlier version of p2pfl-torrent has begun this swarm")
+@pytest.mark.filterwarnings("ignore:This site's statistics")  # each peer has inputs of its own
 @pytest.mark.parametrize("archive", ARCHIVES)
 async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_path: Path) -> None:
     logged = logged_rounds(unpack(archive, tmp_path))
