@@ -63,6 +63,7 @@ if TYPE_CHECKING:
         WaitingForAbsent,
         WaitingForMembers,
         WaitingForWork,
+        WaitingToLeave,
         WarningIssued,
     )
     from p2pfl_torrent.integrations.huggingface import HuggingFaceCallback
@@ -138,6 +139,7 @@ __all__ = [
     "Participation",
     "WaitingForWork",
     "WaitingForAbsent",
+    "WaitingToLeave",
     "WarningIssued",
     # errors and warnings
     "ConfigError",

@@ -40,6 +40,7 @@ from p2pfl_torrent.core.user_events import (
     WaitingForAbsent,
     WaitingForMembers,
     WaitingForWork,
+    WaitingToLeave,
     WarningIssued,
 )
 
@@ -79,5 +80,6 @@ __all__ = [
     "Participation",
     "WaitingForWork",
     "WaitingForAbsent",
+    "WaitingToLeave",
     "WarningIssued",
 ]

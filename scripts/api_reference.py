@@ -66,6 +66,7 @@ ON_THE_PAGE_OF_LOGS = {
         "WaitingForMembers",
         "WaitingForWork",
         "WaitingForAbsent",
+        "WaitingToLeave",
         "JoinRefused",
         "MemberChanged",
         "EdgeChanged",

@@ -44,8 +44,9 @@ T = 1797487179.009
 EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.Joined("0ae039184abc3457", A, 0, 6),
     user_events.WaitingForMembers(3, 6, 87.0),
-    user_events.WaitingForWork(3, {B: 7140}, "bittorrent.timeout"),
+    user_events.WaitingForWork(3, {B: 7140}, "bittorrent.timeout", 86400.0),
     user_events.WaitingForAbsent(3, {B: "silent"}, 21420.0, "/srv/state/go-on"),
+    user_events.WaitingToLeave((B,), 585.0, "/srv/state/go-on"),
     user_events.JoinRefused(B, "it runs an older version of p2pfl-torrent, and must upgrade."),
     user_events.MemberChanged(B, "dead", (A,)),
     user_events.EdgeChanged(B, "open", seconds=0.142),

@@ -43,6 +43,7 @@ from p2pfl_torrent.core.user_events import (
     WaitingForAbsent,
     WaitingForMembers,
     WaitingForWork,
+    WaitingToLeave,
     WarningIssued,
 )
 from p2pfl_torrent.runlog import (
@@ -93,6 +94,7 @@ EVERY_KIND: tuple[PeerEvent, ...] = (
     WaitingForMembers(1, 2, 60.0),
     WaitingForWork(3, {PeerId("b"): 7140}, "bittorrent.timeout"),
     WaitingForAbsent(3, {PeerId("b"): "silent"}, 600.0, "state/go-on"),
+    WaitingToLeave((PeerId("b"),), 600.0, "state/go-on"),
     Participation(3, {PeerId("b"): 2}),
     JoinRefused(PeerId("b"), "it needs the swarm's current file"),
     MemberChanged(B, "dead", (A,)),

@@ -70,11 +70,16 @@ class WaitingForWork:
         usual_seconds: for each of these members, the longest of its recent trainings; 0 during its
             first one.
         key: the configuration key with which this peer would go on without them.
+        in_seconds: until this peer stops waiting, at the latest.
+        go_on_file: the path of a file in which to name members to go on without. It is empty until
+            they are ten minutes late.
     """
 
     round: int
     usual_seconds: dict[PeerId, int]
     key: str
+    in_seconds: float = 0.0
+    go_on_file: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +89,7 @@ class WaitingForAbsent:
     Attributes:
         round: the round.
         causes: for each of these members ``silent`` if it does not answer, ``stopped`` after a
-            signal, ``failed`` after an error, or ``starting`` while it joins again.
+            signal, ``failed`` after an error, ``starting`` while it joins again, or ``stuck``.
         in_seconds: until this peer stops waiting.
         go_on_file: the path of a file that ends the wait when it is created; empty if too few
             members would remain.
@@ -92,6 +97,21 @@ class WaitingForAbsent:
 
     round: int
     causes: dict[PeerId, str]
+    in_seconds: float
+    go_on_file: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingToLeave:
+    """This peer has finished its rounds, and stays for members that may lack its last model.
+
+    Attributes:
+        members: those of them that it knows.
+        in_seconds: until it leaves, unless they make progress.
+        go_on_file: the path of a file that ends the wait when it is created; empty with a deadline.
+    """
+
+    members: tuple[PeerId, ...]
     in_seconds: float
     go_on_file: str = ""
 
@@ -504,6 +524,7 @@ PeerEvent = (
     | WaitingForMembers
     | WaitingForWork
     | WaitingForAbsent
+    | WaitingToLeave
     | JoinRefused
     | MemberChanged
     | EdgeChanged

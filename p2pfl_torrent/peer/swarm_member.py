@@ -13,11 +13,12 @@ from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL, FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
-from p2pfl_torrent.core.lifecycle.own_activity import FAILING, STUCK
+from p2pfl_torrent.core.lifecycle.own_activity import DISMISSED, FAILING, STUCK
 from p2pfl_torrent.core.lifecycle.stranding import until_stranded
 from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.membership.member_messages import Welcome
@@ -239,7 +240,7 @@ class SwarmMember:
         self._has_adopted = False  # whether most members had other final weights
 
     def _emit(self, event: PeerEvent) -> None:
-        is_urgent = isinstance(event, WarningIssued) and event.topic in (STUCK, FAILING)
+        is_urgent = isinstance(event, WarningIssued) and event.topic in (STUCK, FAILING, DISMISSED)
         self._local.feed.emit(self.refusals.with_absent(event), is_urgent=is_urgent)
 
     async def _do_jobs(self, nursery: trio.Nursery) -> None:
@@ -464,6 +465,7 @@ class SwarmMember:
                 await until_stranded(self.life, needs_request=not self.has_schedule)
                 scope.cancel()
 
+        self.life.pace.set_ends_if_alone(self.has_schedule)
         self._nursery.start_soon(watch)
         try:
             with scope:
@@ -531,6 +533,8 @@ class SwarmMember:
         if self._is_stranded:  # it may only be cut off, so the others should wait for it
             self._farewell = Farewell.STOPPED
             return await self.leave()
+        self.life.pace.set_ends_if_alone(False)  # nothing would end such a wait from here on
+        self.life.runtime.feed(Tick())
         with self.life.activity.call(Task.WAITING):
             await self._user_rounds.drain()
         self.life.end_training()

@@ -29,7 +29,7 @@ MEMBER_CHANGES = {
 }  # fmt: skip
 ABSENCE_CAUSES = {
     "silent": "does not answer", "stopped": "was stopped", "failed": "ended with an error",
-    "starting": "is starting again",
+    "starting": "is starting again", "stuck": "its program is stuck",
 }  # fmt: skip
 DEADLINE_REASONS = {
     "quorum": "enough members have published their updates",
@@ -60,6 +60,8 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return _describe_work(event, name_of)
         case events.WaitingForAbsent():
             return f"{describe_absence(event, name_of)}. {_advise_on_absence(event)}"
+        case events.WaitingToLeave():
+            return _describe_stay(event, name_of)
         case events.JoinRefused():
             return f"refused {name_of(event.peer)}: {event.reason}"
         case events.MemberChanged(is_revoked=True):
@@ -149,7 +151,24 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
     advice = f"{event.key} can limit this wait"
     if event.key == "bittorrent.linger":
         advice = f"with {event.key}: 0, it would leave them without the final model"
-    return f"round {event.round}: waits for {some_of(members)}; {advice}"
+    if event.go_on_file:
+        advice += (
+            f". To go on without {name_of(slowest_first[0][0])} now, write {slowest_first[0][0]} "
+            f"into the file {event.go_on_file} here. Half of all sites must do so."
+        )
+    limit = f" up to {duration(event.in_seconds)}" if event.in_seconds else ""
+    return f"round {event.round}: waits{limit} for {some_of(members)}; {advice}"
+
+
+def _describe_stay(event: events.WaitingToLeave, name_of: NameOf) -> str:
+    whom = some_of(list(map(name_of, event.members))) if event.members else "other sites"
+    advice = f"create the file {event.go_on_file}"
+    if not event.go_on_file:
+        advice = "stop this program: `p2pfl-torrent export` writes the model"
+    return (
+        f"stays for {whom}, which may lack the last model. Without progress, it leaves in "
+        f"{duration(event.in_seconds)} (bittorrent.linger). To leave now, {advice}"
+    )
 
 
 def describe_absence(event: events.WaitingForAbsent, name_of: NameOf) -> str:

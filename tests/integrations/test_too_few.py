@@ -55,8 +55,12 @@ def wait_for_leaver(events):
 
 @pytest.mark.parametrize(
     ("last", "is_for_good", "has_published"),
-    [(2, True, False), (2, False, False), (3, False, True)],
-    ids=["left for good", "away", "away in the last exchange"],
+    [
+        pytest.param(2, True, False, id="left for good"),
+        pytest.param(3, True, True, id="left for good in the last exchange"),
+        pytest.param(2, False, False, id="away"),
+        pytest.param(3, False, True, id="away in the last exchange"),
+    ],
 )
 def test_the_last_site_ends_with_the_last_average(last, is_for_good, has_published):
     init("a", "b")

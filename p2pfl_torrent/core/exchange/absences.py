@@ -63,6 +63,7 @@ class Absences:
         self._joined: Mapping[PeerId, int] = {}
         self._by_short_id: dict[str, PeerId] = {}  # the peers that are not live, and may return
         self._replaced: set[PeerId] = set()
+        self._dismissed: set[PeerId] = set()
 
     # --- what happens ------------------------------------------------------------------------
 
@@ -89,6 +90,7 @@ class Absences:
                 absence.is_own_outage = absence.losses == 1
         self._by_short_id = {short_id(member): member for member in sorted(roster.away)}
         self._replaced -= roster.live.keys()
+        self._dismissed &= roster.live.keys()
 
     def end_round(self, *, is_caught_up: bool) -> None:
         """End the absences that the round which is over has settled.
@@ -111,6 +113,7 @@ class Absences:
             return not (is_patient or absence.is_given_up or facts.has_too_few)
 
         self._behind_since = math.inf
+        self._dismissed.clear()
         if facts.live.get(facts.local, 0) <= facts.round:
             self.predecessor = None
         self._forget([member for member, each in self._absences.items() if has_ended(member, each)])
@@ -161,7 +164,7 @@ class Absences:
             absence = self._absences.pop(member, None)
             if absence is not None and other != facts.local:
                 self._absences.setdefault(other, absence)
-        elif other != facts.local:
+        elif other != facts.local and stance is not Stance.DISMISSED:
             is_awaited = stance.is_waiting
             self._absences.setdefault(member, Absence(now, now, 1, is_given_up=not is_awaited))
             if is_awaited:  # the other member has seen that rounds are long
@@ -198,6 +201,12 @@ class Absences:
         for member in members:
             self._absences[member].is_waived = True
         self._give_up_members(now)
+
+    def dismiss(self, members: Set[PeerId]) -> None:
+        """Record that the user wants to go on without those of these members that train."""
+        facts = self._facts
+        training = {m for m, each in facts.activities.items() if each.task is Task.TRAINING}
+        self._dismissed |= (training & members) - {facts.local}
 
     def _forget(self, members: Collection[PeerId]) -> None:
         for member in members:
@@ -248,6 +257,13 @@ class Absences:
         """Whether most other live members announce that this peer keeps failing."""
         return 2 * self._count(self._facts.local, Stance.FAILING) >= len(self._facts.live)
 
+    def is_dismissed(self) -> bool:
+        """Whether half of the live members want to go on without this peer's current training."""
+        facts = self._facts
+        current = (each for each in facts.activities.values() if each.round >= facts.round)
+        votes = sum(each.stance_on(facts.local) is Stance.DISMISSED for each in current)
+        return 2 * votes >= max(1, len(facts.live))
+
     def _count(self, member: PeerId, *stances: Stance) -> int:
         """Return how many other live members announce one of these stances on a member."""
         facts = self._facts
@@ -265,6 +281,7 @@ class Absences:
     def stances(self, now: float) -> tuple[tuple[str, Stance], ...]:
         """Return what this peer announces; the most important stances, if there are many."""
         found = {} if self.predecessor is None else {self.predecessor: Stance.REPLACED}
+        found |= dict.fromkeys(sorted(self._dismissed), Stance.DISMISSED)
         for member in self.awaited(now):
             is_waived = self._absences[member].is_waived
             found.setdefault(member, Stance.WAIVED if is_waived else Stance.AWAITED)

@@ -334,15 +334,25 @@ class ExchangeMachine:
         state, pace = self.state, self.state.pace
         if state.clock is None or state.phase in ("missed", "closed"):
             return []
+        is_alone = state.phase == "exchanging" and len(state.live) == 1
         pace.advance(
             now,
             self._has_delivered,
             has_published=state.phase != "training",
             has_common_model=self.route.has_common_model,
+            has_only_own_update=is_alone and not self.has_others_update(state.round),
         )
         members = state.training(self.route.group.keys())
         change = state.clock.advance(members, now, pace.reasons, pace.late_owners)
         return [] if change is None else [self._report_deadline(change, now)]
+
+    def has_others_update(self, round: int) -> bool:
+        """Whether any chunk of another member's update of a round is here."""
+        return any(
+            known.manifest.round == round and known.manifest.owner != self.local
+            for known in self.registry
+            if known.held.count
+        )
 
     def _has_delivered(self, member: PeerId) -> bool:
         """Whether the round can do without a member that is away."""

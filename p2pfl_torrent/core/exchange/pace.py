@@ -41,6 +41,7 @@ class Pace:
         last_activities: the same, also of members that have withdrawn theirs since.
         late_owners: the members that hand in weights from before the round.
         reasons: for which the round stays open, as of the last event.
+        num_requests: how often the user has asked to go on.
     """
 
     def __init__(self, local: PeerId, terms: RoundTerms, *, is_open: bool = True) -> None:
@@ -51,6 +52,7 @@ class Pace:
         self.last_activities: dict[PeerId, Activity] = {}
         self.late_owners: Set[PeerId] = frozenset()
         self.reasons: Set[Reason] = frozenset()
+        self.num_requests = 0
         self._overdue: set[PeerId] = set()  # not trusted again before they have published
         self._overdue_round = 0  # the last in which a member became overdue
         self._worked = 0.0  # seconds of this round in which any member has worked
@@ -62,6 +64,12 @@ class Pace:
         """Record how long this peer waits. Until then, it waits for nobody that is away."""
         self._facts.patience = patience
 
+    def set_ends_if_alone(self, ends_if_alone: bool) -> None:
+        """Record ``Facts.ends_if_alone``; it takes effect with the next event."""
+        if ends_if_alone != self._facts.ends_if_alone:
+            self._facts.ends_if_alone = ends_if_alone
+            self._changes_at = -math.inf
+
     def begin_round(self, round: int, now: float, *, is_caught_up: bool) -> None:
         """Go on to another round; ``is_caught_up`` if its weights came from other members."""
         facts = self._facts
@@ -72,7 +80,7 @@ class Pace:
         facts.round, facts.began_at, facts.owed_at, self._worked = round, now, now, 0.0
         facts.waited_since, facts.delivered = math.inf, frozenset()
         facts.too_few_since = facts.unsettled_at = -math.inf
-        facts.waives_all = False
+        facts.waives_all = facts.has_only_own_update = False
         self._review(now)
 
     def set_activity(self, member: PeerId, activity: Activity | None, now: float) -> None:
@@ -98,6 +106,8 @@ class Pace:
         self._count_time(now)
         has_lost_work = facts.owing() & roster.dead and now >= facts.began_at + LONG_ROUND
         had_too_few = facts.has_too_few
+        if len(live) < len(facts.live):
+            facts.last_partners = {m for m, first in facts.live.items() if first <= facts.round}
         facts.live, facts.drawn, facts.dead, facts.left = live, drawn, roster.dead, roster.left
         facts.is_wait_ended &= facts.has_too_few
         if facts.has_too_few and not had_too_few:
@@ -108,8 +118,10 @@ class Pace:
         self._review(now)
 
     def go_on(self, members: Set[PeerId] | None) -> None:
-        """Record that the user gives up those of these members that are missing; None for all."""
+        """Record that the user wants to go on without some members; None for all missing ones."""
         facts = self._facts
+        self.num_requests += 1
+        self.absences.dismiss(members or frozenset())
         waived = facts.away if members is None else facts.away & members
         self.absences.waive(waived, self._reviewed_at)
         awaited = sum(not facts.absences[member].is_waived for member in facts.away)
@@ -126,6 +138,7 @@ class Pace:
         *,
         has_published: bool,
         has_common_model: bool,
+        has_only_own_update: bool,
     ) -> None:
         """Bring ``reasons`` up to date. Call this after each event.
 
@@ -136,6 +149,8 @@ class Pace:
         facts = self._facts
         # The user may have given a member up, and the patience grows with a first training.
         is_due = now >= self._changes_at or Reason.AWAY in self.reasons
+        is_due |= has_only_own_update != facts.has_only_own_update
+        facts.has_only_own_update = has_only_own_update
         if not facts.terms.has_deadline and (self.awaits_absent or facts.delivered):
             before = facts.delivered
             if facts.away and has_common_model and self.absences.follow_later_round(now):
@@ -242,7 +257,7 @@ class Pace:
     def stances_on_this_peer(self) -> set[Stance]:
         """Return what the live members announce about this peer's absence."""
         stances = (each.stance_on(self._facts.local) for each in self._facts.activities.values())
-        return {stance for stance in stances if stance is not None}
+        return {stance for stance in stances if stance is not None} - {Stance.DISMISSED}
 
     def waits(self, goal: Goal, now: float) -> list[Wait]:
         """Return what keeps this peer from a goal now."""

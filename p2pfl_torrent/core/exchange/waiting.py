@@ -125,6 +125,9 @@ class Facts:
         unsettled_at: when an outage of this peer itself may last have begun or ended.
         is_open: whether the swarm admits any key, so that newcomers can fill it up.
         is_wait_ended: whether this peer has stopped waiting although too few members are left.
+        ends_if_alone: whether this peer would rather end its rounds than average only its update.
+        last_partners: the members that this round awaited before the roster last shrank.
+        has_only_own_update: whether this peer is alone in an exchange, with no other's update.
         waives_all: whether the user has given up all members that are missing in this round.
     """
 
@@ -149,6 +152,9 @@ class Facts:
     unsettled_at: float = -math.inf
     is_open: bool = True
     is_wait_ended: bool = False
+    ends_if_alone: bool = False
+    last_partners: Set[PeerId] = frozenset()
+    has_only_own_update: bool = False
     waives_all: bool = False
 
     @property
@@ -173,8 +179,8 @@ def decide(facts: Facts, goal: Goal, now: float) -> list[Wait]:
         is_late = facts.terms.has_countdown or now >= training_ends_at(facts)
         if is_late or facts.has_too_few:  # with too few, the peer gathers members instead
             return []
-    waits = *_for_work(facts, goal), *_for_absent(facts, goal), *_for_enough(facts, goal)
-    return [wait for wait in waits if now < wait.until]
+    rules = _for_work, _for_absent, _for_enough, _for_any_partner
+    return [wait for rule in rules for wait in rule(facts, goal) if now < wait.until]
 
 
 def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
@@ -233,6 +239,15 @@ def _for_enough(facts: Facts, goal: Goal) -> Iterator[Wait]:
     longest = max(MAX_WAIT, facts.patience.members)  # for a member that comes and goes
     for member in sorted(returning - facts.delivered):
         yield Wait(member, Reason.TOO_FEW, min(until, facts.absences[member].since + longest))
+
+
+def _for_any_partner(facts: Facts, goal: Goal) -> Iterator[Wait]:
+    """Keep the round open until ``strands_at``, if the last partner has left or is stuck."""
+    can_strand = facts.ends_if_alone and not (facts.is_open or facts.terms.has_deadline)
+    if goal is Goal.CLOSE and can_strand and facts.has_too_few and facts.has_only_own_update:
+        until = facts.too_few_since + longest_wait(facts, Reason.TOO_FEW)
+        for member in sorted(facts.last_partners - facts.away - facts.live.keys()):
+            yield Wait(member, Reason.TOO_FEW, until)
 
 
 def _may_return(facts: Facts) -> Set[PeerId]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED
@@ -12,9 +13,10 @@ from p2pfl_torrent.core.membership.activity import read_activity
 from p2pfl_torrent.core.membership.statements import result_entry
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
-from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.core.user_events import WaitingToLeave, WarningIssued
 
 FIRST_PAUSE, MAX_PAUSE = 0.1, 2.0  # seconds between two checks; the pause doubles each time
+QUIET_STAY = 15.0  # seconds; a shorter stay is not reported
 FINAL_MODEL = "final model"  # the topic of the warning that others may have left with another
 
 
@@ -38,6 +40,7 @@ class FinalHandover:
         self._sample: Collection[PeerId] = ()  # members that are no neighbours, and have answered
         self._is_awaited = False  # whether a peer is joining, and so will need the weights
         self._progress: object = None  # what `_has_progressed` saw last
+        self._requests_at_report = math.inf  # earlier requests to go on were meant for a round
 
     async def run(self, *, is_restart: bool) -> TakenState | None:
         """Return when all others have the final model, or have made no progress for a while.
@@ -54,17 +57,19 @@ class FinalHandover:
         linger = self._life.pace.longest_wait(Reason.FINAL_MODEL)
         if distant := sorted(self._not_asked()):  # neighbours may share a model that few have
             self._sample = set(await self._runtime.ask_claims(distant, ASK_PATIENCE))
-        progress_at = self._runtime.now()
+        began_at = progress_at = self._runtime.now()
         while True:
             others = self._others()
             await self._update_final_hashes(others)
             if self._has_progressed(others):
                 progress_at, pause = self._runtime.now(), FIRST_PAUSE
             waits = self._life.pace.waits(Goal.LEAVE, self._runtime.now())
-            reasons = {wait.reason for wait in waits if not self._has_left_finished(wait.member)}
+            waits = [wait for wait in waits if not self._has_left_finished(wait.member)]
+            reasons = {wait.reason for wait in waits}
             if Reason.TRAINING in reasons:
                 progress_at = self._runtime.now()
-            idle = self._runtime.now() - progress_at
+            is_ended = self._life.pace.num_requests > self._requests_at_report
+            idle = math.inf if is_ended else self._runtime.now() - progress_at
             # Do not wait until `linger` is over for members that are still downloading: the others
             # leave then, and could no longer provide their weights.
             must_wait = is_restart and self._lacks_members()
@@ -79,8 +84,19 @@ class FinalHandover:
             if idle >= linger or (self._is_done(others, is_restart=is_restart) and not must_wait):
                 self._warn_of_other_models(is_restart=is_restart)
                 return taken
+            if self._runtime.now() >= began_at + QUIET_STAY:
+                self._report_once({*others, *(wait.member for wait in waits)}, linger - idle)
             await self._runtime.sleep(pause)
             pause = min(MAX_PAUSE, 2 * pause)
+
+    def _report_once(self, members: Collection[PeerId], seconds: float) -> None:
+        """Report the wait for those of these members that are not known to have the model."""
+        life = self._life
+        if self._requests_at_report == math.inf:
+            self._requests_at_report = life.pace.num_requests
+            lacking = sorted(peer for peer in members if self._final.get(peer) != life.base_hash)
+            file = life.wait_reports.go_on_file
+            self._runtime.emit(WaitingToLeave(tuple(lacking), round(seconds), file))
 
     def _others(self) -> list[PeerId]:
         """The members that this peer waits for."""

@@ -390,7 +390,7 @@ class Lifecycle:
         """
         if not self.machine.state.has_too_few_members:
             return False
-        return not (self._is_last_round and self._has_others_update())
+        return not (self._is_last_round and self.machine.has_others_update(self.round))
 
     @property
     def has_run_ended(self) -> bool:
@@ -415,15 +415,6 @@ class Lifecycle:
         until there are enough members.
         """
         return not self.is_networked or self._is_last_round
-
-    def _has_others_update(self) -> bool:
-        """Whether any chunk of another member's update of this round is here."""
-        return any(
-            known.manifest.round == self.round
-            and known.manifest.owner != self.machine.local
-            and known.held.count
-            for known in self.machine.registry
-        )
 
     # --- one exchange ------------------------------------------------------------------------
 

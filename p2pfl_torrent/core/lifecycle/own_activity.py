@@ -32,7 +32,10 @@ from p2pfl_torrent.core.user_events import WarningIssued
 
 INTERVAL = 5.0  # seconds between two looks at the program
 NOTICE_SECONDS = LONG_ROUND + 4 * INTERVAL  # until a wait is announced, and acted on here
-STUCK, FAILING = "stuck", "failing"  # the topics of the warnings
+# The topics of the warnings.
+STUCK = "stuck"
+FAILING = "failing"
+DISMISSED = "dismissed"
 
 
 class WorkSensor(Protocol):
@@ -170,7 +173,9 @@ class OwnActivity:
                     self.note_work()
                 if now < new_until:
                     self._take_vacant_place(now)
-                    self._check_if_failing(now)
+                    self._check_if_failing()
+                if self._task is Task.TRAINING and self._pace.absences.is_dismissed():
+                    self._step_aside(DISMISSED, "half of the sites have named it in a file go-on")
                 if self._task is Task.TRAINING:
                     self._excuse_if_too_late(now)
                     self._check_if_stuck(now)
@@ -268,27 +273,27 @@ class OwnActivity:
             cause, advice = "has kept them waiting for a day", "To wait longer, set"
         else:
             return
-        self._task, self._stuck_at = Task.STUCK, now
-        message = (
-            f"In round {self._state.round}, the others go on without this site, because its "
-            f"program {cause}. It takes part again at its next exchange. {advice} "
-            "federate.train_timeout at every peer."
-        )
-        self._runtime.emit(WarningIssued(STUCK, message))
+        advice = f"{advice} federate.train_timeout at every peer."
+        self._step_aside(STUCK, f"its program {cause}", advice)
 
-    def _check_if_failing(self, now: float) -> None:
+    def _check_if_failing(self) -> None:
         """Leave the roster for the first training, if earlier attempts used up the patience."""
         state, is_first = self._state, self._task is Task.TRAINING and self._stuck_at == -math.inf
         if not is_first or self._recent or len(state.live) <= self._terms.min_members:
             return
         if self._pace.absences.is_failing():
-            self._task, self._stuck_at = Task.STUCK, now
-            message = (
-                f"In round {state.round}, the others go on without this site, because it has "
-                "failed repeatedly for longer than federate.absence_timeout. It takes part again "
-                "at its next exchange."
-            )
-            self._runtime.emit(WarningIssued(FAILING, message))
+            cause = "it has failed repeatedly for longer than federate.absence_timeout"
+            self._step_aside(FAILING, cause)
+
+    def _step_aside(self, topic: str, cause: str, advice: str = "") -> None:
+        """Leave the roster until the program's next call, and warn of that."""
+        self._task = Task.STUCK
+        self._stuck_at = self._runtime.now()
+        message = (
+            f"In round {self._state.round}, the others go on without this site, because {cause}. "
+            f"It takes part again at its next exchange. {advice}"
+        )
+        self._runtime.emit(WarningIssued(topic, message.rstrip()))
 
     def _take_vacant_place(self, now: float) -> None:
         """As a newcomer, stand in for a member that is away: it may have been this site."""

@@ -52,13 +52,22 @@ class WaitReports:
         # Encoding an update is worth a line only if it lasts, as it does on a full disk.
         members, self._computing = computing & self._computing, computing
         members.update(member for member, task in tasks.items() if task is Task.TRAINING)
-        before, self._reported_work = self._reported_work, (state.round, members)
+        usual = {member: activities[member].usual_seconds for member in sorted(members)}
+        now = self._runtime.now()
+        # A usual training needs no advice on leaving its site out.
+        overdue_at = state.opened_at + max(usual.values(), default=0) + REMINDER
+        file = self.go_on_file if now >= overdue_at else ""
+        before = self._reported_work
+        self._reported_work = state.round, members, file
         if members and before != self._reported_work:
-            usual = {member: activities[member].usual_seconds for member in sorted(members)}
             has_quorum = state.clock is not None and state.clock.opened_at < math.inf
             key = "bittorrent.timeout" if has_quorum else "federate.train_timeout"
             key = "bittorrent.linger" if goal is Goal.LEAVE else key
-            self._runtime.emit(WaitingForWork(self._round, usual, key))
+            until = max(wait.until for wait in waits if wait.member in members)
+            seconds = min(until - now, state.pace.longest_wait(Reason.TRAINING))
+            if goal is Goal.CLOSE and state.clock is not None and state.clock.deadline is not None:
+                seconds = max(0.0, state.clock.deadline - now)
+            self._runtime.emit(WaitingForWork(self._round, usual, key, round(seconds), file))
 
     def _report_absent(self, waits: Sequence[Wait]) -> None:
         state, now = self._state, self._runtime.now()
@@ -67,6 +76,8 @@ class WaitReports:
             return  # the deadline ends the wait, and has been reported
         reasons = ABSENT if is_needed else {Reason.AWAY}
         waits = [wait for wait in waits if wait.reason in reasons]
+        # The wait for a member that has left for good is over within seconds.
+        waits = [wait for wait in waits if wait.member not in self._membership.left_for_good()]
         causes = {wait.member: self._cause(wait.member) for wait in waits}
         before, self._reported_absent = self._reported_absent, (state.round, causes, is_needed)
         if causes and (before != self._reported_absent or now >= self._remind_at):
@@ -77,6 +88,8 @@ class WaitReports:
     def _cause(self, member: PeerId) -> str:
         if member in self._membership.joining():
             return "starting"
+        if member in self._membership.stuck():
+            return "stuck"
         record = self._membership.member_table.get(member)
         if record is None or (farewell := read_farewell(record.addrs)) is None:
             return "silent"

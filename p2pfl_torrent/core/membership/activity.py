@@ -27,12 +27,13 @@ class Task(Enum):
 
 
 class Stance(Enum):
-    """What a member does about another that is absent."""
+    """What a member does about another that is absent, or keeps it waiting."""
 
     AWAITED = "w"  # it waits for that member
     WAIVED = "v"  # it waits only until half of the live members want to go on too
     GIVEN_UP = "g"  # it has stopped waiting
     FAILING = "f"  # it has stopped waiting, and has lost that member more than once
+    DISMISSED = "d"  # it asks that member, which trains, to let the others go on
     REPLACED = "r"  # it has a new key, and takes that member's place
 
     @property
@@ -46,7 +47,7 @@ def short_id(member: PeerId) -> str:
     return member[-SHORT_ID:]
 
 
-_STANCE = re.compile(rf"([wvgfr])(\w{{1,{SHORT_ID}}})")
+_STANCE = re.compile(rf"([wvgfdr])(\w{{1,{SHORT_ID}}})")
 _TASKS = "|".join(task.value for task in Task)
 _ENTRY = re.compile(rf"{ACTIVITY}([0-9]{{1,10}})/({_TASKS})/([0-9]{{1,10}})/([a-z]*)")
 
@@ -61,7 +62,7 @@ class Activity:
         has_published: whether it has published its update of that round, or has none.
         is_transferring: whether it is downloading or averaging chunks, and makes progress.
         has_late_weights: whether it hands in weights that it trained for an earlier round.
-        stances: on absent members, each with its ``short_id``.
+        stances: on other members, each with its ``short_id``.
     """
 
     round: int

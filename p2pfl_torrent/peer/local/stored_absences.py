@@ -9,6 +9,7 @@ import trio
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.errors import quoted, shorten
 from p2pfl_torrent.core.exchange.exchange_events import Tick
+from p2pfl_torrent.core.exchange.waiting import Reason
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.local_peer import LocalPeer
@@ -44,6 +45,8 @@ async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
             )
             local.feed.emit(WarningIssued(message, message), is_urgent=True)
         elif request is not None:
+            if request.members is None and life.pace.reasons == {Reason.TRAINING}:
+                _warn_that_none_is_away(local, life)
             life.pace.go_on(request.members)
             life.runtime.feed(Tick())
         current = absences.save(trio.current_time())
@@ -51,3 +54,12 @@ async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
             with suppress(StoreError):  # such as a full disk; the other members know them too
                 await trio.to_thread.run_sync(save_absences, local.state_dir, swarm, current)
                 saved = current
+
+
+def _warn_that_none_is_away(local: LocalPeer, life: Lifecycle) -> None:
+    if life.phase == "exchanging":
+        message = (
+            f"In round {life.round}, the file go-on was ignored: no awaited site is away. To go on "
+            "without a site that still trains, write its name or PeerId into the file."
+        )
+        local.feed.emit(WarningIssued(message, message), is_urgent=True)

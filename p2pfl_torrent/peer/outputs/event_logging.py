@@ -25,6 +25,7 @@ from p2pfl_torrent.core.user_events import (
     WaitingForAbsent,
     WaitingForMembers,
     WaitingForWork,
+    WaitingToLeave,
     WarningIssued,
 )
 from p2pfl_torrent.progress.event_text import describe_event
@@ -45,6 +46,7 @@ LEVELS: Mapping[type[PeerEvent], int] = {
             WaitingForMembers,
             WaitingForWork,
             WaitingForAbsent,
+            WaitingToLeave,
             MemberChanged,
             ReachabilityChanged,
             StateProgress,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from msgspec import structs
@@ -53,6 +54,27 @@ def limit(pace, now=0):
 @pytest.mark.parametrize(("usual", "seconds"), [(59, 0), (60, 600), (3600, 10_800), (DAY, DAY)])
 def test_the_patience_follows_the_trainings(usual, seconds):
     assert limit(after_loss(usual)) == seconds
+
+
+def test_the_manual_has_a_row_for_each_reason_with_the_key_that_limits_it():
+    page = Path(__file__).parents[3] / "docs" / "reference" / "failures.md"
+    table = page.read_text(encoding="utf-8").partition("| A site waits for |")[2].split("\n\n")[0]
+    keys = [row.split("|")[3].strip(" `") for row in table.splitlines()[2:]]
+    patience = Patience(edges=30, members=1, linger=2, is_members_set=True, away=3)
+    pace = after_loss(patience=patience, join_timeout=4)
+    with_deadline = after_loss(train_timeout=5, written=("train_timeout",))
+    limits = {
+        key: (with_deadline if reason is Reason.TRAINING else pace).longest_wait(reason)
+        for key, reason in zip(keys, Reason, strict=True)
+    }
+    assert limits == {
+        "federate.wait_timeout": 1,
+        "bittorrent.linger": 2,
+        "federate.absence_timeout": 3,
+        "federate.join_timeout": 4,
+        "federate.train_timeout": 5,
+        "": DAY,
+    }
 
 
 def test_a_crowd_waits_only_if_the_key_is_set():
