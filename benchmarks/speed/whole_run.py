@@ -154,7 +154,7 @@ def main(argv: Sequence[str]) -> int:
         ("--draw", 0, "ROUND", "draw when each site's processor and uplink are busy in that round"),
     )  # fmt: skip
     kinds = "; ".join(f"{name}: {text}" for name, text in LINKS.items())
-    parser.add_argument("--links", choices=LINKS, default="equal", help=kinds)
+    parser.add_argument("--links", choices=LINKS, default="equal", help=kinds.replace("%", "%%"))
     parser.add_argument("--start", choices=STARTS, default="head", help="which weights differ")
     parser.add_argument(
         "--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of all sites"
