@@ -1,14 +1,18 @@
-"""The page on bounds has the same values as the code, and all bounds on messages."""
+"""The page on bounds has the same values as the code, and the code explains every bound."""
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import importlib
+import inspect
 import pkgutil
 import re
 from pathlib import Path
 
 import pytest
+
+from scripts.event_reference import attributes
 
 PAGE = (Path(__file__).parent.parent / "docs" / "reference" / "bounds.md").read_text("utf-8")
 ROW = re.compile(r"^\| `([\w.]+)` \| ([^|]+) \| [^|]+ \|$", re.MULTILINE)
@@ -56,13 +60,14 @@ def test_a_bound_has_the_documented_value(name: str) -> None:
 
 
 @pytest.mark.parametrize("module", WIRE)
-def test_all_bounds_of_a_module_are_documented(module: str) -> None:
-    source = importlib.import_module(PACKAGE + module).__file__
-    assert source is not None
-    own = re.findall(r"^(MAX_\w+)(?:: [^=]+)? = ", Path(source).read_text("utf-8"), re.MULTILINE)
-    missing = [name for name in own if f"{module}.{name}" not in ROWS]
+def test_all_bounds_of_a_module_are_explained(module: str) -> None:
+    source = inspect.getsource(importlib.import_module(PACKAGE + module))
+    lines = [*source.splitlines(), ""]
+    own = [each for each in ast.parse(source).body if lines[each.lineno - 1].startswith("MAX_")]
     assert own
-    assert not missing
+    for bound in own:
+        definition = "\n".join(lines[bound.lineno - 1 : bound.end_lineno])
+        assert "  # " in definition or lines[bound.end_lineno or 0].startswith('"""'), definition
 
 
 @pytest.mark.parametrize(
@@ -73,6 +78,6 @@ def test_all_bounds_of_a_module_are_documented(module: str) -> None:
         "overlay.reach.relay_server.RelayLimits",
     ],
 )
-def test_all_limits_of_a_host_are_documented(limits: str) -> None:
-    fields = dataclasses.fields(pkgutil.resolve_name(PACKAGE + limits))
-    assert {f"{limits}.{field.name}" for field in fields} <= ROWS.keys()
+def test_all_limits_of_a_host_are_explained(limits: str) -> None:
+    kind = pkgutil.resolve_name(PACKAGE + limits)
+    assert {field.name for field in dataclasses.fields(kind)} == attributes(kind).keys()

@@ -23,7 +23,7 @@ from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
 from p2pfl_torrent.core.secure_sums.sum_group import SecureSumTerms
 from p2pfl_torrent.core.shared_metrics import MetricTerms
 
-MAX_GENESIS_BYTES = 32768
+MAX_GENESIS_BYTES = 32768  # bytes of a genesis
 _FOUNDING_BYTES = 256  # of a genesis without its terms: run id, creator and hash
 MAX_RUNS = 100_000  # in a chain; each earlier run is a file in the state directory
 CRITICAL_SHARE = 0.3  # config.schema explains this default

@@ -48,7 +48,7 @@ from p2pfl_torrent.drivers.exchange_driver import TaskStatus
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 
 MAX_PROBES = 16  # at once; each may need a connection, whose handshake takes some 10 ms of CPU time
-MAX_SYNCS = 16
+MAX_SYNCS = 16  # members with which statements are compared at a time
 MIN_CONCURRENT = 2  # limit of both on an overloaded peer
 MAX_QUEUED_SYNCS = 64  # peers to synchronise with, including those that wait; gossip carries the
 # same statements

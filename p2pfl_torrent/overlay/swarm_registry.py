@@ -31,7 +31,7 @@ from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statements import LEFT
 from p2pfl_torrent.core.peers import PeerId, Verify
 
-MAX_SWARMS = 64
+MAX_SWARMS = 64  # swarms that one bootstrap node knows
 MAX_CREDENTIALS = 4096  # credentials kept, one per peer; each has some 200 bytes
 CONTACT_TIMEOUT = 60.0
 """Seconds without contact from a member after which a swarm is considered over and its name free.

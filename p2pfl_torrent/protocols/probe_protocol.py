@@ -20,7 +20,7 @@ PROTOCOL_ID = "/p2pfl-torrent/probe/1.0.0"
 
 MAX_SECONDS = 1.0  # for which a receiver reads
 MAX_BYTES = 64 << 20  # that a sender writes, on all its streams together
-MAX_BLOCK = 256 << 10
+MAX_BLOCK = 256 << 10  # bytes that are read at a time
 MIN_BLOCK = 1 << 10
 GROWTH = 8  # a block has this part of the bytes before it, so an unfinished one matters little
 PATIENCE = 2.0  # seconds for the first block, and for the answer, beyond ``MAX_SECONDS``

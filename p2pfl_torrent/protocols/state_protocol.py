@@ -24,7 +24,7 @@ from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.protocols.framing import Framing
 
 PROTOCOL_ID = "/p2pfl-torrent/state/1.0.0"
-MAX_FRAME = 4096
+MAX_FRAME = 4096  # bytes of a message
 PART_BYTES = 256 << 10  # read and sent at a time
 READ_BYTES = 64 << 10  # received at a time; a slow link takes seconds for this much
 STATE_RATE = 64 << 20  # bytes a second to all peers: half a gigabit, a sixth of what a core sends

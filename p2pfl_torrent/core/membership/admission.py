@@ -35,6 +35,7 @@ NTP keeps clocks within a second, but a laptop that has slept for long may be mi
 
 MAX_REVOCATIONS = 1024  # as many as a run may have members; the newest are kept
 MAX_REVOCATION_BYTES = MAX_REVOCATIONS * (MAX_CREDENTIAL_BYTES + 3) + 3
+"""Bytes of revocations in one message."""
 
 
 @dataclass(frozen=True, slots=True)

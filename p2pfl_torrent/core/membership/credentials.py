@@ -28,6 +28,7 @@ MAX_AUTHORITIES = 16  # holders of keys that may invite; each is named in the ge
 MAX_SWARM_NAME = 128  # characters, as in the genesis
 MAX_STATEMENT_BYTES = 1024  # an invitation whose swarm name has 128 four-byte characters takes 700
 MAX_CREDENTIAL_BYTES = MAX_STATEMENT_BYTES + MAX_SIGNATURE_BYTES + 16
+"""Bytes of an invitation or a revocation, with its signature."""
 MAX_DEPTH = 16  # of the allowlist's Merkle tree: 65,536 peers
 MAX_DATE = 253402300799  # the last second of the year 9999, in Unix time
 

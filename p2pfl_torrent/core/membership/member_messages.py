@@ -32,8 +32,10 @@ from p2pfl_torrent.core.transfer.messages import MAX_RECORD_BYTES
 
 PROTOCOL_ID = "/p2pfl-torrent/members/1.0.0"
 MAX_FINGERPRINTS = MAX_MEMBERS * (1 + MAX_WITNESSES) * FINGERPRINT_BYTES
+"""Bytes of fingerprints in one request."""
 MAX_REFUSAL = 512  # characters
 MAX_MESSAGE = MAX_BATCH_BYTES + MAX_FINGERPRINTS + MAX_GENESIS_BYTES + 1024
+"""Bytes of one message of the membership protocol."""
 
 GenesisBytes = Annotated[bytes, msgspec.Meta(max_length=MAX_GENESIS_BYTES)]
 Batch = Annotated[bytes, msgspec.Meta(max_length=MAX_BATCH_BYTES)]

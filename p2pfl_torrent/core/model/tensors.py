@@ -37,8 +37,8 @@ DTYPE_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items()}
 FLOAT_DTYPES = frozenset({"F64", "F32", "F16", "BF16"})
 
 MAX_TENSORS = 1 << 16  # a transformer with 100 layers has about 1,600
-MAX_DIMENSIONS = 16
-MAX_NAME = 256
+MAX_DIMENSIONS = 16  # of a tensor
+MAX_NAME = 256  # characters of a tensor's name
 FROZEN_HASH = "frozen"  # in ``ModelSpec.compared``, the subject of the frozen weights' hash
 
 

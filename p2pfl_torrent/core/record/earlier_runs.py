@@ -17,6 +17,7 @@ PROTOCOL_ID = "/p2pfl-torrent/earlier-runs/1.0.0"
 PART_BYTES = 1 << 18  # of a record in one response
 RESPONSE_START = b"\x00"  # precedes the part, since a message cannot be empty
 MAX_MESSAGE = len(RESPONSE_START) + PART_BYTES
+"""Bytes of a response with a part of an earlier run's record."""
 MAX_CHAIN_BYTES = 64 << 20  # of all earlier records: 100 sites sign 18 MB in 1,000 rounds
 _DIGEST_BYTES, _OFFSET_BYTES = 32, 4
 

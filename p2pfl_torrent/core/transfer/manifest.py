@@ -28,7 +28,7 @@ from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
 
 VERSION = 2
 HASH_BYTES = 32
-MAX_ROUND = (1 << 32) - 1
+MAX_ROUND = (1 << 32) - 1  # highest number of a round
 MAX_HEADER_BYTES = 512  # a header has about 220
 MAX_COMPRESSION = 64  # the longest name has some 30 characters
 MAX_SIGNATURE_BYTES = 512  # Ed25519 needs 64, RSA-4096 would need 512

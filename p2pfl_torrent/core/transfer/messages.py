@@ -303,7 +303,7 @@ Message = ControlMessage | Piece
 TYPE_CONTROL = 0
 TYPE_PIECE = 1
 PIECE_HEADER = struct.Struct("!I")
-MAX_PIECE_FRAME = PIECE_HEADER.size + MAX_REQUEST_BYTES
+MAX_PIECE_FRAME = PIECE_HEADER.size + MAX_REQUEST_BYTES  # bytes of a Piece's frame
 
 _decode_control = msgspec.msgpack.Decoder(prepared(ControlMessage)).decode
 _encode_control = msgspec.msgpack.Encoder().encode

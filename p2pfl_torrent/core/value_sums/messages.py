@@ -17,9 +17,9 @@ from p2pfl_torrent.core.value_sums.places import Place
 
 PROTOCOL_ID = "/p2pfl-torrent/sums/1.0.0"
 MAX_VALUES = 300_000  # in one sum: 2.4 MB, enough for the covariances of 512 features
-MAX_NAMES = 256
+MAX_NAMES = 256  # names in a sum
 MAX_NAME = 64  # characters
-MAX_DIMENSIONS = 8
+MAX_DIMENSIONS = 8  # of an array
 MAX_SHOWN = 32  # numbers that one member shows openly
 MAX_OWNERS = 1024  # as many as a swarm can have members
 MAX_MESSAGE = 10 << 20  # bytes; masked values have 7.2 MB

@@ -16,7 +16,7 @@ MAX_RPC = 256 << 10
 """Bytes of one packet, enough for a dozen of the largest messages."""
 
 MAX_MESSAGES = 512  # the reply to an IWANT may have MAX_IDS small messages
-MAX_SUBSCRIPTIONS = 256
+MAX_SUBSCRIPTIONS = 256  # subscriptions in one packet
 MAX_TOPIC_BYTES = 256  # bytes of a topic's name
 MAX_GRAFTS = 64  # GRAFTs, and also PRUNEs: one for each topic shared with a neighbour
 MAX_IDS = 512

@@ -47,7 +47,7 @@ RELAY_SILENCE = 3.0
 circuits move to another relay before the members behind them are suspected. It doubles each time,
 up to MAX_RELAY_SILENCE, since the relay may only be slow."""
 
-MAX_RELAY_SILENCE = 24.0
+MAX_RELAY_SILENCE = 24.0  # seconds up to which RELAY_SILENCE doubles
 
 _REFUSALS: Mapping[int, str] = {
     pb.RESERVATION_REFUSED: "it has no place left",

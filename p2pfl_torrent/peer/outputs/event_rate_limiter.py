@@ -12,7 +12,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import BlockRefused, EdgeChanged, PeerDropped, PeerEvent
 from p2pfl_torrent.overlay.limits import TokenBuckets
 
-EVENT_BURST = 1000
+EVENT_BURST = 1000  # events about non-members that are reported and logged, in a burst
 EVENTS_PER_SECOND = 1.0  # of all non-members together: at most some 30 MB of log a day
 
 
