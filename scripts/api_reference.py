@@ -105,14 +105,14 @@ MEMBERS = {
         *("rounds", "exchange", "sum", "progress", "statistics", "events"),
         *("is_drawn", "model", "peer_id", "addrs"),
     ),
-    "AsyncPeer": (
-        *("rounds", "exchange", "progress", "statistics", "events"),
-        *("peer_id", "addrs"),
-    ),
+    "AsyncPeer": ("exchange", "events"),
     "PeerConfig": ("load", "from_mapping", "with_values"),
     "GradientStats": ("on_before_step",),
 }
 """The methods and attributes to list; the library itself calls the others."""
+
+AS_IN_PEER = {"AsyncPeer": ("rounds", "progress", "statistics", "peer_id", "addrs")}
+"""Further members, which the section on ``Peer`` describes."""
 
 SECTION = re.compile(r"^(Args|Attributes|Returns|Raises)(?: \([^)]*\))?:", re.MULTILINE)
 
@@ -191,6 +191,8 @@ def entry(name: str) -> Iterator[str]:
     if signature(found, name) != name:
         yield f"`{signature(found, name)}`\n"
     yield prose(ast.get_docstring(found) or "") + "\n"
+    if name in AS_IN_PEER:
+        yield f"{', '.join(f'`{each}`' for each in AS_IN_PEER[name])}: as in [`Peer`](#peer).\n"
     if isinstance(found, ast.ClassDef):
         own = {each.name: each for each in found.body if isinstance(each, Definition)}
         for member in MEMBERS.get(name, ()):

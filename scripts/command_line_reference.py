@@ -38,8 +38,14 @@ With `--json -`, the JSON goes to standard output.
 _COMMON = {"--help", "--debug"}
 """Options of every command, which the sections leave out."""
 
-_LIKE_PLAN = {f"python -m testnet {name}" for name in ("up", "sweep", "render")}
-"""Commands whose sections only name the arguments that the section of ``plan`` explains."""
+_EXPLAINED_BY = {
+    "p2pfl-torrent next": "p2pfl-torrent init",
+    "p2pfl-torrent doctor": "p2pfl-torrent topology",
+    "python -m testnet up": "python -m testnet plan",
+    "python -m testnet sweep": "python -m testnet up",
+    "python -m testnet render": "python -m testnet plan",
+}
+"""Commands whose sections only name the arguments that they share with another command."""
 
 
 def markdown() -> str:
@@ -49,8 +55,9 @@ def markdown() -> str:
         parts += [f"\n## {parser.prog}\n", _prose(parser.description), ""]
         commands = {command.prog: command for command in _commands(parser)}
         for name, command in commands.items():
-            explained = _arguments(commands["python -m testnet plan"]) if name in _LIKE_PLAN else []
-            parts += _section(command, explained)
+            parts += _section(
+                command, commands[_EXPLAINED_BY[name]] if name in _EXPLAINED_BY else None
+            )
     return re.sub(r"\n{3,}", "\n\n", "\n".join(parts)).rstrip("\n") + "\n"
 
 
@@ -69,7 +76,9 @@ def _commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentPars
             yield from dict.fromkeys(action.choices.values())  # once, also with aliases
 
 
-def _section(command: argparse.ArgumentParser, explained: list[tuple[str, str]]) -> Iterator[str]:
+def _section(
+    command: argparse.ArgumentParser, other: argparse.ArgumentParser | None
+) -> Iterator[str]:
     yield f"### {command.prog}\n"
     yield _prose(command.description)
     _, _, example = (command.epilog or "").partition("example:\n")
@@ -78,11 +87,13 @@ def _section(command: argparse.ArgumentParser, explained: list[tuple[str, str]])
         yield f"\n<!-- not run: an example -->\n```sh\n{commands}\n```"
     yield ""
     arguments = _arguments(command)
-    if shared := [f"`{name}`" for name, meaning in arguments if (name, meaning) in explained]:
-        yield f"- {', '.join(shared)}: as for [`plan`](#python--m-testnet-plan)"
+    shared = [each for each in arguments if other and each in _arguments(other)]
     for name, meaning in arguments:
-        if (name, meaning) not in explained:
+        if (name, meaning) not in shared:
             yield f"- `{name}`: {meaning}"
+    if other and shared:
+        names = ", ".join(f"`{re.split('[ ,]', name)[0]}`" for name, _ in shared)
+        yield f"- {names}: as for [`{other.prog.split()[-1]}`](#{other.prog.replace(' ', '-')})"
     yield ""
 
 

@@ -20,10 +20,12 @@ MAX_COUNT = 2**31
 INTRODUCTION = f"""\
 # Configuration reference
 
-Made by `python scripts/configuration_reference.py` from the schema that checks configurations.
+Made by `python scripts/configuration_reference.py` from `p2pfl_torrent/config/config_schema.py`,
+which also gives the reason for each default.
 
 `p2pfl-torrent init` writes a file with comments, and `PeerConfig.load` reads it. Every key has a
 default, and an unknown key is an error. Integers without an upper bound go up to {MAX_COUNT:,}.
+Writing a time-out [can set a deadline](failures.md#deadlines), even with its default value.
 
 | Scope | Means |
 | --- | --- |
@@ -44,11 +46,11 @@ def markdown(rows: Iterable[KeyReference]) -> str:
     parts = [INTRODUCTION]
     for section, keys in groupby(rows, key=lambda row: row.path.partition(".")[0]):
         parts.append(f"\n## {section}\n")
-        parts.append("| Key | Type | Default | Scope | Meaning | Why this default |")
-        parts.append("| --- | --- | --- | --- | --- | --- |")
+        parts.append("| Key | Type | Default | Scope | Meaning |")
+        parts.append("| --- | --- | --- | --- | --- |")
         for row in keys:
             key = row.path.partition(".")[2]
-            cells = (f"`{key}`", _type(row), f"`{row.default}`", row.scope, row.meaning, row.why)
+            cells = (f"`{key}`", _type(row), f"`{row.default}`", row.scope, row.meaning)
             parts.append(f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |")
     return "\n".join(parts) + "\n"
 

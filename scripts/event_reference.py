@@ -26,7 +26,6 @@ from p2pfl_torrent.core.peer_statistics import (
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import OwnerReport, PrivacyLoss, RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent
-from p2pfl_torrent.fleetlog import FleetEvent, FleetFile, FleetPeer
 from p2pfl_torrent.runlog import (
     Sample,
     TransferTimer,
@@ -160,7 +159,7 @@ FLEETS = """\
 
 The run directory of a [testnet](../how-to/testnet.md) has those of its peers in `peers/NAME/run`.
 `fleet.json` lists the peers. `fleet.jsonl` and `faults.jsonl` have a line for each thing that
-happened to them.
+happened to them. `p2pfl_torrent/fleetlog/__init__.py` describes their fields.
 """
 
 _NAMES = {int: "integer", float: "number", str: "text", bool: "boolean", PeerId: "PeerId"}
@@ -248,7 +247,6 @@ def markdown() -> str:
     lines = [line for event in EXAMPLES if (line := exchange_line(event)) is not None]
     lines.insert(2, completed_line())
     parts += [LINES, *(f"- `2026-12-17T05:59:42.620+00:00 {line}`" for line in lines), "", FLEETS]
-    parts += [*section(FleetFile), *section(FleetPeer), *section(FleetEvent)]
     return "\n".join(parts).rstrip("\n") + "\n"
 
 

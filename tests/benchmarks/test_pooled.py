@@ -163,13 +163,17 @@ def test_a_table_shows_which_runs_are_missing():
 
 
 @pytest.mark.parametrize("name", pooled.EXPERIMENTS)
+def test_each_experiment_has_recorded_runs(name):
+    rows = pooled.summarise(pooled.read(RESULTS / "pooled/runs.jsonl"), pooled.EXPERIMENTS[name])
+    assert all("-" not in row.values() for row in rows)
+
+
+@pytest.mark.parametrize("name", ["corrections", "models", "study", "conditions", "alone"])
 def test_the_page_has_the_figures_of_the_recorded_runs(name):
     page = (RESULTS / "pooled.md").read_text("utf-8")
     experiment = pooled.EXPERIMENTS[name]
     rows = pooled.summarise(pooled.read(RESULTS / "pooled/runs.jsonl"), experiment)
-    if name == "choose":
-        lines = [[f"{row['distance']:.2f}"] for row in rows[2:]]
-    elif name in ("corrections", "models"):
+    if name in ("corrections", "models"):
         lines = [[f"`{task}`", *(row[task] for row in rows)] for task in experiment.tasks]
     else:
         lines = [[row[task] for task in experiment.tasks] for row in rows[2:]]

@@ -13,4 +13,4 @@ def test_the_page_is_up_to_date() -> None:
 
 def test_vertical_bars_in_cells_are_escaped() -> None:
     row = KeyReference("chunk.size", "int | None", "3", "local", "a | b", "why")
-    assert "| `size` | int \\| None | `3` | local | a \\| b | why |" in markdown([row])
+    assert "| `size` | int \\| None | `3` | local | a \\| b |" in markdown([row])
