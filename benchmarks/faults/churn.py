@@ -167,6 +167,8 @@ def main(argv: Sequence[str]) -> int:
     )  # fmt: skip
     parser.add_argument("--mode", choices=("swarm", "reduce"), default="swarm")
     args = parser.parse_args(argv)
+    if args.rounds < 3:
+        parser.error("give at least three rounds: the first and the last are not timed")
     results: dict[str, ChurnResult] = {}
     with working_directory(args.keep) as directory:
         length = 0.0

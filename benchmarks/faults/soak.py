@@ -92,6 +92,8 @@ def main(argv: Sequence[str]) -> int:
     )  # fmt: skip
     args = parser.parse_args(argv)
     seconds = 60 * args.minutes
+    if seconds < 6 * SAMPLING:
+        parser.error("give at least 0.5 minutes, so that each quarter of the run has a sample")
     with (
         working_directory(args.keep) as directory,
         running_swarm(

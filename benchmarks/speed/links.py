@@ -523,7 +523,7 @@ def table(result: Mapping[str, Any]) -> list[str]:
         + f" of what its link carries; duplicates {limited['duplicate_ratio']:.2%}",
     ]
     lines += [
-        f"central {mode:12}{result['central'][f'{mode}_seconds']:7.1f} s, "
+        f"central {mode:14}{result['central'][f'{mode}_seconds']:7.1f} s, "
         f"{result['ratios'][f'central_{mode}']:.2f} times the swarm's"
         for mode in central_server.MODES
     ]
