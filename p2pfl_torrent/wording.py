@@ -175,7 +175,7 @@ def describe_shared(means: Mapping[str, float], best_round: int | None) -> list[
 
 def score_title(name: str) -> str:
     """Return a score's name for the start of a sentence. A user's own name is not changed."""
-    return name.capitalize() if name in ("accuracy", "loss") else name
+    return name.capitalize() if name in ("accuracy", "loss", "training loss") else name
 
 
 def describe_average(is_exact: bool | None, depths: Sequence[float]) -> list[str]:

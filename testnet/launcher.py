@@ -21,7 +21,7 @@ from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.follower import RunFollower
 from p2pfl_torrent.statistics import RoundStarted
-from p2pfl_torrent.wording import duration, named, printable
+from p2pfl_torrent.wording import counted, duration, named, printable
 from testnet import node_commands, ray_cluster, units
 from testnet.backends import BOOTSTRAP, Backend, ProcessStatus, docker_labels
 from testnet.backends.factory import open_backend
@@ -235,7 +235,9 @@ class FleetLauncher:
         self._prepare()
         for warning in protection.protect_files(self.run, plan, self.job.workload):
             self._log_and_print("files", warning)
-        self._log_and_print("build", f"building {len(plan.peers)} nodes on {plan.backend}")
+        self._log_and_print(
+            "build", f"building {counted(len(plan.peers), 'node')} on {plan.backend}"
+        )
         self.backend.build()
         if plan.backend == "ray":
             self._log_and_print("ray", ray_cluster.describe_cluster(self.run.path))
@@ -404,7 +406,7 @@ class FleetLauncher:
             self._supervisor.started(name, time.monotonic())
 
         names = [peer.name for peer in self.job.plan.peers]
-        self.run.log_event(STARTED, f"starting {len(names)} peers")
+        self.run.log_event(STARTED, f"starting {counted(len(names), 'peer')}")
         with ThreadPoolExecutor(AT_ONCE) as pool:
             try:
                 for _ in pool.map(start, names):

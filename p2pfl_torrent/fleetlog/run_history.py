@@ -45,6 +45,11 @@ class PeerHistory:
         return self.settings.get("federate.sample", "0") not in ("0", "0.0", "1", "1.0")
 
     @property
+    def trains_alone(self) -> bool:
+        """Whether the user has switched the exchange off, as in a sweep's baselines."""
+        return self.settings.get("bittorrent.enable") == "False"
+
+    @property
     def last_report(self) -> RoundReport | None:
         """The report of the last finished round."""
         return next(reversed(self.reports.values()), None)
@@ -145,6 +150,21 @@ def mean_score(scores: Iterable[tuple[float | None, int]]) -> float | None:
     return sum(value * count for value, count in known) / sum(count for _, count in known)
 
 
+def mean_of(reports: Iterable[RoundReport], name: str) -> float | None:
+    """Return the ``mean_score`` of the reports' ``score`` with this name."""
+    return mean_score((score(each, name), each.test_samples) for each in reports)
+
+
+def mean_scores(reports: Sequence[RoundReport], when: str) -> dict[str, float]:
+    """Return the ``mean_score`` of each result of ``evaluate``, "before" or "after" the merge."""
+    names = dict.fromkeys(name for each in reports for name in each.scores(when))
+    means = {
+        name: mean_score((each.scores(when).get(name), each.test_samples) for each in reports)
+        for name in names
+    }
+    return {name: value for name, value in means.items() if value is not None}
+
+
 def average_cell(reports: Sequence[RoundReport]) -> str:
     """Describe a round's average for a table: ``exact``, ``lossy``, or ``9% of bytes``."""
     known = [report.is_exact for report in reports if report.is_exact is not None]
@@ -187,6 +207,11 @@ class RunHistory(Generic[P]):
         self.peers = {label: create_peer(label) for label in self.seats}
         self.faults: list[Fault] = []
         self.down: set[str] = set()
+
+    @property
+    def trains_alone(self) -> bool:
+        """Whether the exchange is switched off at all peers that have joined."""
+        return {peer.trains_alone for peer in self.peers.values() if peer.peer} == {True}
 
     @property
     def mode(self) -> str:
@@ -268,10 +293,7 @@ class RunHistory(Generic[P]):
 
     def means(self, what: str) -> dict[int, float]:
         """Return the peers' mean of a ``score`` of their reports, by round, where it is known."""
-        found = {
-            number: mean_score((score(each, what), each.test_samples) for each in by_peer.values())
-            for number, by_peer in self.reports()
-        }
+        found = {number: mean_of(by_peer.values(), what) for number, by_peer in self.reports()}
         return {number: value for number, value in found.items() if value is not None}
 
     def score_names(self) -> list[str]:

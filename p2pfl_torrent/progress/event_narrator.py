@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfl_torrent import statistics as events
-from p2pfl_torrent.fleetlog.run_history import RunHistory
+from p2pfl_torrent.fleetlog.run_history import RunHistory, mean_scores
 from p2pfl_torrent.progress.event_text import describe_event
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.wording import (
@@ -164,7 +164,7 @@ class EventNarrator:
 
     def _finish(self, label: str, report: events.RoundReport) -> list[str]:
         lines, peer = [], self._run.peers[label]
-        if peer.was_alone(report.round) and peer.settings.get("bittorrent.enable") != "False":
+        if peer.was_alone(report.round) and not peer.trains_alone:
             lines.append(describe_rounds(ALONE, [label], [report.round]))
         elif report.late:
             lines.append(describe_rounds(LATE, [label], [report.round]))
@@ -185,10 +185,14 @@ class EventNarrator:
     def _describe_round(self, round: int, peers: list[PeerState]) -> str:
         """Describe the result of a round for the whole swarm."""
         reports = sorted((peer.reports[round] for peer in peers), key=lambda each: not each.owners)
+        if self._run.trains_alone:
+            own = sorted(mean_scores(reports, "before").items())
+            scores = (f"{name} {number(value)}" for name, value in own)
+            return ", ".join([f"round {round} is over: trained alone", *scores])
         together = [peer.reports[round] for peer in peers if not peer.was_alone(round)]
         complete = mean([report.completeness for report in together])
-        after = mean([report.accuracy_after for report in reports])
-        before = mean([report.accuracy_before for report in reports])
+        after = mean_scores(reports, "after").get("accuracy")
+        before = mean_scores(reports, "before").get("accuracy")
         models = len({report.model_hash for report in reports})
         epsilons = [report.privacy.epsilon for report in reports if report.privacy]
         attendance = self._run.attendance(round)
@@ -214,10 +218,6 @@ class EventNarrator:
 
 def _other_scores(reports: list[events.RoundReport], when: str) -> dict[str, float]:
     """Return the peers' mean of each score but the accuracy; the loss only without an accuracy."""
-    scores = [report.scores(when) for report in reports]
-    names = dict.fromkeys(name for each in scores for name in each)
-    left_out = ("accuracy", "loss") if "accuracy" in names else ()
-    means = {
-        name: mean(each.get(name) for each in scores) for name in names if name not in left_out
-    }
-    return {name: value for name, value in means.items() if value is not None}
+    means = mean_scores(reports, when)
+    left_out = ("accuracy", "loss") if "accuracy" in means else ()
+    return {name: value for name, value in means.items() if name not in left_out}

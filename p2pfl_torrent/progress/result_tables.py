@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl_torrent.fleetlog.run_history import average_cell, score
+from p2pfl_torrent.fleetlog.run_history import average_cell, mean_of, mean_scores
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import change, mean, number, printable, size
@@ -73,8 +73,8 @@ def main_score(reports: Sequence[RoundReport]) -> list[str]:
 
 
 def _score_cell(reports: Sequence[RoundReport], name: str) -> str:
-    before = mean(score(report, f"{name}_before") for report in reports)
-    after = mean(report.scores("after").get(name) for report in reports)
+    before = mean_of(reports, f"{name}_before")
+    after = mean_scores(reports, "after").get(name)
     return number(before) if after is None else change(before, after)
 
 
@@ -92,6 +92,8 @@ def _attendance(reports: Sequence[RoundReport]) -> str:
 def model_hashes(reports: Sequence[RoundReport]) -> Text:
     """Return the hash of the peers' model; if they differ, each hash with its number of peers."""
     counts = Counter(report.model_hash[:8] for report in reports)
+    if len(reports) == 1:
+        return Text(next(iter(counts)))
     if len(counts) == 1:
         return Text(f"{next(iter(counts))} equal on {len(reports)}", style="green")
     if len(counts) > MAX_HASHES:

@@ -48,7 +48,7 @@ class SwarmState(RunHistory[PeerState]):
         self._keep_marked_killed(label)
         if isinstance(event, ChunkReceived):
             self.replication.record_chunk(label, event)
-        if len(self.peers) > 1:
+        if len(self.peers) > 1 or self.trains_alone:
             return self.add_lines(self._narrator.describe(label, event))
         text = describe_event(event, self.name_of)
         return [] if text is None else self.add_lines([text])

@@ -127,7 +127,7 @@ def _completeness(run: RunSummary) -> str:
     rounds = (done for _, by_peer in run.rounds() for done in by_peer.values())
     shared = [done.report for done in rounds if not done.is_alone and not done.report.late]
     if not shared:
-        return "none of them together"
+        return "with the exchange switched off" if run.trains_alone else "none of them together"
     whole = sum(report.completeness for report in shared) / len(shared)
     if whole == 1:
         return ALL_COMPLETE
@@ -137,6 +137,8 @@ def _completeness(run: RunSummary) -> str:
 
 def _mode(run: RunSummary) -> Iterator[str]:
     """Explain the mode, and count the averages that nobody has checked."""
+    if run.trains_alone:
+        return
     if run.choice:
         yield run.choice
     if run.mode in MODE_TEXTS:
@@ -184,7 +186,7 @@ def _why_lossy(run: RunSummary) -> Iterator[str]:
 
 def _not_emulated(run: RunSummary) -> Iterator[str]:
     if notes := [event.text for event in run.fleet_events if event.what == "limits"]:
-        yield f"The testnet differed from its fleet: {' '.join(notes[: 2 * MAX_SENTENCES])}"
+        yield f"The testnet differed from its fleet. {' '.join(notes[: 2 * MAX_SENTENCES])}"
 
 
 def _learning(run: RunSummary) -> Iterator[str]:
@@ -356,7 +358,7 @@ def _late(run: RunSummary) -> Iterator[str]:
         for number, done in peer.rounds.items():
             if done.report.late:
                 late.add(peer.peer, number)
-            if done.is_alone:
+            if done.is_alone and not run.trains_alone:
                 solo.add(peer.peer, number)
     sentence = "What {who} trained {when} counted in a later round, with less weight"
     yield from _describe_rounds(run, merged_later, sentence, "counted late")

@@ -8,7 +8,13 @@ from html import escape
 from importlib.resources import files
 from statistics import median_low
 
-from p2pfl_torrent.fleetlog.run_history import RoundAttendance, average_cell, score
+from p2pfl_torrent.fleetlog.run_history import (
+    RoundAttendance,
+    average_cell,
+    mean_of,
+    mean_scores,
+    score,
+)
 from p2pfl_torrent.report import choice_tables
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import findings, headline
@@ -161,7 +167,7 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
 
 def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, ...]:
     reports = [each.report for each in done]
-    what = "accuracy" if any(r.accuracy_after is not None for r in reports) else "loss"
+    what = "accuracy" if mean_of(reports, "accuracy_after") is not None else "loss"
     closed = sorted({report.closed_by for report in reports})
     seconds = [each.ended - (each.training_started or each.exchange_started) for each in done]
     return (
@@ -170,15 +176,19 @@ def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, .
         counted,
         f"{max(seconds):.1f}",
         f"{max(report.seconds for report in reports):.1f} s",
-        f"{mean(each.report.completeness for each in done if not each.is_alone) or 0:.1%}",
+        _percent(mean(each.report.completeness for each in done if not each.is_alone)),
         average_cell(reports),
         format_bytes(sum(report.bytes_payload for report in reports)),
         format_bytes(sum(report.bytes_duplicate for report in reports)),
-        format_number(mean(score(report, f"{what}_before") for report in reports)),
-        format_number(mean(getattr(report, f"{what}_after") for report in reports)),
+        format_number(mean_of(reports, f"{what}_before")),
+        format_number(mean_scores(reports, "after").get(what)),
         str(len({report.model_hash for report in reports})),
         ", ".join(closed),
     )
+
+
+def _percent(share: float | None) -> str:
+    return "-" if share is None else f"{share:.1%}"
 
 
 def _choices(run: RunSummary) -> Iterator[str]:
@@ -240,8 +250,8 @@ def _peer(run: RunSummary, peer: PeerSummary, *, with_device: bool) -> tuple[str
         format_bytes(sum(report.bytes_payload for report in reports)),
         format_bytes(sum(report.bytes_uploaded for report in reports)),
         str(len(peer.neighbours)),
-        f"{mean(report.completeness for report in reports) or 0:.1%}",
-        format_number(final.accuracy_after if final is not None else None),
+        _percent(None if peer.trains_alone else mean(report.completeness for report in reports)),
+        format_number(score(final, "accuracy_after") if final is not None else None),
         end,
     )
 
