@@ -66,9 +66,10 @@ def _plot_score(run: RunSummary, file: str, what: str) -> Plot | None:
     known = [when for when in ("before", "after") if run.means(f"{what}_{when}")]
     if not known:
         return None
+    when = "by round" if run.trains_alone else f"{' and '.join(known)} merging"
     return Plot(
         file,
-        f"{score_title(what)} {' and '.join(known)} merging",
+        f"{score_title(what)} {when}",
         _learning_caption(run, what),
         lambda figure: _draw_learning(figure, run, what),
     )
@@ -78,7 +79,7 @@ def _learning_caption(run: RunSummary, what: str) -> str:
     before, after = run.means(f"{what}_before"), run.means(f"{what}_after")
     both = [number for number in before if number in after]
     key = "Bold: the mean of all peers. Thin: each peer."
-    if not both:
+    if not both or run.trains_alone:
         return key
     gain = after[both[-1]] - before[both[-1]]
     return f"In round {both[-1]} merging changed the mean by {gain:+.3f}. {key}"
@@ -90,6 +91,8 @@ def _draw_learning(figure: Figure, run: RunSummary, what: str) -> None:
         ("before", "each peer's own model", OWN, "o"),
         ("after", "merged model", MERGED, "s"),
     ):
+        if when == "after" and run.trains_alone:
+            continue
         if len(run.peers) <= MAX_LINES:
             for peer in run.peers.values():
                 scores = {

@@ -8,7 +8,7 @@ from p2pfl_torrent import Joined, RoundFinished, RoundStarted
 from p2pfl_torrent.progress.result_tables import rounds_table
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.report.highlights import headline, highlights
-from p2pfl_torrent.report.html_page import html_page
+from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.runlog import RunLogWriter
 from tests.progress.swarms import IDS, drawn, report
@@ -39,6 +39,7 @@ def test_training_alone_on_purpose_is_no_failure(tmp_path, peers):
     assert headline(run).endswith("with the exchange switched off.")
     assert not [each for each in highlights(run) if "reduce" in each or "alone" in each]
     assert ">0.0%<" not in html_page(run, [])
+    assert not [plot for plot in create_plots(run) if "merging" in plot.title + plot.caption]
 
 
 def test_a_peer_that_lacks_partners_is_still_reported(tmp_path):
