@@ -15,7 +15,7 @@ from p2pfl_torrent.config.open_keys import Settings
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.wording import some_of
 
-SITE_HEADER = "# Only {site} needs this file. Its keys replace those in {common}.\n"
+SITE_HEADER = "# Only {site} needs this file. Its settings replace those in {common}.\n"
 SECURE_SUMS = {
     "federate.secure_sums": True,
     "federate.secure_absent": 0,

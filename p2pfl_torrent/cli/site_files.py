@@ -23,7 +23,7 @@ ANY_MACHINE = ("/ip4/0.0.0.0/", "/ip6/::/")
 MAX_PORT = 65_535
 
 SITE = """\
-# Only site {site} needs this file. Its keys replace those in {common}.
+# Only site {site} needs this file. Its settings replace those in {common}.
 network:
   listen: [{listen}]
   # The address that others connect to, if it differs, as behind a router (NAT):
