@@ -1,7 +1,10 @@
 """However a program with `attach` starts or ends, its user and the other sites learn the cause."""
 
+import sys
+
 import pytest
 
+from p2pfl_torrent.peer.outputs import error_output
 from tests.forked import Program
 
 PROGRAM = """\
@@ -64,3 +67,14 @@ os.close(writer)
 multiprocessing.spawn._main(reader, None)
 """
     assert 'if __name__ == "__main__":' in run(tmp_path, as_a_worker)[1]
+
+
+def test_the_last_line_has_an_error_and_says_that_the_others_wait(monkeypatch, capsys):
+    handlers = []
+    monkeypatch.setattr(error_output.atexit, "register", handlers.append)
+    monkeypatch.setattr(sys, "last_value", OSError("no data\nin this folder"), raising=False)
+    monkeypatch.setattr(sys, "last_traceback", None, raising=False)
+    error_output.repeat_at_exit([WARNING])
+    error_output.note_farewell("The others wait.")
+    handlers[0]()
+    assert capsys.readouterr().err == "p2pfl-torrent: OSError: no data. The others wait.\n"

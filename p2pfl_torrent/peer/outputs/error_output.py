@@ -27,7 +27,7 @@ class _BriefErrors:
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
         if isinstance(error, P2PFLError) and not isinstance(error, LocalProtocolError):
-            print(f"p2pfl-torrent: {printable(' '.join(str(error).split()))}", file=sys.stderr)
+            _print_line(str(error).split())
         elif isinstance(error, KeyboardInterrupt) and _is_in_this_package(trace):
             print("p2pfl-torrent: Stopped by Ctrl-C.", file=sys.stderr)
         else:
@@ -50,21 +50,34 @@ def note_farewell(sentences: str) -> None:
 
 
 def repeat_at_exit(warnings: Sequence[str]) -> None:
-    """Print what the list holds when the program ends, because many programs hide warnings.
-
-    An error stays the last line, which launchers show as the cause of a failure.
-    """
+    """Print what the list holds when the program ends, because many programs hide warnings."""
     process = os.getpid()
 
     @atexit.register
     def repeat() -> None:
-        error = uncaught_error()
-        sentences = [*warnings, *_farewell] if error is None else _farewell.copy()
-        _farewell.clear()
-        if sentences and process == os.getpid() and isinstance(error, KeyboardInterrupt | None):
+        if process == os.getpid() and (sentences := _last_sentences(warnings)):
             with suppress(OSError, ValueError):
                 sys.stdout.flush()  # in a shared log, its buffer would follow this line
-            print(f"p2pfl-torrent: {printable(' '.join(sentences))}", file=sys.stderr)
+            _print_line(sentences)
+        _farewell.clear()
+
+
+def _last_sentences(warnings: Sequence[str]) -> list[str]:
+    """Return the last line. It repeats an error, since launchers show it as a failure's cause."""
+    error = uncaught_error()
+    if error is None:
+        return [*warnings, *_farewell]
+    if isinstance(error, KeyboardInterrupt):
+        return _farewell
+    # Only Python sets this. After an error, `run` and the testnet decide what the others do.
+    if not (_farewell and hasattr(sys, "last_traceback")):
+        return []
+    text = str(error).strip().partition("\n")[0]
+    return [f"{type(error).__name__}: {text}".rstrip(":. ") + ".", *_farewell]
+
+
+def _print_line(sentences: Sequence[str]) -> None:
+    print(f"p2pfl-torrent: {printable(' '.join(sentences))}", file=sys.stderr)
 
 
 def print_errors_briefly() -> None:
