@@ -73,7 +73,7 @@ def open_status_line() -> Iterator[StatusLine]:
     stream = sys.stdout if _is_notebook(sys.stdout) else sys.stderr  # notebooks show stderr in red
     line = StatusLine(stream)
     with ExitStack() as stack:
-        if line.is_live and (tqdm := sys.modules.get("tqdm")) is not None:
+        if (tqdm := sys.modules.get("tqdm")) is not None:
             stack.enter_context(tqdm.tqdm.external_write_mode(file=stream, nolock=True))
         stack.callback(line.clear)
         yield line

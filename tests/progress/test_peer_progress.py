@@ -141,6 +141,14 @@ def test_a_bar_of_tqdm_returns_below_the_lines(monkeypatch):
         assert screen(stream) == ["round 1", "a long bar of the trainer"]
 
 
+def test_a_line_in_a_jobs_log_does_not_continue_a_bar(monkeypatch):
+    monkeypatch.setattr(sys, "stderr", stream := io.StringIO())
+    monkeypatch.setattr(tqdm, "monitor_interval", 0)
+    with tqdm(total=2), open_status_line() as line:
+        line.print("waits")
+    assert "waits" in stream.getvalue().splitlines()
+
+
 def run_blocking(config, **options):
     with Peer(config, model := nn.Linear(2, 2), **options) as peer:
         for _ in peer.rounds():
