@@ -101,7 +101,10 @@ class SiteCorrections:
         self._warn(obstacle, f"If that is so at all sites, set {self._plain_settings()}.")
 
     def _warn_of_no_optimizer(self) -> None:
-        advice = f"Pass yours as optimizer=, or set {self._plain_settings()} at all sites."
+        advice = (
+            "Pass yours as optimizer=. If no site can, as with Keras or a ClientApp of Flower, set "
+            f"{self._plain_settings()} at all sites."
+        )
         self._warn("it was given no optimizer", advice)
 
     def _plain_settings(self) -> str:
