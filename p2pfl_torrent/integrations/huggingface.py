@@ -98,8 +98,6 @@ class HuggingFaceCallback(TrainerCallback):
         self._losses = LoggedLosses(state)
         self._awaits_loss = False
         self._sigterm.start()
-        # A handler of the program's own may let the trainer go on, so it ends no wait.
-        stops_on_sigterm = getattr(args, "enable_jit_checkpoint", False)
         training = Training(
             kwargs["model"],
             partial(count_samples, loader),
@@ -112,11 +110,15 @@ class HuggingFaceCallback(TrainerCallback):
             uses_deepspeed=bool(args.deepspeed or getattr(args, "deepspeed_plugin", None)),
             counts_epochs=args.max_steps <= 0,
             validates=args.eval_strategy != "no",
-            is_stopping=lambda: stops_on_sigterm and self._sigterm.poll(),
+            is_stopping=partial(self._is_stopping, args),
         )
         self._schedule.begin(training)
         self._is_training = True
         control.should_training_stop |= self._schedule.is_over
+
+    def _is_stopping(self, args: TrainingArguments) -> bool:
+        """Whether SIGTERM will end the trainer. A handler of the program's own may let it go on."""
+        return getattr(args, "enable_jit_checkpoint", False) and self._sigterm.poll()
 
     def on_step_end(
         self,
@@ -142,10 +144,17 @@ class HuggingFaceCallback(TrainerCallback):
         schedule = self._schedule
         if schedule.step(self._losses.take_mean):
             control.should_training_stop = True
-            control.should_evaluate |= schedule.needs_final_scores
+            if args.eval_strategy != "epoch":  # which validates after any stop
+                control.should_evaluate |= schedule.needs_final_scores
             if schedule.is_interrupted:  # the job has seconds left to save the round's training
                 control.should_evaluate = False
                 control.should_save = True
+        elif (
+            schedule.is_between_rounds and control.should_training_stop and self._is_stopping(args)
+        ):
+            # The trainer has saved before this step. If it skipped the step when it resumes, its
+            # epochs and validations would no longer end with the rounds.
+            control.should_save = True
         elif schedule.is_between_rounds and args.eval_strategy != "no":
             shared = schedule.config.federate.shared_metrics
             control.should_evaluate |= any(name.startswith("eval_") for name in shared)
