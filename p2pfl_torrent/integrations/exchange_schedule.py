@@ -323,6 +323,8 @@ class ExchangeSchedule(ABC):
         step = self._first_step
         round = self._plan.round_of(step)
         is_trained = not self.is_over and round >= self._round
+        if is_trained and self._is_due(self._round):
+            self._link.resume_unfinished()
         if is_trained and self._link.has_checkpoint(round):
             self._has_own_training = True
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import trio
@@ -21,6 +22,7 @@ from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.interruption import Interruption
 from p2pfl_torrent.peer.local.local_model import LocalModel
+from p2pfl_torrent.peer.local.unfinished_training import UnfinishedTraining
 from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 
@@ -73,6 +75,9 @@ class PeerParts:
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
         self._checks_moving_average = show_progress and config.bittorrent.enable
+        self._unfinished: UnfinishedTraining | None = None
+        if state_dir := config.storage.state_dir:
+            self._unfinished = UnfinishedTraining(Path(state_dir), self.model.spec)
 
     def load_start(self) -> None:
         """Load the round's start weights, unless the training goes on from a checkpoint."""
@@ -80,6 +85,8 @@ class PeerParts:
         start = inner.start_weights()
         if inner.start_note:
             self.output.print(inner.start_note)
+        if self._unfinished is not None and not inner.member.has_same_start:
+            self._unfinished.clear()
         saved_in = self.checkpoint_round(inner.round)
         if saved_in == inner.round:
             self._has_kept_checkpoint = self._can_continue() or self.model.has_weights(start)
@@ -109,8 +116,30 @@ class PeerParts:
         has_ended_alone = result.weights is None and result.report.next_round > result.report.round
         if has_ended_alone and not self.model.steps.is_closed:  # the model may still be restated
             result = replace(result, weights=self.inner.start_weights())
+        self._update_unfinished(result.report)
         self._close_if_over()
         return self.model.apply_result(result, before, on_report)
+
+    def _update_unfinished(self, report: RoundReport) -> None:
+        """Store the training of a round that the schedule will give up, until that round ends."""
+        if self._unfinished is None:
+            return
+        member = self.inner.member
+        if report.next_round > report.round:
+            self._unfinished.clear()
+        elif member.is_deserted and member.has_schedule:
+            self._unfinished.save(self.inner.round, self.model.copy())
+
+    def resume_unfinished(self) -> None:
+        """Load this round's stored training, if the user's checkpoint has only its start."""
+        unfinished = self._unfinished
+        round = self.inner.round
+        if unfinished is None or not unfinished.has_round(round) or self.model.is_changed():
+            return
+        trained = unfinished.load(round) if self._can_continue() else None
+        self._has_kept_checkpoint = trained is not None
+        if trained is not None:
+            self.model.resume(trained, self.inner.start_weights())
 
     def _close_if_over(self) -> None:
         """End the corrections after the last round, so that the site can tune the model."""

@@ -92,6 +92,10 @@ class ScheduleLink:
         """As ``PeerParts.give_up_round``."""
         return self._ask("exchange", PeerParts.give_up_round, bool)
 
+    def resume_unfinished(self) -> None:
+        """As ``PeerParts.resume_unfinished``."""
+        self._ask("attach", PeerParts.resume_unfinished, None)
+
     def load_plans(self) -> PlanHistory | None:
         """Return the plans of this site's earlier starts, if its state directory has any."""
 

@@ -64,6 +64,10 @@ class StoredArrays:
         before = self.last_before(round) or 0  # needed if this round is trained again
         self._delete(lambda saved: saved < before)
 
+    def clear(self) -> None:
+        """Delete the arrays of all rounds."""
+        self._delete(lambda saved: True)
+
     def _delete(self, is_deleted: Callable[[int], bool]) -> None:
         for round, path in sorted(checkpoint_files(self._directory).items()):
             if is_deleted(round):

@@ -34,10 +34,13 @@ class Tally(lightning.LightningModule):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.zeros(3))
         self.on_step = on_step
+        self.validated: list[float] = []
 
     def forward(self, x: object = None, return_loss: bool = True) -> dict[str, torch.Tensor]:
         if self.training:
             self.on_step()
+        else:
+            self.validated.append(self.weight[0].item())
         return {"loss": -self.weight[0]}
 
     def training_step(self, batch: object) -> Any:

@@ -5,16 +5,19 @@ A job has three epochs of four steps, and each epoch is a round.
 
 import json
 import threading
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig, join
+from p2pfl_torrent.core.exchange import waiting
 from p2pfl_torrent.peer import interruption
 from p2pfl_torrent.peer.outputs import error_output
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, QUIET
+from tests.integrations.test_too_few import wait_for_leaver
+from tests.peer.consortium import config_of, init
 from tests.peer.swarms import TEST_TIMEOUT
 
 jobs = pytest.importorskip("tests.integrations.jobs")
@@ -195,3 +198,51 @@ def test_a_trainers_validation_is_the_rounds_score(kind, tmp_path):
     events = map(json.loads, (tmp_path / "run" / "events.jsonl").read_text().splitlines())
     logged = [each["report"] for each in events if each["event"] == "RoundFinished"]
     assert [report["scores_after"] for report in logged] == expected
+    assert [steps for steps in job.model.validated if steps] == [4, 8, 12]
+
+
+def test_hugging_face_keeps_its_scores_after_a_stop_in_the_last_step_of_a_round(own, tmp_path):
+    Job("huggingface", tmp_path, ALONE | own, saves=99, during={4: Job.terminate}).run()
+    job = Job("huggingface", tmp_path, ALONE | own, validates=True).run()
+    assert [each.scores_after for each in job.site.reports] == [
+        {"eval_loss": -8},
+        {"eval_loss": -12},
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "last", "options"),
+    [("loop", 3, ""), ("huggingface", 2, ""), ("lightning", 2, "--secure-sums")],
+)
+def test_a_job_that_is_left_alone_loses_no_training(kind, last, options, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(waiting, "DESERTED_SECONDS", 0)
+    others = ["b", "c"] if options else ["b"]
+    init("a", *others, options=options)
+    keys = {"federate.total_round_num": 3, "federate.drift_correction": "off"}
+    in_round = threading.Barrier(1 + len(others), timeout=TEST_TIMEOUT)
+
+    def partner(name, leaves_in):
+        with join(jobs.Tally(), config=config_of(name, keys), **QUIET) as peer:
+            for round in peer.rounds():
+                if round == leaves_in:
+                    in_round.wait()
+                    break
+                peer.exchange(1)
+
+    def let_partner_leave(job):
+        events = job.site.peer.events()
+        in_round.wait()
+        wait_for_leaver(events)
+
+    def run_both(leaves_in, during):
+        own = {"config": config_of("a", keys), "num_samples": 1, **QUIET}
+        with ThreadPoolExecutor() as pool:
+            partners = [pool.submit(partner, name, leaves_in) for name in others]
+            job = Job(kind, tmp_path, own, saves=4, during=during).run()
+        assert not any(each.exception() for each in partners)
+        return job.model.weight[0].item() * (1 + len(others))
+
+    assert run_both(last, {4 * last: let_partner_leave}) == pytest.approx(4 * (last - 1), abs=0.01)
+    assert run_both(None, {}) == pytest.approx(12, abs=0.01)
+    assert not list(tmp_path.glob("state-a/unfinished/*/*"))

@@ -343,6 +343,11 @@ class LocalModel:
         self._write(arrays)
         self._start_from(arrays)
 
+    def resume(self, trained: Arrays, start: Arrays) -> None:
+        """Write weights that this site has trained from ``start`` before a restart."""
+        self._write(trained)
+        self._start_from(start, is_resumed=True)
+
     def _write(self, arrays: Arrays) -> None:
         weights = {tensor.name: arrays[tensor.name] for tensor in self.spec.tensors}
         load_arrays(self._exchanged, self.spec, weights)

@@ -48,8 +48,8 @@ def describe_stranding(round: int, total: int) -> str:
     """Say that this site ends its rounds, because too few members are left in this one."""
     model = f"the model of round {round - 1}, which may lack their updates"
     return (
-        "Other sites have ended their training or stay away, so this site ends its rounds. It has "
-        f"discarded its training of round {round} of {total}, and holds "
+        "Other sites have ended their training or stay away, so this site ends its rounds. It "
+        f"leaves round {round} of {total} open, and holds "
         f"{model if round > 1 else 'the start weights'}. {STOP_TOGETHER} To go on, start all "
         "sites again."
     )
