@@ -222,6 +222,7 @@ class ExchangeSchedule(ABC):
         if self.config.bittorrent.enable and (self.config.federate.overlap or steps > rounds):
             which = "the last round" if self.config.federate.overlap else "a round"
             self._link.print(f"  the model is the swarm's only at the end of {which}")
+        self._link.print_corrections()
         if self._first_step != self._training.step:
             self._link.print(
                 f"  in this plan, the checkpoint's step {self._training.step} counts as "
@@ -232,6 +233,11 @@ class ExchangeSchedule(ABC):
             self._link.print(
                 f"  continues with steps {self.step_count + 1} to {self._round_end} in round "
                 f"{self._round}" + (f", and skips {counted(skipped, 'step')}" if skipped else "")
+            )
+        if self.step_count and self._stored is not None and not self._training.step:
+            self._link.print(
+                "  without a checkpoint, the optimizer starts anew, which can cost accuracy: save "
+                "it after each round, and resume from that"
             )
 
     def _warn_of_result(self, message: str) -> None:

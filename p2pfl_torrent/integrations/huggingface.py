@@ -27,7 +27,7 @@ class HuggingFaceCallback(TrainerCallback):
         trainer.add_callback(HuggingFaceCallback(config=["swarm.yaml", "site-north.yaml"]))
         trainer.train()
 
-    It is `attach` for a trainer, which supplies the model, the optimizer and the steps. It joins
+    Unlike `attach`, it gets the model, the optimizer and the steps from the trainer. It joins
     when the training begins, and leaves when it ends. All ranks are one peer, and frozen parameters
     are not exchanged. A site that has missed rounds skips to the current step and learning rate.
 

@@ -66,6 +66,11 @@ class ScheduleLink:
         if self._parts is not None:
             self._parts.output.print(text)
 
+    def print_corrections(self) -> None:
+        """Print the plan's line on the corrections for unlike data, if any is in force."""
+        if self._parts is not None and (corrected := self._parts.model.corrections.describe()):
+            self.print(f"  this site corrects {corrected} for unlike data")
+
     def expect_checkpoint(self, round_of: Callable[[int], int]) -> None:
         """Set ``PeerParts.checkpoint_round``, before joining."""
         if self._parts is not None:

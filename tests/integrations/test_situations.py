@@ -159,6 +159,13 @@ def test_a_job_with_less_data_resumes_or_is_refused_before_it_trains(kind, own, 
     assert trained(job) == ([3], 10)
 
 
+@pytest.mark.parametrize("saves", [4, 99])
+def test_the_plan_points_out_a_restart_without_a_checkpoint(saves, own, tmp_path, capsys):
+    Job("loop", tmp_path, ALONE | own, saves=saves, during={6: Job.crash}).run()
+    Job("loop", tmp_path, ALONE | own | {"show_progress": True}).run()
+    assert ("the optimizer starts anew" in capsys.readouterr().err) == (saves == 99)
+
+
 @all_kinds
 def test_a_finished_job_trains_further_epochs(kind, own, tmp_path):
     assert trained(Job(kind, tmp_path, ALONE | own, saves=4)) == ([1, 2, 3], 12)

@@ -97,6 +97,18 @@ def test_attach_warns_of_a_missing_optimizer_before_the_training():
 
 
 @pytest.mark.thorough
+def test_the_plan_names_the_corrections(capsys):
+    def second(config):
+        model = network()
+        optimizer = torch.optim.Adam(model.parameters(), RATE)
+        train(model, optimizer, samples(1), attached(model, optimizer, config, show_progress=True))
+        return model.state_dict()
+
+    together(second)
+    assert "corrects drift and BatchNorm's statistics" in capsys.readouterr().err
+
+
+@pytest.mark.thorough
 def test_a_compiled_model_that_is_scored_in_each_round():
     compiled = partial(torch.compile, backend="eager")
     score = lambda model: {"score": model.eval()(samples(1)[0]).sum().item()}  # noqa: E731

@@ -49,6 +49,11 @@ class SiteCorrections:
             steps.close()
         self._check_obstacle()
 
+    def describe(self) -> str:
+        """Name what this site's steps are corrected for; empty if for nothing."""
+        names = {DRIFT_KEY: "drift", NORM_KEY: "BatchNorm's statistics"}
+        return " and ".join(names[key] for key in self._keys) if self._steps.has_optimizer else ""
+
     def begin(self, start: Arrays, *, is_resumed: bool = False) -> None:
         """As ``Corrections.begin``."""
         if self._keys:
