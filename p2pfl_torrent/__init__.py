@@ -61,6 +61,7 @@ if TYPE_CHECKING:
         TrainingProgress,
         UpdateRefused,
         WaitingForAbsent,
+        WaitingForData,
         WaitingForMembers,
         WaitingForWork,
         WaitingToLeave,
@@ -139,6 +140,7 @@ __all__ = [
     "Participation",
     "WaitingForWork",
     "WaitingForAbsent",
+    "WaitingForData",
     "WaitingToLeave",
     "WarningIssued",
     # errors and warnings

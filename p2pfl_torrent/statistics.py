@@ -38,6 +38,7 @@ from p2pfl_torrent.core.user_events import (
     TrainingProgress,
     UpdateRefused,
     WaitingForAbsent,
+    WaitingForData,
     WaitingForMembers,
     WaitingForWork,
     WaitingToLeave,
@@ -80,6 +81,7 @@ __all__ = [
     "Participation",
     "WaitingForWork",
     "WaitingForAbsent",
+    "WaitingForData",
     "WaitingToLeave",
     "WarningIssued",
 ]

@@ -66,6 +66,7 @@ ON_THE_PAGE_OF_LOGS = {
         "WaitingForMembers",
         "WaitingForWork",
         "WaitingForAbsent",
+        "WaitingForData",
         "WaitingToLeave",
         "JoinRefused",
         "MemberChanged",

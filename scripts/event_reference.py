@@ -45,6 +45,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.WaitingForMembers(3, 6, 87.0),
     user_events.WaitingForWork(3, {B: 7140}, "bittorrent.timeout", 86400.0),
     user_events.WaitingForAbsent(3, {B: "silent"}, 21420.0, "/srv/state/go-on"),
+    user_events.WaitingForData(3, (B,), 840.0, "bittorrent.timeout"),
     user_events.WaitingToLeave((B,), 585.0, "/srv/state/go-on"),
     user_events.JoinRefused(B, "it runs an older version of p2pfl-torrent, and must upgrade."),
     user_events.MemberChanged(B, "dead", (A,)),

@@ -102,6 +102,23 @@ class WaitingForAbsent:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitingForData:
+    """A round or a sum has stood still for a minute, and no other event explains that.
+
+    Attributes:
+        round: the round.
+        members: those whose part is missing, as far as this peer knows.
+        in_seconds: until this peer stops waiting, unless members work or are lost meanwhile.
+        key: the configuration key that limits the wait.
+    """
+
+    round: int
+    members: tuple[PeerId, ...]
+    in_seconds: float
+    key: str
+
+
+@dataclass(frozen=True, slots=True)
 class WaitingToLeave:
     """This peer has finished its rounds, and stays for members that may lack its last model.
 
@@ -524,6 +541,7 @@ PeerEvent = (
     | WaitingForMembers
     | WaitingForWork
     | WaitingForAbsent
+    | WaitingForData
     | WaitingToLeave
     | JoinRefused
     | MemberChanged

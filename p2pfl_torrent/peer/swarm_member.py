@@ -122,6 +122,7 @@ class SwarmMember:
         self._local = local
         self._swarm = swarm
         self._nursery = nursery
+        self._has_joined_before = search.has_joined_before
         self._has_bootstrap = bool(config.network.bootstrap or local.lan or search.known_members)
         warn_of_start_weights(local, genesis)
         self._resources = local.resources.enter_context(ExitStack())
@@ -283,7 +284,13 @@ class SwarmMember:
             self._decisions.follow(own.round - 1)
         self._had_final_model = own is not None and own.round > self.life.total
         had_initial_weights = 0 in self.checkpoints.rounds()
-        procedure = JoinProcedure(self.life, own, damage, has_bootstrap=self._has_bootstrap)
+        procedure = JoinProcedure(
+            self.life,
+            own,
+            damage,
+            has_bootstrap=self._has_bootstrap,
+            has_joined_before=self._has_joined_before,
+        )
         with self._joining:
             if self._join_result is None:
                 await procedure.run()

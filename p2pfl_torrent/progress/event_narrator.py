@@ -65,6 +65,7 @@ class EventNarrator:
                 | events.JoinRefused()
                 | events.WaitingForWork()
                 | events.WaitingForAbsent()
+                | events.WaitingForData()
                 | events.WaitingToLeave()
                 | events.PeerDiscovered()
                 | events.PeerDropped()

@@ -53,13 +53,16 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             name = event.names.get(event.peer, event.peer)
             return f"joined swarm {event.swarm[:8]} with {members} as {name}{choice}"
         case events.WaitingForMembers() if event.members >= event.wanted:
-            return "waits for the current model from the other members"
+            text = f"waits up to {duration(event.in_seconds)} for the other members' current model"
+            return f"{text}. {event.advice}" if event.advice else text
         case events.WaitingForMembers():
             return _describe_wait(event, name_of)
         case events.WaitingForWork():
             return _describe_work(event, name_of)
         case events.WaitingForAbsent():
             return f"{describe_absence(event, name_of)}. {_advise_on_absence(event)}"
+        case events.WaitingForData():
+            return _describe_standstill(event, name_of)
         case events.WaitingToLeave():
             return _describe_stay(event, name_of)
         case events.JoinRefused():
@@ -158,6 +161,14 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
         )
     limit = f" up to {duration(event.in_seconds)}" if event.in_seconds else ""
     return f"round {event.round}: waits{limit} for {some_of(members)}; {advice}"
+
+
+def _describe_standstill(event: events.WaitingForData, name_of: NameOf) -> str:
+    whom = some_of(list(map(name_of, event.members))) if event.members else "other sites"
+    return (
+        f"round {event.round}: waits up to {duration(event.in_seconds)} for data from {whom}, "
+        f"whose output may show the cause; {event.key} can limit this wait"
+    )
 
 
 def _describe_stay(event: events.WaitingToLeave, name_of: NameOf) -> str:

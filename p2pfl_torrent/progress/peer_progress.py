@@ -20,7 +20,8 @@ WINDOW = 10.0  # seconds of progress from which the remaining time is estimated
 PRINTED = (
     events.ReachabilityChanged, events.StorageChanged, events.BlockRefused,
     events.UpdateRefused, events.AverageRejected, events.PeerDropped, events.JoinRefused,
-    events.WaitingForWork, events.WaitingForAbsent, events.WaitingToLeave, events.Participation,
+    events.WaitingForWork, events.WaitingForAbsent, events.WaitingForData, events.WaitingToLeave,
+    events.Participation,
 )  # fmt: skip
 """Events that always get a line. Python itself prints warnings and errors."""
 

@@ -49,12 +49,15 @@ class Absences:
     Attributes:
         predecessor: the member whose place this peer has taken, if any.
         is_restored: whether this peer has been in a round before a restart.
+        finished_apart: the members that have finished the run and left since this peer lost them.
+            The last round still waits for them, or it would end with another model than theirs.
     """
 
     def __init__(self, facts: Facts, *, is_open: bool) -> None:
         self._is_open = is_open
         self.predecessor: PeerId | None = None
         self.is_restored = False
+        self.finished_apart: Set[PeerId] = frozenset()
         self._facts = facts
         self._changed_at = 0.0  # when a member was last lost or found
         self._behind_since = math.inf  # when it saw that most others are in a later round
@@ -75,6 +78,8 @@ class Absences:
         if before.keys() != roster.live.keys():
             self._changed_at = now
         self._has_gathered |= len(before) >= facts.terms.client_num
+        is_patient_end = facts.round == facts.terms.total and patience_seconds(facts) > 0
+        self.finished_apart = roster.finished & self._absences.keys() if is_patient_end else set()
         for member in sorted(before.keys() - roster.live.keys() - {facts.local}):
             if (facts.round or self._has_gathered) and not _is_stuck(activities.get(member)):
                 absence = self._absences.get(member)
@@ -82,7 +87,7 @@ class Absences:
                     absence = self._absences[member] = Absence(now, now)
                 absence.lost_at, absence.first_round = now, before[member]
                 absence.losses += 1
-        self._forget(roster.revoked | (roster.left - roster.away))
+        self._forget(roster.revoked | (roster.left - roster.away - self.finished_apart))
         found = (each for member, each in self._absences.items() if member not in roster.live)
         recent = [each for each in found if now < each.lost_at + AGREEMENT_SECONDS]
         if len(recent) > len(roster.live):
@@ -114,6 +119,7 @@ class Absences:
 
         self._behind_since = math.inf
         self._dismissed.clear()
+        self._forget(self.finished_apart)
         if facts.live.get(facts.local, 0) <= facts.round:
             self.predecessor = None
         self._forget([member for member, each in self._absences.items() if has_ended(member, each)])

@@ -123,6 +123,7 @@ class RosterUpdated(msgspec.Struct, frozen=True):
         left: members that have left.
         revoked: members whose access was revoked. They are among the dead, too.
         away: peers that are not live but may be again, even if they have left.
+        finished: members that have left with the final model.
     """
 
     live: Mapping[PeerId, int]
@@ -130,6 +131,7 @@ class RosterUpdated(msgspec.Struct, frozen=True):
     left: frozenset[PeerId] = frozenset()
     revoked: frozenset[PeerId] = frozenset()
     away: frozenset[PeerId] = frozenset()
+    finished: frozenset[PeerId] = frozenset()
 
 
 class RoundOpened(msgspec.Struct, frozen=True):

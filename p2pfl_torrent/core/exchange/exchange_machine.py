@@ -361,7 +361,8 @@ class ExchangeMachine:
         is_majority = (
             len(state.live) > len(state.pace.expected_back) and not state.has_too_few_members
         )
-        return self.inbox.is_left_behind() or (is_majority and self.route.has_delivered(member))
+        needs_nothing = is_majority or member in state.pace.absences.finished_apart
+        return self.inbox.is_left_behind() or (needs_nothing and self.route.has_delivered(member))
 
     def _predicted_miss(self, now: float) -> float:
         """Share of the missing bytes that will not arrive by the deadline."""

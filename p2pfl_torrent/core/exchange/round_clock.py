@@ -180,6 +180,11 @@ class RoundClock:
         """Whether the exchange deadline has passed."""
         return self.deadline is not None and now >= self.deadline
 
+    def latest_end(self) -> float:
+        """When the exchange ends at the latest, unless the clock stops; infinite while it does."""
+        window = self._terms.exchange_timeout if self.opened_at == math.inf else 0.0
+        return self.next_wakeup() + window + (0.0 if self.extended else self.extension())
+
     def next_wakeup(self) -> float:
         """When to call ``advance`` and ``is_over`` again, because a deadline passes."""
         if self.opened_at == math.inf:

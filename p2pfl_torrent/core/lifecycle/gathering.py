@@ -20,6 +20,7 @@ from p2pfl_torrent.core.exchange.state_votes import (
 )
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
+from p2pfl_torrent.core.lifecycle.wait_reports import MISSED_THE_END, ModelWaitNotice
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.user_events import WaitingForMembers
 
@@ -30,11 +31,6 @@ REMINDER = 30.0  # seconds after which an unchanged number of members is reporte
 LATER_REMINDER = 600.0  # seconds between further reports of a long wait
 RECENT_ROUNDS = 3  # finished rounds that show how many members a run had before it stopped
 
-# A peer cannot tell whether the missing members are only late, or have finished and left.
-MISSED_THE_END = (
-    "If the others have finished the run, start one of them again: it provides the final model. "
-    "Or ask one of them for the file that `p2pfl-torrent export` writes."
-)
 GO_ON = "To go on without them, create a file named go-on in each site's state directory."
 END_ROUNDS = (
     "To end with the last average instead, create a file named go-on in the state directory."
@@ -149,6 +145,7 @@ class Gatherer:
         furthest: the round that a quorum of the members has reached; 0 if they are in none.
         is_restart: the run starts again, because this peer has waited together with others that had
             finished some rounds, while no member was in one.
+        has_joined_before: whether the run may have begun, although this peer has finished no round.
     """
 
     def __init__(
@@ -169,6 +166,7 @@ class Gatherer:
         self.until = runtime.now() + seconds
         self.furthest = 0
         self.is_restart = False
+        self.has_joined_before = False
         self._asked_at = -math.inf
         self._is_answered = False
         self._none_has_begun = False  # whether all that were last asked are in no round
@@ -236,7 +234,9 @@ class Gatherer:
         runtime = self._runtime
         is_behind = any(round > own_round for round in self.here(own_round).ready)
         self._is_answered &= not is_behind and runtime.now() < self._asked_at + ANSWER_LIFETIME
+        notice = ModelWaitNotice(runtime, until)
         while not self._is_answered and runtime.others() and runtime.now() < until:
+            notice.report_if_due()
             await runtime.sleep(max(0.0, self._asked_at + ASK_PAUSE - runtime.now()))
             self._asked_at = -math.inf
             self.furthest = await self._ask(self.here(own_round))
@@ -266,13 +266,15 @@ class Gatherer:
             return
         is_long = members == previous and seconds_left > LATER_REMINDER
         self._reported = members, now + (LATER_REMINDER if is_long else REMINDER)
-        is_stuck = gathering.is_restart and previous == members < self.needed
+        may_be_late = gathering.is_restart or self.has_joined_before
+        is_stuck = may_be_late and previous == members < self.needed
         advice = MISSED_THE_END if is_stuck else ""
         has_enough = members >= self._terms.min_members
         if self._pace.is_in_run and not has_enough and not self._terms.has_deadline:
             advice = f"{advice} {END_ROUNDS}".lstrip()
         elif has_enough and not self._terms.has_deadline:
-            advice = f"{advice} {GO_ON}" if is_stuck else ""
+            if is_stuck and (gathering.is_restart or self._pace.absences.is_restored):
+                advice = f"{advice} {GO_ON}"
             until = self._pace.absences.timeout_at(self._membership.joining())
             seconds_left = min(seconds_left, max(0.0, until - now))
         self._runtime.emit(WaitingForMembers(members, self.needed, round(seconds_left, 1), advice))

@@ -19,6 +19,7 @@ class JoinProcedure:
         own: the weights that this peer has stored; None if there are none.
         damage: the error if its stored weights are damaged. Other members may still have them.
         has_bootstrap: whether this peer has addresses at which to look for other members.
+        has_joined_before: whether an earlier start of this peer was in the swarm.
     """
 
     def __init__(
@@ -28,6 +29,7 @@ class JoinProcedure:
         damage: P2PFLError | None = None,
         *,
         has_bootstrap: bool,
+        has_joined_before: bool = False,
     ) -> None:
         self._life = life
         self._runtime = life.runtime
@@ -35,6 +37,7 @@ class JoinProcedure:
         self._own = own
         self._damage = damage
         self._has_bootstrap = has_bootstrap
+        self._has_joined_before = has_joined_before
         self._has_announced_catching_up = False
         self._was_ready = False  # before the others began, so that they count on this peer
 
@@ -52,6 +55,7 @@ class JoinProcedure:
             return self._resume(self._own)
         await self._doubt_many_deaths()
         gatherer = life.gatherer(life.pace.longest_wait(Reason.MEMBERS))
+        gatherer.has_joined_before = self._has_joined_before or life.pace.absences.is_restored
         while (step := await self._next_step(gatherer)) is Step.WAIT:
             await self._use_waiting_time(gatherer)
         if step is Step.GIVE_UP:

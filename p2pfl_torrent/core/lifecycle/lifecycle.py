@@ -31,7 +31,7 @@ from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.readiness import CaughtUp, Readiness, SitsOut
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
-from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
+from p2pfl_torrent.core.lifecycle.wait_reports import ModelWaitNotice, Pending, WaitReports
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.peers import PeerId
@@ -171,7 +171,9 @@ class Lifecycle:
         """Download the start weights of round ``at_least`` or later; None if it took too long."""
         runtime, pause = self.runtime, FIRST_PAUSE
         until = runtime.now() + patience
+        notice = ModelWaitNotice(runtime, until)
         while (left := until - runtime.now()) > 0:
+            notice.report_if_due()
             taken = await self._take_best_claimed(at_least, min(ASK_PATIENCE, left), until)
             if taken is not None:
                 is_quick = left - (until - runtime.now()) < QUICK_DOWNLOAD
@@ -272,6 +274,7 @@ class Lifecycle:
         now = self.runtime.now
         until = now() + self.pace.longest_wait(Reason.TOO_FEW, self.activity.training_seconds)
         until = max(until, self._absent_until())
+        is_reported = False
         while True:
             self._advance(PhaseEvent.WAIT_BEGINS)
             self._gathers_until = until
@@ -287,12 +290,21 @@ class Lifecycle:
                 until = max(until, self._absent_until())
             if now() + PAUSE >= until:
                 return
+            if not is_reported:  # the gathering ends at once if another member is a round ahead
+                self._report_too_few(until)
+                is_reported = True
             await self.runtime.sleep(PAUSE)
 
     async def _wait_for_partners(self, *, has_data: bool) -> None:
         """With secure sums, wait until all awaited members have trained."""
         if self.sums is not None and has_data and self.needs_update:
-            await self._wait_while(lambda: bool(self.pace.waits(Goal.DEAL, self.runtime.now())))
+            with self.wait_reports.expecting(Goal.CLOSE, self._pending_partners):
+                await self._wait_while(lambda: bool(self._pending_partners().members))
+
+    def _pending_partners(self) -> Pending:
+        waits = self.pace.waits(Goal.DEAL, self.runtime.now())
+        until = max((wait.until for wait in waits), default=0.0)
+        return Pending([wait.member for wait in waits], until, "federate.train_timeout")
 
     async def _wait_for_absent(self) -> bool:
         """Wait while the round waits for a member that is away; return whether it has had to."""
@@ -355,10 +367,17 @@ class Lifecycle:
             if (members := len(self.machine.live)) <= 1 and not self.membership.joining():
                 return
             if members != reported:
-                left, reported = round(until - runtime.now(), 1), members
-                advice = "" if self.round_terms.has_deadline else END_ROUNDS
-                runtime.emit(WaitingForMembers(members, self.round_terms.min_members, left, advice))
+                reported = members
+                self._report_too_few(until)
             await runtime.sleep(PAUSE)
+
+    def _report_too_few(self, until: float) -> None:
+        terms = self.round_terms
+        left = round(until - self.runtime.now(), 1)
+        advice = "" if terms.has_deadline else END_ROUNDS
+        self.runtime.emit(
+            WaitingForMembers(len(self.machine.live), terms.min_members, left, advice)
+        )
 
     def _announce_no_update(self) -> None:
         self.readiness.report(SitsOut(self.round))
@@ -486,7 +505,7 @@ class Lifecycle:
             self.closed_at = self.runtime.now()
             await self.take_over(final)
             return final
-        with self.activity.waiting():
+        with self.activity.waiting(), self.wait_reports.expecting(Goal.CLOSE, self._pending):
             outcome = await self.runtime.outcome()
         if self.phase == "exchanging":
             self.closed_at = self.runtime.now()
@@ -504,6 +523,12 @@ class Lifecycle:
             outcome = await self.runtime.outcome()
         assert isinstance(outcome, ev.CloseRound)
         return outcome
+
+    def _pending(self) -> Pending:
+        clock = self.machine.state.clock
+        assert clock is not None  # the round has begun
+        key = "bittorrent.timeout" if clock.opened_at < math.inf else "federate.train_timeout"
+        return Pending(self.machine.route.progress().waiting_for, clock.latest_end(), key)
 
     def finish(self, derivation: Derivation) -> None:
         """Begin the next round with the weights that this peer has computed and stored."""

@@ -3,18 +3,60 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.exchange.waiting import ABSENT, Goal, Reason, Wait
+from p2pfl_torrent.core.exchange.waiting import ABSENT, LONG_ROUND, Goal, Reason, Wait
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_events import WaitingForAbsent, WaitingForWork
+from p2pfl_torrent.core.user_events import (
+    WaitingForAbsent,
+    WaitingForData,
+    WaitingForMembers,
+    WaitingForWork,
+)
 
 REMINDER = 600.0  # seconds after which a wait for the same absent members is reported again
+STANDSTILL = LONG_ROUND + 15.0  # seconds, by which members that work have announced that
+
+# A peer cannot tell whether the missing members are only late, or have finished and left.
+MISSED_THE_END = (
+    "If the others have finished the run, start one of them again: it provides the final model. "
+    "Or ask one of them for the file that `p2pfl-torrent export` writes."
+)
+
+
+class Pending(NamedTuple):
+    """The members from which a step needs data, and when its time-out ends."""
+
+    members: Collection[PeerId]
+    until: float
+    key: str = "bittorrent.timeout"
+
+
+class ModelWaitNotice:
+    """Reports that this peer waits until a time for a member that offers its current model."""
+
+    def __init__(self, runtime: Runtime, until: float) -> None:
+        self._runtime = runtime
+        self._until = until
+        self._due_at = runtime.now() + LONG_ROUND / 2
+
+    def report_if_due(self) -> None:
+        """Report the wait once it lasts, and again from time to time."""
+        now = self._runtime.now()
+        if now >= self._due_at:
+            self._due_at = now + REMINDER
+            members = 1 + len(self._runtime.others())
+            advice = MISSED_THE_END if members == 1 else ""
+            self._runtime.emit(
+                WaitingForMembers(members, members, round(self._until - now), advice)
+            )
 
 
 class WaitReports:
@@ -33,18 +75,36 @@ class WaitReports:
         self._reported_absent: object = None
         self._remind_at = 0.0
         self._computing: set[PeerId] = set()  # at the last call
+        self._pending: dict[Goal, Callable[[], Pending]] = {}
+        self._explained_at = 0.0  # when the program last ran, or its wait had another report
+        self._reported_data: Pending | None = None
+
+    @contextmanager
+    def expecting(self, goal: Goal, pending: Callable[[], Pending]) -> Iterator[None]:
+        """Report what ``pending`` returns, if the block stands still for no other known reason."""
+        self._pending[goal] = pending
+        self._explained_at = self._runtime.now()
+        try:
+            yield
+        finally:
+            self._pending.pop(goal, None)
 
     def report(self, goal: Goal | None, *, is_long_round: bool) -> None:
         """Report what keeps the program from a goal; None if the program does not wait."""
         waits = [] if goal is None else self._state.pace.waits(goal, self._runtime.now())
-        self._report_work(waits if is_long_round else [], goal)
-        self._report_absent([] if goal is Goal.LEAVE else waits)
+        has_work = self._report_work(waits if is_long_round else [], goal)
+        has_absent = self._report_absent([] if goal is Goal.LEAVE else waits)
+        if goal is None or goal not in self._pending or has_work or has_absent:
+            self._explained_at = self._runtime.now()
+        else:
+            self._report_standstill(self._pending[goal], waits)
 
     @property
     def _round(self) -> int:
         return min(self._state.round, self._state.round_terms.total)
 
-    def _report_work(self, waits: Sequence[Wait], goal: Goal | None) -> None:
+    def _report_work(self, waits: Sequence[Wait], goal: Goal | None) -> bool:
+        """Report the members that train, unless that was done; return whether there are any."""
         state, activities = self._state, self._state.pace.activities
         awaited = {wait.member for wait in waits if wait.reason is Reason.TRAINING} - {state.local}
         tasks = {member: activities[member].task for member in awaited & activities.keys()}
@@ -68,12 +128,14 @@ class WaitReports:
             if goal is Goal.CLOSE and state.clock is not None and state.clock.deadline is not None:
                 seconds = max(0.0, state.clock.deadline - now)
             self._runtime.emit(WaitingForWork(self._round, usual, key, round(seconds), file))
+        return bool(members)
 
-    def _report_absent(self, waits: Sequence[Wait]) -> None:
+    def _report_absent(self, waits: Sequence[Wait]) -> bool:
+        """Likewise for the members that are away."""
         state, now = self._state, self._runtime.now()
         is_needed = state.has_too_few_members
         if state.round_terms.has_deadline:
-            return  # the deadline ends the wait, and has been reported
+            return False  # the deadline ends the wait
         reasons = ABSENT if is_needed else {Reason.AWAY}
         waits = [wait for wait in waits if wait.reason in reasons]
         # The wait for a member that has left for good is over within seconds.
@@ -84,6 +146,21 @@ class WaitReports:
             self._remind_at, seconds = now + REMINDER, max(wait.until for wait in waits) - now
             file = "" if is_needed else self.go_on_file
             self._runtime.emit(WaitingForAbsent(self._round, causes, round(seconds), file))
+        return bool(causes)
+
+    def _report_standstill(self, find: Callable[[], Pending], waits: Sequence[Wait]) -> None:
+        now = self._runtime.now()
+        if now < max(self._explained_at, self._state.piece_arrived_at) + STANDSTILL:
+            self._reported_data = None
+        elif self._reported_data is None or now > self._reported_data.until:
+            members, until, key = find()
+            if until == math.inf:  # the clock stands still
+                until = now + self._state.pace.longest_wait(Reason.TRANSFER)
+                until = min(until, max((wait.until for wait in waits), default=until))
+            if until > now:
+                self._reported_data = Pending(members, until, key)
+                others = tuple(sorted(set(members) - {self._state.local}))
+                self._runtime.emit(WaitingForData(self._round, others, round(until - now), key))
 
     def _cause(self, member: PeerId) -> str:
         if member in self._membership.joining():

@@ -85,6 +85,15 @@ class FailureVotes:
             return bool(witnesses)
         return not any(self._eligible(subject))
 
+    def lacks_own_vote(self, subject: PeerId) -> bool:
+        """Whether this peer has accepted a death that needs it as a second witness.
+
+        While it was joining, one witness was enough. Members that start later require two.
+        """
+        witnesses = self._member_table.witnesses(subject)
+        is_short = len(witnesses) < NUM_WITNESSES and self._local not in witnesses
+        return subject in self._dead and is_short
+
     def _eligible(self, subject: PeerId) -> Iterator[PeerId]:
         """Yield the members that could confirm the suspicion of a subject."""
         witnesses = self._member_table.witnesses(subject)

@@ -61,6 +61,7 @@ from p2pfl_torrent.core.membership.statements import (
     Suspicion,
     duplicate_entry,
     encode_batch,
+    has_result,
     read_farewell,
     result_entry,
     sign_record,
@@ -174,6 +175,11 @@ class Membership:
         """Members that have left before the end of the run, and do not mean to return."""
         return frozenset(peer for peer, each in self._farewells().items() if each and each.is_final)
 
+    def finished(self) -> frozenset[PeerId]:
+        """Members that have left with the final model."""
+        records = filter(None, map(self.member_table.get, self.left()))
+        return frozenset(PeerId(record.peer) for record in records if has_result(record.addrs))
+
     def _farewells(self) -> dict[PeerId, Farewell | None]:
         records = filter(None, map(self.member_table.get, self.left()))
         return {PeerId(record.peer): read_farewell(record.addrs) for record in records}
@@ -238,6 +244,8 @@ class Membership:
             raise LocalProtocolError(f"members join in round 1 or later, not in {joined_round}")
         self._publish_record(status=ACTIVE, joined_round=joined_round)
         self._send_to_random(self.record())
+        for peer in filter(self._votes.lacks_own_vote, sorted(self.dead())):
+            self._probe(peer)
         return self._take_effects()
 
     def set_activity(self, activity: Activity | None) -> list[MembershipEffect]:
@@ -591,7 +599,7 @@ class Membership:
     def _should_suspect(self, peer: PeerId, now: float) -> bool:
         """Whether to suspect a peer, now that a probe of it has failed."""
         if not self._votes.is_present(peer):
-            return False
+            return self._votes.lacks_own_vote(peer)
         if self._failure_detector.should_suspect(peer, now):
             return True
         asked_at = self._silent_confirmers.pop(peer, None)

@@ -170,6 +170,11 @@ def result_entry(last_round: int, model_hash: bytes = b"") -> str:
     return f"{RESULT}{last_round}/{model_hash.hex()}"
 
 
+def has_result(addrs: Sequence[str]) -> bool:
+    """Whether a member's record names its final model."""
+    return any(each.removeprefix(RESULT)[:1].isdigit() for each in addrs[:1])
+
+
 def duplicate_entry(record: bytes) -> str:
     """Return the entry that names a record of a second process with the same key."""
     return f"{RESULT}duplicate/{hashlib.sha256(record).digest()[:FINGERPRINT_BYTES].hex()}"

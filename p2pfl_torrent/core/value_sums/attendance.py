@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Set
 
 from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.waiting import ABSENT, stops_clock
+from p2pfl_torrent.core.lifecycle.wait_reports import Pending
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.value_sums.messages import Offer
 
@@ -127,6 +128,18 @@ class SumAttendance:
         given_up = self._pace.absences.num_given_up()
         is_lacking = unknown or len(live) + given_up < self._expected or self._lacks_members
         return now >= self._deadline or not is_lacking
+
+    def pending(self, now: float) -> Pending:
+        """Return for whom this member waits, and until when."""
+        lead = self.lead(now)
+        if lead != self._local:
+            return Pending([lead], self._leads_itself_at, "federate.train_timeout")
+        until = self._deadline
+        if now >= until:
+            until += LEAD_TIMEOUTS * self._terms.exchange_timeout
+        key = "bittorrent.timeout" if self._has_quorum else "federate.train_timeout"
+        missing = self._unknown() or self._pace.absences.first_rounds().keys() - self.live().keys()
+        return Pending(missing, math.inf if self._is_held else until, key)
 
     def is_hopeless(self, now: float) -> bool:
         """Whether attempts to collect the values have failed for too long."""

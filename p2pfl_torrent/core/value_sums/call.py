@@ -9,6 +9,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.lifecycle.wait_reports import Pending
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.value_sums import exact
@@ -59,6 +60,7 @@ class SumCall:
         self._is_collecting = self._is_unmasking = False
         self._lacking: set[PeerId] = set()  # members to which this one must send the result
         self._is_confirmed = False  # whether another member has the result
+        self._spreads_until = 0.0
 
     @property
     def _offer(self) -> m.Offer:
@@ -80,6 +82,12 @@ class SumCall:
             await requests.wait(attendance.next_wakeup(now) - now)
         await self._spread(lambda: self._is_confirmed)
         return self.result
+
+    def pending(self) -> Pending:
+        """Return for whom this member waits, and until when."""
+        if self.result is not None:
+            return Pending(self._lacking, self._spreads_until)
+        return self._attendance.pending(self._requests.now())
 
     async def answer(self, member: PeerId, request: m.Request) -> m.Response:
         """Answer a member's request about this sum."""
@@ -280,7 +288,7 @@ class SumCall:
         """
         assert self.result is not None
         requests, retry_at = self._requests, dict.fromkeys(self._lacking, 0.0)
-        until = requests.now() + self._timeout
+        self._spreads_until = requests.now() + self._timeout
 
         def receive(member: PeerId, response: m.Response | None) -> None:
             retry_at[member] = requests.now() + RETRY_PAUSE
@@ -291,7 +299,7 @@ class SumCall:
         while not is_enough():
             if self.place.stage is not Stage.AFTER or self.result.is_failed:
                 self._lacking &= self._live()
-            if not self._lacking or (now := requests.now()) >= until:
+            if not self._lacking or (now := requests.now()) >= self._spreads_until:
                 self._lacking.clear()
                 return
             for member in sorted(self._lacking & self._live()):

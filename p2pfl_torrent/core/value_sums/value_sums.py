@@ -11,7 +11,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError, SumError
-from p2pfl_torrent.core.exchange.waiting import transfer_seconds
+from p2pfl_torrent.core.exchange.waiting import Goal, transfer_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.peers import PeerId
@@ -208,11 +208,12 @@ class ValueSums:
             bind=partial(self._storage.bind, place),
         )
         try:
-            result = await call.find_result()
-            self._check_not_unmasked(own, result)
-            if not result.is_failed:
-                await self._storage.keep(place, m.encode(result), life.round - KEPT_ROUNDS)
-            await call.deliver()
+            with life.wait_reports.expecting(Goal.SUM, call.pending):
+                result = await call.find_result()
+                self._check_not_unmasked(own, result)
+                if not result.is_failed:
+                    await self._storage.keep(place, m.encode(result), life.round - KEPT_ROUNDS)
+                await call.deliver()
         finally:
             self._call = None
         return result

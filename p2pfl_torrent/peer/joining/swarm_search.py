@@ -210,6 +210,11 @@ class SwarmSearch:
             delete_swarm(local.state_dir)
             self._stored = None
 
+    @property
+    def has_joined_before(self) -> bool:
+        """After ``prepare_to_join``, whether an earlier start of this peer was in the swarm."""
+        return self._stored is not None
+
     async def _compare_schedules(
         self, local: LocalPeer, swarm: SwarmInfo, *, is_newcomer: bool
     ) -> None:

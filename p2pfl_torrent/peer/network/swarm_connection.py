@@ -178,7 +178,12 @@ class SwarmConnection:
         live = {member.peer: member.joined_round for member in roster}
         self.exchange.feed(
             ev.RosterUpdated(
-                live, machine.dead(), machine.left(), machine.revoked(), machine.away()
+                live,
+                machine.dead(),
+                machine.left(),
+                machine.revoked(),
+                machine.away(),
+                machine.finished(),
             )
         )
 

@@ -45,6 +45,7 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
         ("INFO", "WaitingForMembers"),
         ("INFO", "WaitingForWork"),
         ("INFO", "WaitingForAbsent"),
+        ("INFO", "WaitingForData"),
         ("INFO", "WaitingToLeave"),
         ("WARNING", "JoinRefused"),
         ("INFO", "MemberChanged"),
