@@ -21,7 +21,7 @@ from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
-from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.model.tensors import Arrays, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
@@ -114,6 +114,9 @@ class Arithmetic:
     def _values(self, arrays: Arrays, chunk: int, suffix: str = "") -> Vector:
         tensors, parts = self._layout.spec.tensors, self._layout.chunks[chunk].slices
         return flat(slice_of(arrays[tensors[p.tensor].name + suffix], p) for p in parts)
+
+    def _tensor_of(self, chunk: int) -> TensorSpec:
+        return self._layout.spec.tensors[self._layout.chunks[chunk].slices[0].tensor]
 
     def _all(self, arrays: Arrays) -> list[Vector]:
         return [self._values(arrays, chunk) for chunk in self._chunks]
@@ -275,6 +278,8 @@ class Arithmetic:
         sent = [self._sent[update] for update in counted]
         rows = [self._sent[update].prefixes[chunk][depth] for update, depth in counted.items()]
         changes = [row - each.base[chunk] for row, each in zip(rows, sent, strict=True)]
+        if self._layout.is_masked and not self._tensor_of(chunk).is_float:  # unweighted and rounded
+            return [start + np.floor(np.mean(changes, axis=0) + 0.5)], [1.0]
         if self._layout.is_masked:
             steps = [self._step / each.weight for each in sent]
             rows = [
@@ -381,7 +386,8 @@ class Arithmetic:
     def _stepped(self, chunk: int, start: Arrays, mean: Vector | None) -> dict[str, Vector]:
         """Return a chunk's new weights and moments, by the suffix of their tensors' names."""
         optimizer, before = self._plan.aggregator.optimizer, self._values(start, chunk)
-        if optimizer is None or mean is None:
+        is_trained = self._tensor_of(chunk) in self._plan.model.tensors  # not a mean gradient
+        if optimizer is None or mean is None or not is_trained:
             return {"": before if mean is None else mean}
         change, (b1, b2) = mean - before, (optimizer.beta1, optimizer.beta2)
         if optimizer.kind == "nesterov":

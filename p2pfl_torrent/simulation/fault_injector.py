@@ -19,6 +19,7 @@ from p2pfl_torrent.simulation.simulated_process import LEAVE_SECONDS, SimulatedP
 
 MIN_RUNNING = 3  # peers that keep running in a larger swarm; "decimate" spares only two
 FIRST_CONTACT = 2.0  # seconds after the start by which the first peers have found each other
+RETRY_SECONDS = 5.0  # between two searches for a victim
 SLOWDOWN = 20.0  # factor
 FAULT_SHARE = 0.75  # share of the run in which faults begin, so that their consequences show
 
@@ -129,12 +130,17 @@ class Run(Protocol):
 class FaultInjector:
     """Injects each fault into a run at its time.
 
+    Args:
+        spares_peers: whether to skip faults that would leave few peers running. If not, a fault
+            that finds no victim begins as soon as another fault has ended.
+
     Attributes:
         num_open: faults that have not ended, including those that have not begun.
         skipped: faults that were not injected, because too few peers would have been left.
     """
 
-    def __init__(self, run: Run, faults: Iterable[Fault]) -> None:
+    def __init__(self, run: Run, faults: Iterable[Fault], *, spares_peers: bool) -> None:
+        self._spares_peers = spares_peers
         self._run = run
         self._network = run.network
         self.num_open = 0
@@ -164,17 +170,35 @@ class FaultInjector:
             self.num_open += 1
             self._network.at(fault.at, lambda fault=fault: self._begin(fault))  # type: ignore[misc]
 
+    def _present(self) -> list[SimulatedProcess]:
+        return [process for process in self._network.running() if not process.has_left]
+
+    def _num_spared(self, fault: Fault) -> int:
+        """Return how many peers must keep running when a fault kills or disturbs others."""
+        terms = self._network.genesis.terms.rounds
+        if fault.kind == "decimate":
+            return 2 if self._spares_peers or terms.client_num > 2 else 1
+        if not self._spares_peers:
+            return int(fault.kind in (*FOR_GOOD, "wipe"))  # somebody must keep the weights
+        spared = MIN_RUNNING if terms.client_num > MIN_RUNNING else 1
+        return max(spared, terms.min_members if fault.kind in FOR_GOOD else 0)
+
     def _begin(self, fault: Fault) -> None:
+        present = self._present()
+        has_victim = len(present) > self._num_spared(fault)
+        is_starting = self._network.now < FIRST_CONTACT
+        if not (has_victim or self._spares_peers) and (
+            self._run.checker.open_faults or is_starting
+        ):
+            self._network.at(self._network.now + RETRY_SECONDS, lambda: self._begin(fault))
+            return
         self._network.wake()
         self._run.checker.open_faults += 1
         self._run.checker.conditions_changed()
         if fault.kind in self._swarm_faults:
             self._swarm_faults[fault.kind](fault)
             return
-        present = [process for process in self._network.running() if not process.has_left]
-        terms = self._network.genesis.terms.rounds
-        spared = MIN_RUNNING if terms.client_num > MIN_RUNNING else 1
-        if len(present) > max(spared, terms.min_members if fault.kind in FOR_GOOD else 0):
+        if has_victim:
             victim = present[int(fault.who * len(present))]
             if fault.kind in EXCUSED:
                 self._run.checker.excuse(victim)
@@ -272,14 +296,14 @@ class FaultInjector:
         self._end(wait, lambda: setattr(self._run.bootstrap_node, "is_up", False))
 
     def _decimate(self, fault: Fault) -> None:
-        present = [process.name for process in self._network.running() if not process.has_left]
-        if not present[2:]:
+        victims = [process.name for process in self._present()[self._num_spared(fault) :]]
+        if not victims:
             self.skipped.append(fault)
-        for victim in present[2:]:
+        for victim in victims:
             self._network.kill(victim)
 
         def restart_all() -> None:
-            for victim in present[2:]:
+            for victim in victims:
                 self._restart(victim, has_disk=True)
 
         self._end(fault.seconds, restart_all)

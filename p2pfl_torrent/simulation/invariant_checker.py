@@ -23,6 +23,7 @@ from p2pfl_torrent.simulation.arithmetic import Arithmetic, WrongValues
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariants import InvariantViolation
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.wait_watch import WaitWatch
 from p2pfl_torrent.simulation.waiting_invariants import WaitingInvariants
 
 TOLERANCE = 0.5  # seconds by which a peer may pass a deadline, since timers are not exact
@@ -33,20 +34,29 @@ class InvariantChecker:
 
     Attributes:
         open_faults: faults that have begun and not ended.
+        waits: must be told what programs call, and what their peers print.
+        exemptions: as in ``WaitingInvariants``.
     """
 
     def __init__(
-        self, network: FaultyNetwork, *, is_ample: bool, patience: tuple[float, float]
+        self,
+        network: FaultyNetwork,
+        *,
+        is_ample: bool,
+        patience: tuple[float, float],
+        go_on_after: float | None,
     ) -> None:
         self.open_faults = 0
         self._network = network
         self._invariants = WaitingInvariants(network, is_ample=is_ample, patience=patience)
+        self.waits = WaitWatch(lambda: network.now, go_on_after)
+        self.exemptions = self._invariants.exemptions
         self._window_ends: dict[PeerId, float] = {}  # latest end of each peer's exchange window
         self._extension = self._invariants.terms.exchange_timeout * EXTENSION_SHARE
         self._handlers: dict[type[Any], Callable[[SimulatedProcess, Any], None]] = {
             ev.ToFetcher: self._message_sent,
             ev.ReportEvent: self._event_reported,
-            ev.StoreBlocks: lambda process, effect: self.works_for(0.0),
+            ev.StoreBlocks: lambda process, effect: self.downloads_for(0.0),
             ev.Drop: self._invariants.drops_no_honest_peer,
             ev.CloseRound: self._round_closed,
             ev.MissedRound: self._round_missed,
@@ -56,9 +66,27 @@ class InvariantChecker:
 
     def conditions_changed(self) -> None:
         """A fault has begun or ended: the current rounds may end without all updates."""
+        self.waits.record_change()
+        self._disturb_rounds()
+
+    def _disturb_rounds(self) -> None:
         rounds = (process.round for process in self._network.running())
         self._invariants.disturbed_rounds.update(rounds)
         self._invariants.record_fault(is_calm=not self.open_faults)
+
+    def user_goes_on(self) -> None:
+        """A user has created the file ``go-on``."""
+        self._invariants.record_impatience("go-on")
+        self._disturb_rounds()
+
+    def time_passed(self) -> None:
+        """Check the programs that are blocked, and let their users follow advice."""
+        running = {each.name: each for each in self._network.running() if not each.has_left}
+        self._invariants.explains_its_waits(self.waits, running)
+        for peer, process in running.items():
+            if self.waits.terminals[peer].call:
+                self._invariants.waits_only_for_work(process)
+        self.waits.follow_advice(running)
 
     def excuse(self, process: SimulatedProcess) -> None:
         """A fault has hit a peer for which no round has to wait."""
@@ -84,7 +112,7 @@ class InvariantChecker:
         self._invariants.arithmetic.round_begins(*process.disk.weights.checkpoints[round - 1])
         if not process.round:
             if round <= self._invariants.terms.total:  # a finished peer only serves its model
-                self._invariants.begins_with_the_others(process)
+                self._invariants.begins_with_the_others(process, round)
             self._invariants.joins_the_current_round(process, round)
         self._invariants.goes_on(process, round)
         self._invariants.leaves_a_missed_round(process, round)
@@ -115,6 +143,11 @@ class InvariantChecker:
         """A peer trains or downloads from now on."""
         until = self._network.now + seconds
         self._invariants.worked_until = max(self._invariants.worked_until, until)
+
+    def downloads_for(self, seconds: float) -> None:
+        """A peer receives weights from now on."""
+        self.works_for(seconds)
+        self.waits.record_transfer(seconds)
 
     def training_begins(self, process: SimulatedProcess, seconds: float, hang: float) -> None:
         """A program trains for some seconds, and then hangs for some."""
@@ -222,7 +255,8 @@ class InvariantChecker:
                 handler(process, effect)
         if (draw := process.machine.state.draw) is not None and process.name in draw.drawn:
             self._invariants.drawn.setdefault(draw.round, set()).add(process.name)
-        self._invariants.waits_only_for_work(process)
+        if process.machine.state.phase == "exchanging":
+            self._invariants.waits_only_for_work(process)
         self._invariants.waits_no_longer(process)
 
     def _message_sent(self, process: SimulatedProcess, effect: ev.ToFetcher) -> None:

@@ -81,7 +81,7 @@ class Invariants:
 
     # --- when a round begins -------------------------------------------------------------------
 
-    def begins_with_the_others(self, process: SimulatedProcess) -> None:
+    def begins_with_the_others(self, process: SimulatedProcess, round: int) -> None:
         """No run begins or resumes while members are missing that may still come in time."""
         others = [member for member in process.members.values() if member.peer != process.name]
         has_begun = any(member.joined_round > 1 for member in others) or process.has_found_round
@@ -89,7 +89,7 @@ class Invariants:
             return
         needed = members_needed(self.terms, process.disk.recent_members())
         # Some may have left again while this peer waited for its connections to them.
-        present = max(process.most_members, Gathering.of(process.membership, 1).here)
+        present = max(process.most_members, Gathering.of(process.membership, round).here)
         if present < needed and process.now < process.joined_at + self.terms.join_timeout:
             raise self._violation(process, f"the run began with {present} of {needed} members")
 

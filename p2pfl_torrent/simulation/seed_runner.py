@@ -49,16 +49,23 @@ def run(case: Case) -> Result:
         gc.enable()
 
 
-def run_seeds(cases: Iterable[Case], jobs: int, on_failure: Callable[[Result], object]) -> Summary:
+def run_seeds(
+    cases: Iterable[Case],
+    jobs: int,
+    on_failure: Callable[[Result], object],
+    on_result: Callable[[Result], object] = lambda result: None,
+) -> Summary:
     """Run all cases.
 
     Args:
         jobs: number of processes. With 1, the cases run in this process.
         on_failure: called for each run that broke an invariant, in the order of the cases.
+        on_result: called for each run.
     """
     started, events, failed, seeds = time.perf_counter(), 0, [], 0
     traces, faults, skipped = hashlib.sha256(), 0, 0
     for result in _results(list(cases), jobs):
+        on_result(result)
         seeds += 1
         events += result.events
         faults += len(result.case.all_faults())

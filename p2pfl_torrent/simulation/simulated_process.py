@@ -79,6 +79,7 @@ class SimulatedProcess(SimulatedNode):
         has_found_round: whether another member said that it is in a round.
         has_finished: whether its program has got the final model.
         has_left: whether it has left the swarm.
+        has_waited_in_vain: whether its last wait has ended with too few members.
         has_lied: whether a fault ever made it corrupt pieces, sign two updates or cheat.
         equivocates: whether it signs two updates for each round at the moment.
         hang_seconds: for which its program hangs in the next training.
@@ -102,6 +103,7 @@ class SimulatedProcess(SimulatedNode):
     has_found_round: bool = False
     has_finished: bool = False
     has_left: bool = False
+    has_waited_in_vain: bool = False
     has_lied: bool = False
     equivocates: bool = False
     hang_seconds: float = 0.0
@@ -219,7 +221,9 @@ class SimulatedProcess(SimulatedNode):
         self.most_members = max(self.most_members, len(self.members))
         live = {peer: member.joined_round for peer, member in self.members.items()}
         machine = self.membership
-        roster = ev.RosterUpdated(live, machine.dead(), machine.left(), away=machine.away())
+        roster = ev.RosterUpdated(
+            live, machine.dead(), machine.left(), away=machine.away(), finished=machine.finished()
+        )
         self.network.feed(self.name, roster)
         if not self._is_redraw_planned:
             self._is_redraw_planned = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.requests import Answer, OnResponse
 from p2pfl_torrent.simulation.coroutines import Wake, run_now, suspend
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
+from p2pfl_torrent.simulation.faulty_network import DIAL_TIMEOUT, FaultyNetwork
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 
@@ -45,7 +45,9 @@ class SimulatedRequests:
             self._notify()
 
         def arrive() -> None:
-            response, delay = None, seconds if network.is_silent(process.name, member) else latency
+            response = None
+            is_silent = network.is_silent(process.name, member)
+            delay = min(seconds, DIAL_TIMEOUT) if is_silent else latency
             if network.is_answering(process.name, member):
                 response = self._everybody[member]._answer(process.name, request)
             network.later(process, delay, lambda: receive(response))

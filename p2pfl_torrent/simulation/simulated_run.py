@@ -80,6 +80,8 @@ class Case:
         deadline: whether rounds have one; None for the scenario's own choice.
         absence_timeout: as ``federate.absence_timeout``; None to leave it unset.
         chunks: their number in the model, up to ``CHUNKS``.
+        spares_peers: as for ``FaultInjector``.
+        go_on_after: as for ``WaitWatch``; None if users never end a wait.
     """
 
     scenario: str
@@ -97,6 +99,8 @@ class Case:
     deadline: bool | None = None
     absence_timeout: float | None = None
     chunks: int = CHUNKS
+    spares_peers: bool = True
+    go_on_after: float | None = None
 
     def __post_init__(self) -> None:
         has_options = self.mode != DEFAULT_MODE or self.secure_sums or self.group_size
@@ -123,7 +127,7 @@ class Case:
     def settings(self) -> Settings:
         """Return the settings that the options or the seed have chosen."""
         if self.draws_settings:
-            return draw_settings(self.seed, self.peers)
+            return {**draw_settings(self.seed, self.peers), **self.changes}
         groups = {"topology.type": "groups", "topology.group_size": self.group_size}
         settings = {
             "federate.mode": self.mode,
@@ -194,6 +198,7 @@ class Result:
         events: number of events that the peers' machines have handled.
         trace_hash: of all these events and their times.
         skipped: the faults that were not injected, because too few peers would have been left.
+        exemptions: as in ``WaitingInvariants``.
     """
 
     case: Case
@@ -201,6 +206,7 @@ class Result:
     events: int
     trace_hash: str
     skipped: tuple[Fault, ...] = ()
+    exemptions: dict[str, str] = field(default_factory=dict, hash=False)
 
 
 class SimulatedRun:
@@ -250,10 +256,13 @@ class SimulatedRun:
             peer = self.add_peer()
             self.network.at(self._rng.random(), lambda peer=peer: self.start(peer))  # type: ignore[misc]
         self.checker = InvariantChecker(
-            self.network, is_ample=self._is_ample(), patience=self._patience()
+            self.network,
+            is_ample=self._is_ample(),
+            patience=self._patience(),
+            go_on_after=case.go_on_after,
         )
         self.network.checker = self.checker
-        self._injector = FaultInjector(self, case.all_faults())
+        self._injector = FaultInjector(self, case.all_faults(), spares_peers=case.spares_peers)
 
     # --- peers -------------------------------------------------------------------------------
 
@@ -358,15 +367,29 @@ class SimulatedRun:
             where = f"{Path(frame.filename).name}:{frame.lineno}, {self.network.now:.3f} s"
             violation = f"a machine failed: {type(error).__name__}: {error} ({where})"
         skipped = tuple(self._injector.skipped)
-        return Result(self.case, violation, self.network.fed, self.network.trace_hash(), skipped)
+        return Result(
+            self.case,
+            violation,
+            self.network.fed,
+            self.network.trace_hash(),
+            skipped,
+            self.checker.exemptions,
+        )
 
     def _run(self) -> None:
         self._run_rounds()
         self._settle()
         everybody = map(self.network.process, self.network.nodes)
-        members = [p for p in everybody if p.has_finished or not (p.killed or p.has_left)]
+        members = [
+            process for process in everybody if process.has_finished or self._is_late(process)
+        ]
         if self.checker.differing_models(members) is not None:
             self._restart([process.name for process in members])
+
+    def _is_late(self, process: SimulatedProcess) -> bool:
+        """Whether a peer still runs, and could get the final model from one that has finished."""
+        everybody = map(self.network.process, self.network.nodes)
+        return not (process.killed or process.has_left) and any(p.has_finished for p in everybody)
 
     def _restart(self, peers: list[PeerId]) -> None:
         """Start peers with different final models again, as the warning about that advises."""
@@ -388,6 +411,9 @@ class SimulatedRun:
         if scenario.window is None:  # a fault may cost the default time-outs
             timeout = network.genesis.terms.rounds.train_timeout + self._patience()[1]
             faults_end += sum(timeout + fault.seconds for fault in self.case.all_faults())
+        if not self.case.spares_peers:  # faults may follow each other, and leave a peer alone
+            alone = self._patience()[1]
+            faults_end += sum(alone + fault.seconds for fault in self.case.all_faults())
         until = MAX_DURATION * usual + max(faults_end, network.now)
         while not self._is_over():
             if network.now > until:
@@ -397,6 +423,7 @@ class SimulatedRun:
                     f"{slowest.round} at {network.now:.0f} s"
                 )
             network.run(max(CHECK_INTERVAL, scenario.round_seconds / 1000))
+            self.checker.time_passed()
 
     def _settle(self) -> None:
         network = self.network
@@ -419,14 +446,12 @@ class SimulatedRun:
     def _is_finished(self, process: SimulatedProcess) -> bool:
         if process.has_left:
             return True
-        if not self._scenario.leaves:
-            return process.has_finished
-        # Too few peers that come back after the others have left cannot continue.
-        everybody = list(map(self.network.process, self.network.nodes))
+        if process.has_finished:
+            return not self._scenario.leaves
+        # Too few peers cannot continue after the others have left, but their wait must end.
         remaining = [each for each in self.network.running() if not each.has_left]
         able = sum(bool(each.round or each.disk.finished) for each in remaining)
-        is_ended = any(each.has_finished for each in everybody)
-        return is_ended and able < self.network.genesis.terms.rounds.min_members
+        return process.has_waited_in_vain and able < self.network.genesis.terms.rounds.min_members
 
 
 def _peer_name(number: int) -> PeerId:

@@ -84,6 +84,10 @@ class SimulatedStudy:
         requests.answer = self.keeper.answer
         run_task(self.keeper.run())
 
+    def allow_absence(self) -> None:
+        """Record that a user has left a peer out, so that sums may lack its values."""
+        self._study.is_faultless = False
+
     async def reach(self, round: int, stage: Stage) -> None:
         """Go on to a stage of the program, and make its sum if it has one."""
         if stage is Stage.BEFORE:

@@ -100,6 +100,7 @@ class TrainingPeer(ABC):
             await self._reach(rounds.round, Stage.TRAINING)
             trained, num_samples = await self._train(model, rounds.round)
             result = await rounds.run(trained, num_samples, {}, self.now())
+            self._exchanged(result.report)
             model = result.weights or trained
             self._model_given(model)
             await self._reach(rounds.round, Stage.EXCHANGED)
@@ -107,6 +108,9 @@ class TrainingPeer(ABC):
 
     async def _reach(self, round: int, stage: Stage) -> None:  # noqa: B027 - only sums need it
         """Called when the program comes to a stage of its loop."""
+
+    def _exchanged(self, report: RoundReport) -> None:  # noqa: B027 - only checks need it
+        """Called when ``exchange`` returns."""
 
     def _model_given(self, model: Arrays) -> None:  # noqa: B027 - only checks need it
         """Called with the weights to train on from."""

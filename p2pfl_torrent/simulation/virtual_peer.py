@@ -9,7 +9,7 @@ updates it contains.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 
 import numpy as np
 
@@ -22,7 +22,10 @@ from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
 from p2pfl_torrent.core.lifecycle.own_activity import STUCK
+from p2pfl_torrent.core.lifecycle.stranding import until_stranded
 from p2pfl_torrent.core.membership.activity import Activity, Task
+from p2pfl_torrent.core.membership.statements import Farewell
+from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context, LastDelivered
@@ -42,6 +45,7 @@ from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 from p2pfl_torrent.simulation.simulated_study import SimulatedStudy, Study
 from p2pfl_torrent.simulation.training_peer import TrainingPeer
+from p2pfl_torrent.simulation.wait_watch import Terminal
 
 POLL_INTERVAL = 0.2  # seconds between two checks of a condition that causes no event
 AVERAGING_SECONDS = 0.05
@@ -87,6 +91,9 @@ class VirtualPeer(TrainingPeer):
         if self.disk.absences is not None and not self.life.round_terms.has_deadline:
             self.life.pace.absences.restore(self.disk.absences, self.now())
         self._study = SimulatedStudy(study, process, network, self._rounds.context)
+        checker.waits.terminals[process.name] = Terminal(lambda: process.machine.live, self._go_on)
+        if not self.life.round_terms.has_deadline:
+            self.life.wait_reports.go_on_file = "go-on"
 
     def _make_rounds(self, context: Context) -> RoundRunner:
         return _CheckedRounds(
@@ -106,18 +113,42 @@ class VirtualPeer(TrainingPeer):
         was_finished = own is not None and own.round > life.total
         await self._find_swarm()
         while not life.round:
+            self._enter("joining")
             try:
                 self._process.joined_at = self.now()
                 await JoinProcedure(life, own, has_bootstrap=True).run()
-            except JoinError:
-                pass  # the user starts the program again
+            except JoinError:  # the user starts the program again
+                self._process.has_waited_in_vain = True
+        self._process.has_waited_in_vain = False
         await self._train_all_rounds()
+        self._enter("leaving")
         with life.activity.call(Task.LEAVING):
             await FinalHandover(life).run(is_restart=was_finished)
         await self._study.keeper.complete()
+        self._enter("")
         self._process.has_finished = True
         self._checker.finished(self._process)
         if self._leaves:
+            self._process.leave()
+
+    def _enter(self, call: str) -> None:
+        self._checker.waits.record_call(self._process.name, call)
+
+    def _go_on(self, members: Set[PeerId] | None) -> None:
+        """Do what a real peer does when it finds the file ``go-on``."""
+        self._network.wake()
+        self._checker.user_goes_on()
+        self._study.allow_absence()
+        self.life.pace.go_on(members)
+        self.feed(ev.Tick())
+        if self.life.pace.is_wait_ended:
+            run_task(self._leave_if_stranded())
+
+    async def _leave_if_stranded(self) -> None:
+        await until_stranded(self.life, needs_request=True)
+        if not self._process.has_left:
+            self._checker.excuse(self._process)
+            self.life.set_farewell(Farewell.STOPPED)
             self._process.leave()
 
     async def _find_swarm(self) -> None:
@@ -138,6 +169,7 @@ class VirtualPeer(TrainingPeer):
                     process.membership.receive_statements(statements, member.name, process.now)
                 )
                 return
+            process.has_waited_in_vain = True
             await self.sleep(POLL_INTERVAL)
         statements = bootstrap_node.member_table.delta_for(b"")
         process.apply_effects(
@@ -145,12 +177,17 @@ class VirtualPeer(TrainingPeer):
         )
 
     async def _reach(self, round: int, stage: Stage) -> None:
+        self._enter("summing")
         await self._study.reach(round, stage)
+
+    def _exchanged(self, report: RoundReport) -> None:
+        self._process.has_waited_in_vain = report.solo and report.next_round == report.round
 
     def _model_given(self, model: Arrays) -> None:
         self._checker.model_given(self._process, model)
 
     async def _train(self, model: Arrays, round: int) -> tuple[Arrays, int]:
+        self._enter("")
         trained = model
         if self.life.is_drawn:
             process, seconds = self._process, self._training_seconds(round)
@@ -160,14 +197,20 @@ class VirtualPeer(TrainingPeer):
             trained = self._trained(model, round)
         self._checker.model_trained(self._process, trained)
         self._called_at = self.now()
+        self._enter("exchanging")
         return trained, 10 + self._process.number
 
     def _trained(self, model: Arrays, round: int) -> dict[str, Array]:
         """Return the weights after this peer's training."""
-        return {
+        trained = {
             name: np.divide(np.add(model[name], np.multiply(target, round)), 2)
             for name, target in self._target.items()
         }
+        if self._plan.terms.drift_correction:
+            start = {**model, **self._rounds.own_tensors()}
+            sums = {name: (np.subtract(model[name], trained[name]), 1) for name in trained}
+            trained |= next_controls(self._plan.model, start, sums.get, is_resumed=False)
+        return trained
 
     def _ranks(self, trained: Arrays, last: LastDelivered) -> list[int]:
         ranks = list(range(len(self._plan.layout.chunks)))
@@ -194,7 +237,7 @@ class VirtualPeer(TrainingPeer):
         seconds, left = arrives - network.now, until - self.now()
         if not self.life.round_terms.has_deadline:  # a real download gets more time as it goes on
             left *= MAX_EXTENSIONS
-            self._checker.works_for(seconds)
+        self._checker.downloads_for(min(seconds, left))
         await self.sleep(min(seconds, left))
         return seconds <= left
 
@@ -232,6 +275,7 @@ class VirtualPeer(TrainingPeer):
             raise InvariantViolation(f"{self._process.name} reports a fault: {event.message}")
         if isinstance(event, WarningIssued) and event.topic == STUCK:
             self._checker.stuck(self._process)
+        self._checker.waits.record_event(self._process.name, event)
         super().emit(event)
 
     def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:

@@ -1,4 +1,4 @@
-"""The invariants about who counts in a round without a deadline, and how long the others wait.
+"""The invariants about who counts in a round, and how long the others wait.
 
 Their facts come from the simulated world, never from the roster of the peer that is checked.
 """
@@ -6,7 +6,7 @@ Their facts come from the simulated world, never from the roster of the peer tha
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping, Set
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.membership.groups import form_groups
@@ -15,9 +15,11 @@ from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
 from p2pfl_torrent.simulation.invariants import Invariants
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from p2pfl_torrent.simulation.wait_watch import WaitWatch
 
 RETURN_SECONDS = 60.0  # after a fault, within which all must wait for a member again
 IDLE_TIMEOUTS = 1.6  # exchange time-outs: one with its extension, and the time to notice a fault
+NAMES = ("explains_its_waits", "waits_only_for_work", "counts_who_works", "counts_who_returns")
 
 
 class WaitingInvariants(Invariants):
@@ -34,6 +36,7 @@ class WaitingInvariants(Invariants):
         founders: the peers that have begun the run together, before any fault.
         excused: the peers that have lied, hung, lost their disks, or gone for good.
         spoilt_rounds: those in which a peer has restarted after it had drawn secrets.
+        exemptions: for each invariant that was ever switched off, the first reason.
     """
 
     def __init__(
@@ -46,7 +49,10 @@ class WaitingInvariants(Invariants):
         self.founders: set[PeerId] = set()
         self.excused: set[PeerId] = set()
         self.spoilt_rounds: set[int] = set()
+        self.exemptions: dict[str, str] = {}
         self._least_patience, self._most_patience = patience
+        self._impatience = ""  # why rounds before ``_patient_from`` need not wait
+        self._patient_from: float = 0
         self._collected_at: dict[int, float] = {}  # of the last update in a round's first result
         self._first_fault_at: dict[int, float] = {}  # by round
 
@@ -57,17 +63,36 @@ class WaitingInvariants(Invariants):
         round = max((process.round for process in self.network.running()), default=0)
         self._first_fault_at.setdefault(round, self.network.now)
 
+    def record_impatience(self, reason: str) -> None:
+        """Expect no patience until all members have counted in a round again."""
+        self._impatience = reason
+        self._patient_from = math.inf
+
     def _check_patience(self) -> None:
-        """Expect no patience any more once the faults of two rounds have outlasted it."""
+        """Notice when the faults of two rounds have outlasted the patience."""
         last = max(self._first_fault_at, default=0)
         times = [at for round, at in self._first_fault_at.items() if round >= last - 1]
         if times and self.calm_since == math.inf:
             if self.network.now + RETURN_SECONDS > min(times) + self._least_patience:
-                self._least_patience = 0.0
+                self.record_impatience("long fault")
+
+    def _record_exemption(self, invariant: str, reasons: Mapping[str, bool]) -> bool:
+        """Record if a deadline or one of these reasons switches an invariant off; return that."""
+        for reason, applies in {"deadline": self.terms.has_deadline, **reasons}.items():
+            if applies:
+                self.exemptions.setdefault(invariant, reason)
+                return True
+        return False
+
+    def explains_its_waits(self, watch: WaitWatch, running: Collection[PeerId]) -> None:
+        """In every phase, a wait has a printed reason and limit; the limit or `go-on` ends it."""
+        if (found := watch.check(running)) is not None:
+            peer, problem = found
+            raise self._violation(self.network.process(peer), problem)
 
     def waits_only_for_work(self, process: SimulatedProcess) -> None:
         """Without a deadline, no peer waits longer than one time-out while nobody works."""
-        if self.terms.has_deadline or process.machine.state.phase != "exchanging":
+        if self._record_exemption("waits_only_for_work", {}):
             return
         allowed = IDLE_TIMEOUTS * self.terms.exchange_timeout
         allowed += max(self.hang_limits.values(), default=0.0)
@@ -81,7 +106,8 @@ class WaitingInvariants(Invariants):
         times = [published[peer] for peer in _counted(close) & published.keys()]
         last = max(times or published.values(), default=self.network.now)
         since = min(last, self._collected_at.setdefault(close.round, last)) - RETURN_SECONDS
-        if self.terms.has_deadline or self.calm_since > since:
+        reasons = {"recent fault": self.calm_since > since, **self._round_exemptions(close)}
+        if self._record_exemption("counts_who_works", reasons):
             return
         for other in self._uncounted(process, close):
             has_returned = other.joined_at > RETURN_SECONDS or other.first_round != 1
@@ -95,16 +121,43 @@ class WaitingInvariants(Invariants):
     def counts_who_returns(self, process: SimulatedProcess, close: ev.CloseRound) -> None:
         """Without a deadline, a member that returns in time counts in every round."""
         self._check_patience()
-        if self.terms.has_deadline or not self._least_patience:
-            return
         everybody = list(map(self.network.process, self.network.nodes))
-        if any(each.banned for each in everybody):
-            return  # a lead that is banned for corrupt data cannot collect all updates
-        if any(each.has_finished for each in everybody):
-            return  # a finished peer stays only for `bittorrent.linger`
+        reasons = {
+            "no patience": not self._least_patience,
+            "fault before round 1": not self.founders,
+            self._impatience: close.round < self._patient_from,
+            "ban": any(each.banned for each in everybody),  # a banned lead cannot collect updates
+            "finished peer": any(each.has_finished for each in everybody),  # it does not stay
+            **self._round_exemptions(close),
+        }
+        awaited = self.founders - self.excused
+        if self._record_exemption("counts_who_returns", reasons):
+            self._renew_patience(close, awaited)
+            return
         for other in self._uncounted(process, close):
-            if {process.name, other.name} <= self.founders - self.excused:
+            if {process.name, other.name} <= awaited:
                 raise self._violation(process, f"{other.name} was not waited for")
+
+    def _renew_patience(self, close: ev.CloseRound, awaited: Set[PeerId]) -> None:
+        """Expect patience again after a round in which all have counted, with no fault open."""
+        on_time = {
+            each.manifest.owner
+            for each in close.contributions
+            if each.manifest.round == close.round
+        }
+        if self.calm_since < self._patient_from == math.inf and awaited <= on_time:
+            self._patient_from = close.round + 1
+            self._first_fault_at.clear()
+
+    def _trainers(self, round: int) -> set[PeerId]:
+        return self.drawn.get(round, set()) if self.terms.sample else set(self.network.nodes)
+
+    def _round_exemptions(self, close: ev.CloseRound) -> dict[str, bool]:
+        least = self.network.genesis.terms.least_updates()
+        return {
+            "restart with secrets": close.round in self.spoilt_rounds,
+            "too few": len(self._trainers(close.round) - self.excused) < least,
+        }
 
     def _uncounted(
         self, process: SimulatedProcess, close: ev.CloseRound
@@ -112,13 +165,7 @@ class WaitingInvariants(Invariants):
         """Yield the peers whose updates belong into a peer's result, and are not in it."""
         terms, route = self.network.genesis.terms, process.machine.route
         group_of = form_groups((), terms.topology, terms.seed).group_of
-        members = self.drawn.get(close.round, set()) if self.terms.sample else self.network.nodes
-        if (
-            close.round in self.spoilt_rounds
-            or len({*members} - self.excused) < terms.least_updates()
-        ):
-            return
-        for peer in sorted(set(members) - _counted(close)):
+        for peer in sorted(self._trainers(close.round) - _counted(close)):
             is_needed = not isinstance(route, EverybodyRoute) or (
                 route.waits_for(peer, close.round)
                 and route.chunks_to_fetch(peer, close.round).count

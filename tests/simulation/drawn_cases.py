@@ -8,11 +8,14 @@ from __future__ import annotations
 import argparse
 import random
 import sys
+from dataclasses import replace
 
-from p2pfl_torrent.cli.commands.simulate_command import repeat_command
+from p2pfl_torrent.simulation.exemptions import describe_exemptions
+from p2pfl_torrent.simulation.fault_injector import FOR_GOOD, Fault
 from p2pfl_torrent.simulation.scenarios import SCENARIOS
 from p2pfl_torrent.simulation.seed_runner import run_seeds
 from p2pfl_torrent.simulation.simulated_run import Case
+from p2pfl_torrent.simulation.waiting_invariants import NAMES
 
 LONG = ("hour", "pace")  # their seeds cost ten times as much
 WEIGHTS = {name: 1 if name in ("calm", *LONG) else 4 for name in SCENARIOS} | {
@@ -28,16 +31,25 @@ def draw_case(seed):
     (peers,) = rng.choices([2, 3, 4, 5, 8], [25, 45, 20, 9, 1])
     (chunks,) = rng.choices([2, 3, 8], [80, 17, 3])
     has_deadline = rng.random() < 0.25
-    return Case(
+    case = Case(
         scenario,
         peers,
-        rounds=3,
+        rounds=rng.choice([3, 3, 3, 5]),
         seed=seed,
         chunks=chunks,
         deadline=has_deadline,
         absence_timeout=None if has_deadline else rng.choice([None, 900, 900]),
         **rng.choice([{"mode": "auto"}, {"draws_settings": True}]),
+        makes_sums=rng.random() < 0.15,
+        changes=rng.choice([{}, {}, {"federate.drift_correction": "auto"}]),
+        spares_peers=False,
+        go_on_after=rng.choice([None, None, None, 20, 100]),
     )
+    if rng.random() < 0.15:
+        at = round(rng.uniform(0.5, case.rounds) * case.conditions().round_seconds, 2)
+        departure = Fault(at, rng.choice(FOR_GOOD), rng.randrange(10) / 10, 0)
+        return replace(case, faults=(*case.all_faults(), departure))
+    return case
 
 
 def main():
@@ -46,15 +58,18 @@ def main():
     parser.add_argument("count", type=int)
     parser.add_argument("--jobs", type=int, default=1)
     args = parser.parse_args()
+    exemptions = []
     summary = run_seeds(
         map(draw_case, range(args.first, args.first + args.count)),
         args.jobs,
-        lambda result: print(f"{result.violation}\n  {repeat_command(result.case)}", flush=True),
+        lambda result: print(f"seed {result.case.seed}: {result.violation}", flush=True),
+        lambda result: exemptions.append(result.exemptions),
     )
     print(
         f"{len(summary.failed)} of {summary.seeds} seeds failed in {summary.seconds:.0f} s; "
         f"{summary.skipped} of {summary.faults} faults were not injected"
     )
+    print(*describe_exemptions(NAMES, exemptions), sep="\n")
     return bool(summary.failed)
 
 

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import pytest
 
+from p2pfl_torrent.simulation.fault_injector import parse_fault
 from p2pfl_torrent.simulation.scenarios import SCENARIOS
 from p2pfl_torrent.simulation.seed_runner import run
 from p2pfl_torrent.simulation.simulated_run import Case
-from tests.simulation.drawn_cases import draw_case
 
 NO_DEADLINE = {"deadline": False, "chunks": 2}
 AUTO, DRAWN = {**NO_DEADLINE, "mode": "auto"}, {**NO_DEADLINE, "draws_settings": True}
+HARSH = {**DRAWN, "spares_peers": False}
+
+
+def faults(text):
+    return tuple(map(parse_fault, text.split(",")))
+
+
 FOUND = {
     "left behind by finished peers": Case("partition", 3, 3, 652, **AUTO),
     "no fragment is drawn": Case("deadline", 2, 3, 952, **DRAWN),
@@ -22,11 +29,44 @@ FOUND = {
     "a member returns a round ahead": Case("halves", 3, 3, 20506, absence_timeout=900, **DRAWN),
     "the only other peer is still joining": Case("midway", 3, 3, 21326, **AUTO | {"chunks": 3}),
     "a file is deleted before it is announced": Case("midway", 5, 3, 3255, **AUTO),
-    "a restart while a member that has published is away": draw_case(31213),
-    "a split as round 1 begins": draw_case(30074),
-    "a restart meets only a member that was cut off": draw_case(32121),
-    "a suspended peer wakes with an old roster": draw_case(32270),
+    "a restart while a member that has published is away": Case(
+        "absence", 3, 3, 31213, absence_timeout=900, **DRAWN
+    ),
+    "a split as round 1 begins": Case("partition", 8, 3, 30074, absence_timeout=900, **AUTO),
+    "a restart meets only a member that was cut off": Case("midway", 4, 3, 32121, **AUTO),
+    "a suspended peer wakes with an old roster": Case(
+        "absence", 5, 3, 32270, absence_timeout=900, **DRAWN
+    ),
+    "a ban stops a round": Case("poison", 2, 3, 40072, **AUTO),
+    "a restart meets only a member that waits": Case(
+        "midway",
+        3,
+        3,
+        40306,
+        faults("4.78 outage 0.988 12.44,10.4 freeze 0.7 10.31,12.85 stop 0.963 3,8.11 leave 0.3 0"),
+        makes_sums=True,
+        **HARSH | {"chunks": 8},
+    ),
+    "too few remain, and one is a round ahead": Case(
+        "deadline", 3, 5, 40502, faults("92.01 gone 0.8 0"), **HARSH | {"deadline": True}
+    ),
+    "a death has one witness, and both others restart": Case(
+        "absence",
+        3,
+        5,
+        40507,
+        absence_timeout=900,
+        go_on_after=100,
+        makes_sums=True,
+        **HARSH | {"chunks": 8},
+    ),
 }
+
+
+def test_drift_is_corrected_with_secure_sums_and_an_outer_step():
+    settings = {"federate.drift_correction": "on", "federate.aggregator": "nesterov"}
+    case = Case("midway", 3, 3, 0, secure_sums=True, changes=settings, **AUTO)
+    assert run(case).violation == ""
 
 
 @pytest.mark.parametrize("name", FOUND)

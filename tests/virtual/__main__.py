@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 import sys
 
+from p2pfl_torrent.simulation.exemptions import describe_exemptions
 from tests.virtual.cases import draw_case
+from tests.virtual.checks import INVARIANTS
 from tests.virtual.runner import open_runner
 
 
@@ -19,14 +21,16 @@ def main() -> int:
     if options.seeds < 1:
         parser.error("--seeds must be 1 or more")
     failed, drawn, missed = [], 0, 0
+    exemptions = []
     with open_runner() as run:
         for seed in range(options.seed, options.seed + options.seeds):
             outcome = run(case := draw_case(seed))
+            exemptions.append(outcome.exemptions)
             if options.log:
                 print(case, *outcome.log, sep="\n")
             print(
                 f"seed {seed}: {'FAILED' if outcome.problems else 'passed'}; "
-                f"{len(case.trainings)} sites, {outcome.seconds:.0f} s in "
+                f"{len(case.trainings)} sites, {case.program}, {outcome.seconds:.0f} s in "
                 f"{outcome.cpu_seconds:.1f} s, trace {outcome.trace}",
                 *outcome.problems,
                 *(f"not injected: {fault}" for fault in outcome.missed),
@@ -36,6 +40,7 @@ def main() -> int:
             drawn, missed = drawn + len(case.faults), missed + len(outcome.missed)
             if outcome.problems:
                 failed.append(seed)
+    print(*describe_exemptions(INVARIANTS, exemptions), sep="\n")
     print(f"{drawn - missed} of {drawn} faults were injected. Failed seeds: {failed or 'none'}")
     if failed and not options.log:
         print(f"To see the events: {parser.prog} --seed {failed[0]} --log")

@@ -3,23 +3,37 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-Kind = Literal["outage", "freeze", "kill", "power cut", "lost weights", "interrupt", "error"]
+Kind = Literal[
+    "outage",
+    "freeze",
+    "kill",
+    "power cut",
+    "lost weights",
+    "interrupt",
+    "error",
+    "early end",
+    "gone",
+]
 Phase = Literal["training", "waiting", "transfer"]
 
 PAUSES = ("outage", "freeze")  # the process survives these
+FOR_GOOD = ("early end", "gone")
+MOMENTUM = 0.5  # the default of nesterov
+RETURN_SECONDS = 60.0  # after a fault, within which the others have met the site again
 PATIENCE = "federate.absence_timeout"
 LONG_ROUND = 60.0  # seconds; after a longer round, peers wait for each other with nothing set
 
 
 @dataclass(frozen=True)
 class Fault:
-    """Something that keeps a site away for a while. A program that has ended is started again.
+    """Something that keeps a site away. Unless that is for good, its program is started again.
 
     Attributes:
-        kind: "lost weights" is a kill that also deletes the checkpoints.
+        kind: "lost weights" is a kill that also deletes the checkpoints. For good, a loop has an
+            "early end", or a site is killed and "gone".
         phase: the fault begins ``delay`` seconds after the site has begun its "training" in
             ``round``, is "waiting" in ``exchange``, or is there while nobody trains ("transfer").
     """
@@ -46,6 +60,9 @@ class Case:
         values: in each of the model's tensors.
         rate: the bytes per second of the slowest possible link.
         longest_job: the most seconds that a call in a worker thread takes.
+        program: a loop over "rounds", a loop with "attach", or a "trainer" with the callbacks'
+            schedule.
+        go_on_after: the seconds after which users follow the advice to create ``go-on``, if ever.
     """
 
     trainings: tuple[float, ...]
@@ -59,6 +76,18 @@ class Case:
     rate: float = 1e6
     longest_job: float = 0.003
     seed: int = 0
+    program: Literal["rounds", "attach", "trainer"] = "rounds"
+    go_on_after: float | None = None
+
+    @property
+    def momentum(self) -> float:
+        return MOMENTUM if self.settings.get("federate.aggregator") == "nesterov" else 0.0
+
+    @property
+    def outlasts_patience(self) -> bool:
+        """Whether long faults can use up a patience of ten minutes or more."""
+        patience = max(600, self.settings.get(PATIENCE, 86_400 if self.uses_init else 0))
+        return sum(fault.seconds for fault in self.faults) + RETURN_SECONDS > patience
 
     @property
     def is_secure(self) -> bool:
@@ -84,6 +113,7 @@ class Outcome:
         missed: the faults that were not injected, because their site had finished.
         seconds: of virtual time.
         trace: a hash of all traffic.
+        exemptions: for each check that was switched off, also for a part of the run, the reason.
     """
 
     problems: list[str]
@@ -92,6 +122,7 @@ class Outcome:
     seconds: float
     cpu_seconds: float
     trace: str
+    exemptions: dict[str, str] = field(default_factory=dict)
 
 
 def draw_case(seed: int) -> Case:
@@ -114,7 +145,7 @@ def draw_case(seed: int) -> Case:
     if sum(fault.kind == "lost weights" for fault in faults) > 1:  # somebody must keep them
         faults = faults[:1]
     hidden = rng.sample(range(count), rng.randint(1, count)) if rng.random() < 0.25 else []
-    return Case(
+    case = Case(
         trainings,
         rounds,
         tuple(faults),
@@ -125,7 +156,30 @@ def draw_case(seed: int) -> Case:
         values=rng.choice([512, 512, 4096]),
         longest_job=rng.choice([0.003, 0.2]),
         seed=seed,
+        program=rng.choice(["rounds", "attach", "trainer"]),
     )
+    if "federate.overlap" not in settings and rng.random() < 0.25:
+        settings["federate.aggregator"] = "nesterov"
+    settings["federate.drift_correction"] = rng.choice(["auto", "off"])
+    return _draw_absence(rng, case)
+
+
+def _draw_absence(rng: random.Random, case: Case) -> Case:
+    """In some cases, make the last fault a long one, or let its site leave for good."""
+    *faults, last = case.faults
+    chance = rng.random()
+    go_on_after = None
+    if chance < 0.15:
+        last = replace(last, seconds=_spread(rng, 130, 900))
+        go_on_after = rng.choice([None, None, 100])
+    elif chance < 0.35:
+        last = replace(last, kind=rng.choice(FOR_GOOD), seconds=0)
+        if last.kind == "early end":
+            last = replace(last, phase="training", delay=0)
+        faults = [fault for fault in faults if fault.kind != "lost weights"]
+        # A day of real peers would take minutes, so somebody ends such a wait.
+        go_on_after = rng.choice([20, 100] if case.uses_init else [20, None])
+    return replace(case, faults=(*faults, last), go_on_after=go_on_after)
 
 
 def _draw_features(rng: random.Random, count: int) -> dict[str, Any]:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from p2pfl_torrent.core import user_events as events
-from tests.virtual.cases import PAUSES, Case
+from tests.virtual.cases import FOR_GOOD, PAUSES, Case
 from tests.virtual.ledger import TENSORS, Ledger
-from tests.virtual.site_program import Site
+from tests.virtual.sites import Site
 
+INVARIANTS = ("explains_its_waits", "everybody_counts", "undisturbed_sites_count")
 ACCUSATIONS = (
     events.PeerDropped,
     events.AverageRejected,
@@ -24,14 +25,51 @@ def problems_of(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[s
         for _, event in site.history:
             if isinstance(event, ACCUSATIONS):
                 yield f"{site.name} blames an honest site: {event}"
-    if unfinished := [site for site in sites if site.final is None]:
+    remaining = [site for site in sites if not site.is_gone]
+    if unfinished := [site for site in remaining if site.final is None]:
         yield from (f"{s.name} has no model: {s.phase} in round {s.round}" for s in unfinished)
-    elif case.is_patient or not case.faults:
+    elif not _why_impatient(case, sites):
         yield from _one_model(sites)
         yield from _everybody_counts(case, sites, ledger)
     else:
-        yield from _one_model([site for site in sites if not _is_warned(site)])
-        yield from _undisturbed_sites_count(case, sites, ledger)
+        yield from _one_model([site for site in remaining if not _is_warned(site)])
+        if not _why_dependent(case, sites):
+            yield from _undisturbed_sites_count(sites, ledger)
+
+
+def exemptions_of(case: Case, sites: Sequence[Site]) -> dict[str, str]:
+    """Return ``Outcome.exemptions``."""
+    everybody = _why_impatient(case, sites)
+    undisturbed = everybody and _why_dependent(case, sites)
+    if not everybody and _spoilt_rounds(case, sites):
+        everybody = undisturbed = "restart with secrets"
+    reasons = {"everybody_counts": everybody, "undisturbed_sites_count": undisturbed}
+    return {name: reason for name, reason in reasons.items() if reason}
+
+
+def _why_impatient(case: Case, sites: Sequence[Site]) -> str:
+    """Return why a round may go on without a site; empty if none may."""
+    kinds = {fault.kind for site in sites for fault, _ in site.suffered}
+    reasons = {
+        "deadline or no patience": kinds and not case.is_patient,
+        "left for good": kinds.intersection(FOR_GOOD),
+        "go-on": any(site.has_gone_on for site in sites),
+        "long fault": case.outlasts_patience,
+    }
+    return next(filter(reasons.get, reasons), "")
+
+
+def _why_dependent(case: Case, sites: Sequence[Site]) -> str:
+    """Return why the sites without faults need the others; empty if they do not."""
+    if 2 * sum(bool(site.suffered) for site in sites) >= len(sites):
+        return "no majority"
+    return "secure sums" if case.is_secure else ""
+
+
+def _spoilt_rounds(case: Case, sites: Sequence[Site]) -> set[int]:
+    """Return the rounds that a restart may cost: a site never draws secrets twice in a round."""
+    restarts = {r for site in sites for fault, r in site.suffered if fault.kind not in PAUSES}
+    return restarts if case.is_secure else set()
 
 
 def _one_model(sites: Sequence[Site]) -> Iterator[str]:
@@ -46,22 +84,22 @@ def _is_warned(site: Site) -> bool:
 
 def _everybody_counts(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[str]:
     """Check that the model and the sums are those of an undisturbed run."""
-    restarts = {r for site in sites for fault, r in site.suffered if fault.kind not in PAUSES}
     for round, trainers in ledger.trainers.items():
-        if case.is_secure and round in restarts:
-            continue  # a site never draws secrets twice in a round
+        if round in _spoilt_rounds(case, sites):
+            continue
         if len(trainers) != case.settings.get("federate.sample", len(sites)):
             yield f"the sites {sorted(trainers)} have trained round {round}"
         yield from ledger.errors(sites[0].final, round)
-        expected = sum(round << site.number for site in sites)
+        # A schedule skips the steps of a site that is not drawn, and so its sums.
+        callers = range(len(sites)) if case.program == "rounds" else trainers
+        expected = sum(round << number for number in callers)
         if wrong := {got for site in sites for r, got in site.sums if r == round} - {expected}:
             yield f"the sum of round {round} is {min(wrong)}, and not {expected}"
 
 
-def _undisturbed_sites_count(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[str]:
-    """Check that a majority without faults counts fully, unless its rounds need the others."""
+def _undisturbed_sites_count(sites: Sequence[Site], ledger: Ledger) -> Iterator[str]:
+    """Check that the sites without faults count fully."""
     disturbed = {site.number for site in sites if site.suffered}
-    if 2 * len(disturbed) < len(sites) and not case.is_secure:
-        final = next(site.final for site in sites if not site.suffered)
-        for round in ledger.trainers:
-            yield from ledger.errors(final, round, excused=disturbed)
+    final = next(site.final for site in sites if not site.suffered)
+    for round in ledger.trainers:
+        yield from ledger.errors(final, round, excused=disturbed)

@@ -21,14 +21,16 @@ def samples_of(site: int) -> int:
 class Ledger:
     """Gives each site and round their own values, spread over the model, which only they change.
 
-    After FedAvg, these values have moved by ``STEP`` times the site's share of the samples.
+    After FedAvg, these values have moved by ``STEP`` times the site's share of the samples. An
+    outer step with Nesterov's momentum multiplies that by a factor for each round.
 
     Attributes:
         trainers: the sites that have begun to train each round.
         has_layers: whether `auto` has rounded values for a link that seemed slow.
     """
 
-    def __init__(self, sites: int, rounds: int, values: int) -> None:
+    def __init__(self, sites: int, rounds: int, values: int, momentum: float) -> None:
+        self._momentum = momentum
         self.trainers: dict[int, set[int]] = {round: set() for round in range(1, rounds + 1)}
         self.has_layers = False
         self._sites, self._rounds, self._values = sites, rounds, values
@@ -37,12 +39,14 @@ class Ledger:
         rng = np.random.default_rng(site)
         return {name: rng.random(self._values, np.float32) for name in TENSORS}
 
-    def train(self, weights: Weights, site: int, round: int) -> dict[str, np.ndarray]:
-        """Return a trained copy of the weights."""
+    def train(
+        self, weights: Weights, site: int, round: int, parts: int = 1
+    ) -> dict[str, np.ndarray]:
+        """Return a copy of the weights after one of so many parts of a training."""
         self.trainers[round].add(site)
         trained = {name: weights[name].copy() for name in TENSORS}
         for values in trained.values():
-            values[self._places(site, round)] += STEP
+            values[self._places(site, round)] += STEP / parts
         return trained
 
     def errors(self, final: Weights, round: int, excused: Collection[int] = ()) -> Iterator[str]:
@@ -55,6 +59,7 @@ class Ledger:
         starts = map(self.start_weights, range(self._sites))
         changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)
         change = min(changes, key=lambda each: np.abs(each).sum())  # any site may be the founder
+        change /= sum(self._momentum**power for power in range(self._rounds - round + 2))
         trainers = self.trainers[round]
         for site in sorted(set(range(self._sites)) - set(excused)):
             least = most = 0.0

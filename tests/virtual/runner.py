@@ -54,14 +54,16 @@ def _serve() -> None:
     gc.disable()  # a collection would run the handlers of killed tasks, at any time
     warnings.simplefilter("ignore")  # the log has them
     world.install()
-    from tests.virtual.swarm import write_files
+    from tests.virtual.swarm import load_program, write_files
 
     with _in_new_folder():
         write_files("--site=a", "--site=b")  # imports its modules once for all forks
     for line in sys.stdin:
+        case = msgspec.json.decode(line, type=Case)
+        load_program(case)
         with _in_new_folder():
             if (child := os.fork()) == 0:
-                _run_and_exit(msgspec.json.decode(line, type=Case))
+                _run_and_exit(case)
             if code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
                 _answer(Outcome([f"the run has ended with exit code {code}"], [], [], 0, 0, ""))
 

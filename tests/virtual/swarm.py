@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import time
+from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
 from typing import Any
 
@@ -13,19 +14,20 @@ import trio
 from p2pfl_torrent import RoundFinished, TrainingProgress, cli
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
+from p2pfl_torrent.simulation.wait_watch import WaitWatch
+from tests.virtual.array_program import ArrayProgram
 from tests.virtual.cases import Case, Fault, Outcome
-from tests.virtual.checks import problems_of
+from tests.virtual.checks import exemptions_of, problems_of
 from tests.virtual.ledger import Ledger
 from tests.virtual.network import Machine
-from tests.virtual.site_program import Site
+from tests.virtual.sites import Program, Site
 from tests.virtual.timeline import PROCESS, Process
+from tests.virtual.users import follow_advice_to_restart
 from tests.virtual.world import network, timeline
 
 PORT = 4001
 NODE_IP = "198.19.0.1"
-STANDSTILL = 200.0  # seconds without a fault, a training or a new phase that end a run
-LONGEST_RUN = 3600.0  # seconds
-STRANDED = 10.0  # seconds after which finished sites are started again for a site without a model
+LONGEST_RUN = 1500.0  # seconds, beside those of the faults
 
 
 class Swarm:
@@ -34,25 +36,28 @@ class Swarm:
     def __init__(self, case: Case, nursery: trio.Nursery) -> None:
         count = len(case.trainings)
         self._case, self._nursery = case, nursery
-        self._ledger = Ledger(count, case.rounds, case.values)
-        self._sites = [Site(n, case, self._ledger, self._note_phase) for n in range(count)]
+        self._ledger = Ledger(count, case.rounds, case.values, case.momentum)
+        self._waits = WaitWatch(timeline.current_time, case.go_on_after)
+        self._sites = [
+            Site(n, case, self._ledger, self._waits, load_program(case), self._note_phase)
+            for n in range(count)
+        ]
         self._due = {fault: trio.Event() for fault in case.faults}
-        self._active_at = 0.0
         self._logged = io.StringIO()
         handler = logging.StreamHandler(self._logged)
         handler.setLevel(logging.ERROR)
         logging.getLogger("p2pfl_torrent").addHandler(handler)
 
     async def run(self) -> Outcome:
-        """Run until every site has a final model, or nothing happens any more."""
+        """Run until every site has a final model, or a wait is wrong."""
         self._configure(await self._nursery.start(_serve_node) if self._case.hidden else None)
         for fault in self._due:
             self._nursery.start_soon(self._inject, fault)
         for site in self._sites:
             site.start(self._nursery)
             await trio.sleep(timeline.rng.uniform(0.1, 0.5))
-        await self._watch()
-        problems = [*problems_of(self._case, self._sites, self._ledger)]
+        problems = await self._watch()
+        problems += problems_of(self._case, self._sites, self._ledger)
         if logged := self._logged.getvalue():
             problems.append(f"an error was logged: {logged}")
         injected = {fault for site in self._sites for fault, _ in site.suffered}
@@ -63,6 +68,7 @@ class Swarm:
             seconds=timeline.now,
             cpu_seconds=time.process_time(),
             trace=network.trace.hexdigest()[:16],
+            exemptions=exemptions_of(self._case, self._sites),
         )
 
     def _configure(self, node: str | None) -> None:
@@ -90,7 +96,6 @@ class Swarm:
             site.config = combine_sources(*sources, case.settings)
 
     def _note_phase(self) -> None:
-        self._active_at = timeline.now
         is_transfer = all(site.phase != "training" for site in self._sites)
         for fault, due in self._due.items():
             site = self._sites[fault.site]
@@ -105,20 +110,20 @@ class Swarm:
         await trio.sleep(fault.delay)
         await self._sites[fault.site].suffer(fault, self._nursery)
 
-    async def _watch(self) -> None:
-        has_helped = False
-        while timeline.now < min(self._active_at + STANDSTILL, LONGEST_RUN):
+    async def _watch(self) -> list[str]:
+        """Act as the users until the run is over; return what is wrong with a wait, if anything."""
+        sites = self._sites
+        until = LONGEST_RUN + sum(fault.seconds for fault in self._case.faults)
+        while timeline.now < until:
             await trio.sleep(0.5)
-            unfinished = [site for site in self._sites if site.final is None]
-            if not unfinished or any(site.errors for site in self._sites):
-                return
-            if any(site.away.locked() or site.phase == "training" for site in self._sites):
-                self._active_at = timeline.now
-            ended = [site for site in self._sites if site.phase == "ended"]
-            if ended and not has_helped and timeline.now > self._active_at + STRANDED:
-                has_helped = True
-                for site in ended:  # as the manual tells users to do
-                    site.start(self._nursery)
+            if all(site.final or site.is_gone for site in sites) or any(s.errors for s in sites):
+                break
+            running = [site.id for site in sites if site.is_running]
+            if (found := self._waits.check(running)) is not None:
+                return [": ".join(found)]
+            self._waits.follow_advice(running)
+            follow_advice_to_restart(sites, self._nursery)
+        return []
 
     def _log(self) -> list[str]:
         entries = [(when, site.name, what) for site in self._sites for when, what in site.history]
@@ -132,6 +137,15 @@ class Swarm:
         for site in self._sites:
             text = text.replace(site.id, site.name)
         return text
+
+
+def load_program(case: Case) -> Callable[[Site], Program]:
+    """Return the class of a case's program, and import torch only if that needs it."""
+    if case.program == "rounds":
+        return ArrayProgram
+    from tests.virtual.torch_programs import AttachedLoop, Trainer
+
+    return AttachedLoop if case.program == "attach" else Trainer
 
 
 def write_files(*options: str) -> None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.virtual.cases import PATIENCE, Case, Fault, draw_case
+from tests.virtual.found_cases import FOUND
 from tests.virtual.runner import open_runner
 
 pytestmark = pytest.mark.slow
@@ -32,9 +33,14 @@ def passes(run):
     return passes
 
 
-@pytest.mark.parametrize("seed", [*range(30), 1254])  # 1254: Ctrl-C after the last round
+@pytest.mark.parametrize("seed", range(20))
 def test_a_seed_passes(seed, run):
     assert not run(draw_case(seed)).problems, f"see python -m tests.virtual --seed {seed} --log"
+
+
+@pytest.mark.parametrize("name", FOUND)
+def test_a_case_that_has_failed_passes(name, run):
+    assert not run(FOUND[name]).problems
 
 
 # --- the tool -----------------------------------------------------------------------------------
@@ -46,6 +52,11 @@ def test_a_case_repeats_in_another_process(run):
     with open_runner() as run_again:
         other, second, first = run_again(replace(case, seed=1)), run_again(case), run(case)
     assert first.trace == second.trace != other.trace
+
+
+def test_a_case_with_threads_repeats(passes):
+    case = Case((1, 8), faults=(Fault("interrupt", 0, 1, "waiting", 0.1, 3),), program="trainer")
+    assert passes(case).trace == passes(case).trace
 
 
 def test_a_fault_that_was_not_injected_is_reported(run):

@@ -1,0 +1,76 @@
+"""A program that loops over a peer's rounds, without torch and threads."""
+
+from __future__ import annotations
+
+import trio
+
+from p2pfl_torrent.core.model.drift_correction import next_controls
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.call_origins import CallOrigins
+from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.sum_result import SumArguments
+from tests.virtual.ledger import TENSORS, Weights, samples_of
+from tests.virtual.sites import STEPS, Site
+
+
+class ArrayProgram:
+    """Implements ``sites.Program``."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        spec = ModelSpec(tuple(TensorSpec(name, "F32", (site.case.values,)) for name in TENSORS))
+        self._peer = site.observe(ArrayPeer(site.config, spec, site.start_weights()))
+        self._scope = trio.CancelScope()
+
+    def stop(self, error: BaseException) -> None:
+        self._peer.failure = error
+        self._scope.cancel()
+
+    async def run(self) -> Weights | None:
+        with self._scope:
+            async with run_peer(self._peer):
+                await self._loop()
+                self._site.enter("leaving")
+            return self._peer.final_weights.weights
+        return None
+
+    async def _loop(self) -> None:
+        site = self._site
+        peer = self._peer
+        weights = start = peer.start_weights()
+        origins = CallOrigins()
+        for round in peer.rounds():
+            site.round = round
+            samples = samples_of(site.number) if peer.is_drawn else 0
+            if site.case.calls_sum:
+                site.enter("summing")
+                site.sums.append((round, await _sum(peer, origins, round << site.number)))
+            site.enter("training")
+            if peer.is_drawn:
+                weights = site.ledger.train(weights, site.number, round)
+                for step in range(STEPS):
+                    await trio.sleep(site.step_seconds)
+                    peer.progress(step + 1, STEPS, None)
+            if site.is_gone:
+                return
+            site.enter("waiting")
+            result = await peer.exchange(self._update(start, weights), samples, {})
+            peer.finished(result.report)
+            weights = result.weights or weights
+            start = result.weights or start
+
+    def _update(self, start: Weights, trained: Weights) -> Weights:
+        """Return the weights and, as the files of ``init`` need them, mean gradients."""
+        update = {name: trained[name].copy() for name in TENSORS}
+        plan = self._peer.member.plan
+        if plan.terms.drift_correction:
+            sums = {name: (start[name] - trained[name], STEPS) for name in TENSORS}
+            update |= next_controls(plan.model, start, sums.get, is_resumed=False)
+        return update
+
+
+async def _sum(peer: ArrayPeer, origins: CallOrigins, value: int) -> int:
+    call = SumArguments({"value": value}, None, origins.current("value"))
+    result = await peer.sum(call.arrays, call.shown, call.origin, call.labels)
+    return call.convert(result, peer.config)["value"]

@@ -1,0 +1,31 @@
+"""Cases that seeds have drawn, and that have found a fault. They stay when the drawing changes."""
+
+from tests.virtual.cases import PATIENCE, Case, Fault
+
+SWARM = {"federate.mode": "swarm", PATIENCE: 600}
+
+FOUND = {
+    "Ctrl-C after the last round": Case(
+        (1.6, 1.3, 3.2), 2, uses_init=False, settings=SWARM, seed=1254,
+        faults=(Fault("error", 2, 2, "training", 2.451, 12.1),
+                Fault("interrupt", 2, 2, "transfer", 0.031, 87.8)),
+    ),
+    "an outage outlasts the stay of the others": Case(
+        (9.9, 4.8, 8.0), 3, uses_init=False, settings=SWARM, seed=1417,
+        faults=(Fault("error", 1, 2, "training", 3.948, 5.5),
+                Fault("kill", 0, 1, "transfer", 0.18, 26.0),
+                Fault("outage", 2, 3, "waiting", 0.883, 26.4)),
+    ),
+    "a site that is killed in round 1 misses the end": Case(
+        (1.0, 3.3, 1.0), 2, uses_init=False, settings={PATIENCE: 0},
+        faults=(Fault("kill", 0, 1, "training", 0.551, 46.6),),
+    ),
+    "the farewell of the finished partner arrives after an outage": Case(
+        (3, 1), 1, uses_init=False, settings=SWARM, values=40_000,
+        faults=(Fault("outage", 1, 1, "waiting", 1, 26),),
+    ),
+    "a site without weights misses the end": Case(
+        (1, 1, 1), 2, settings={"federate.train_timeout": 4, "bittorrent.timeout": 30},
+        faults=(Fault("lost weights", 2, 2, "training", 0.5, 40),),
+    ),
+}  # fmt: skip
