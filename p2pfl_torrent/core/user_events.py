@@ -72,7 +72,7 @@ class WaitingForWork:
         key: the configuration key with which this peer would go on without them.
         in_seconds: until this peer stops waiting, at the latest.
         go_on_file: the path of a file in which to name members to go on without. It is empty until
-            they are ten minutes late.
+            they are ten minutes late, and half of the members wait.
     """
 
     round: int

@@ -95,6 +95,9 @@ class WaitWatch:
             return
         now = self._now()
         notices = self.terminals[peer].notices
+        for kind, notice in list(notices.items()):
+            if getattr(notice.event, "round", math.inf) < getattr(event, "round", 0):
+                del notices[kind]  # a `go-on` of an earlier round does not end this wait
         last = notices.get(type(event))
         settled_at = max(self._changed_at, self._transfers_until)
         if last and last.printed_at > settled_at and _reason(last.event) == _reason(event):

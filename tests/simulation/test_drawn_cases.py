@@ -37,6 +37,7 @@ FOUND = {
     "a suspended peer wakes with an old roster": Case(
         "absence", 5, 3, 32270, absence_timeout=900, **DRAWN
     ),
+    "too few sites wait to dismiss one": Case("pace", 3, 1, 50294, (), go_on_after=100, **HARSH),
     "a ban stops a round": Case("poison", 2, 3, 40072, **AUTO),
     "a restart meets only a member that waits": Case(
         "midway",

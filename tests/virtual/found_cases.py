@@ -5,6 +5,12 @@ from tests.virtual.cases import PATIENCE, Case, Fault
 SWARM = {"federate.mode": "swarm", PATIENCE: 600}
 
 FOUND = {
+    "too few remain, and the other is lost during the wait": Case(
+        (3.1, 2.8, 3.7), program="trainer", seed=2022,
+        faults=(Fault("outage", 0, 1, "waiting", 0.173, 68.8),
+                Fault("early end", 1, 1, "training", 0, 0)),
+        settings={"federate.secure_sums": True, "federate.absence_timeout": 0},
+    ),
     "Ctrl-C after the last round": Case(
         (1.6, 1.3, 3.2), 2, uses_init=False, settings=SWARM, seed=1254,
         faults=(Fault("error", 2, 2, "training", 2.451, 12.1),

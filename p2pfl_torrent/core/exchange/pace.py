@@ -228,6 +228,11 @@ class Pace:
         return self._facts.has_too_few
 
     @property
+    def can_strand(self) -> bool:
+        """As ``Facts.can_strand``."""
+        return self._facts.can_strand
+
+    @property
     def is_wait_ended(self) -> bool:
         """Whether this peer has stopped waiting although too few members are left."""
         return self._facts.is_wait_ended

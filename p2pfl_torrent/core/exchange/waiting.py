@@ -162,6 +162,11 @@ class Facts:
         """Whether there are too few live members for an exchange."""
         return len(self.live) < self.terms.min_members
 
+    @property
+    def can_strand(self) -> bool:
+        """Whether this peer ends its rounds by itself if too few members are left."""
+        return self.ends_if_alone and not (self.is_open or self.terms.has_deadline)
+
     def owing(self) -> set[PeerId]:
         """Return the awaited members that announce that their update is yet to come."""
         return {
@@ -243,8 +248,7 @@ def _for_enough(facts: Facts, goal: Goal) -> Iterator[Wait]:
 
 def _for_any_partner(facts: Facts, goal: Goal) -> Iterator[Wait]:
     """Keep the round open until ``strands_at``, if the last partner has left or is stuck."""
-    can_strand = facts.ends_if_alone and not (facts.is_open or facts.terms.has_deadline)
-    if goal is Goal.CLOSE and can_strand and facts.has_too_few and facts.has_only_own_update:
+    if goal is Goal.CLOSE and facts.can_strand and facts.has_too_few and facts.has_only_own_update:
         until = facts.too_few_since + longest_wait(facts, Reason.TOO_FEW)
         for member in sorted(facts.last_partners - facts.away - facts.live.keys()):
             yield Wait(member, Reason.TOO_FEW, until)

@@ -273,7 +273,13 @@ class Lifecycle:
             return
         now = self.runtime.now
         until = now() + self.pace.longest_wait(Reason.TOO_FEW, self.activity.training_seconds)
-        until = max(until, self._absent_until())
+        try:
+            await self._gather(max(until, self._absent_until()), has_data=has_data)
+        finally:
+            self._gathers_until = -math.inf
+
+    async def _gather(self, until: float, *, has_data: bool) -> None:
+        now = self.runtime.now
         is_reported = False
         while True:
             self._advance(PhaseEvent.WAIT_BEGINS)
@@ -281,10 +287,11 @@ class Lifecycle:
             try:
                 await self._wait_for_members(until - now())
             finally:
-                self._gathers_until = -math.inf
                 self._advance(PhaseEvent.WAIT_ENDS)
             await self._wait_for_partners(has_data=has_data)
-            if self.can_exchange or self._absent_until() <= now():
+            # Returning without members would make this peer train on alone.
+            keeps_waiting = self._absent_until() > now() or self.pace.can_strand
+            if self.can_exchange or not keeps_waiting:
                 return
             if self.sums is not None:  # the wait for partners may have taken hours
                 until = max(until, self._absent_until())

@@ -116,7 +116,8 @@ class WaitReports:
         now = self._runtime.now()
         # A usual training needs no advice on leaving its site out.
         overdue_at = state.opened_at + max(usual.values(), default=0) + REMINDER
-        file = self.go_on_file if now >= overdue_at else ""
+        do_half_wait = 2 * len(members) <= len(state.live)
+        file = self.go_on_file if now >= overdue_at and do_half_wait else ""
         before = self._reported_work
         self._reported_work = state.round, members, file
         if members and before != self._reported_work:
