@@ -164,7 +164,10 @@ def describe_depths(depths: Sequence[float]) -> str:
 
 def describe_scores(before: Mapping[str, float], after: Mapping[str, float]) -> list[str]:
     """Return a phrase for each score after a merge: ``auc 0.812 -> 0.954``."""
-    return [f"{name} {change(before.get(name), value)}" for name, value in after.items()]
+    return [
+        f"{name} {change(before[name], value) if name in before else number(value)}"
+        for name, value in after.items()
+    ]
 
 
 def describe_shared(means: Mapping[str, float], best_round: int | None) -> list[str]:

@@ -79,7 +79,7 @@ def describe_farewell(life: Lifecycle) -> str:
     return (
         f"This site is away, so the others wait up to {duration(seconds)} for it: start it again. "
         "To go on without it, they create a file named go-on in their state directories. A loop "
-        "that is done for good calls site.close() before sys.exit()."
+        "with attach that is done for good calls site.close() before sys.exit()."
     )
 
 

@@ -85,8 +85,9 @@ def _problems(
         )
         yield (
             "too few with data",
-            f"nothing was averaged, because {named(names)} had no update, as after exchange(0), "
-            f"and {rule} needs {terms.least_updates()}. Train at more sites in each round{advice}.",
+            f"nothing was averaged, because {named(names)} had no update, as after exchange(0) "
+            f"or a restart, and {rule} needs {terms.least_updates()}. "
+            f"Train at more sites in each round{advice}.",
         )
     elif report.untouched == num_chunks:
         yield "no average", f"nothing was averaged, because {_too_few(terms)}. {_advice(terms)}"
