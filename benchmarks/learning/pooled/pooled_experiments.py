@@ -90,11 +90,21 @@ EXPERIMENTS = {
         [CORRECTED, replace(NESTEROV, corrected=True)], SEEDS[:1], MAIN_TASKS, NESTEROV
     ),
     "study": Experiment(
-        [replace(RECOMMENDED, feature="fleet"), Method("alone")],
+        [
+            replace(RECOMMENDED, feature="fleet"),
+            replace(RECOMMENDED, momentum=0.5, feature="fleet"),
+            Method("alone"),
+        ],
         SEEDS[:1],
         ("whole-resnet",),
         replace(PLAIN, feature="fleet"),
         views=[(Method("alone"), "on all tests")],
+    ),
+    "remedies": Experiment(
+        [replace(RECOMMENDED, rounds=60), replace(RECOMMENDED, momentum=0.5)],
+        SEEDS[:1],
+        ("whole-resnet",),
+        RECOMMENDED,
     ),
     "choose": Experiment(
         [
