@@ -68,7 +68,8 @@ def main() -> None:
     os.chdir(os.environ.pop(overlays.WORK_VARIABLE, folder / WORK))
     os.environ.update(copy.environment, PWD=os.getcwd())
     if cache := copy.environment.get(DATASETS_VARIABLE):  # even reading it creates lock files
-        work_directory.fill(folder / DATASETS, Source(cache, is_listed=False))
+        if os.access(cache, os.R_OK | os.X_OK):  # a container may have another user
+            work_directory.fill(folder / DATASETS, Source(cache, is_listed=False))
         os.environ[DATASETS_VARIABLE] = str(folder / DATASETS)
     sys.dont_write_bytecode = True  # it would be beside the user's modules
     if FRACTION_VARIABLE in os.environ:
