@@ -308,6 +308,7 @@ def _file_depths(num_layers: int, counted: Collection[int]) -> Sequence[int]:
 QUICK_SLACK = 2.0  # exact files may arrive this many times as fast as the small files of layers
 EXACT_PATIENCE = 2 * QUICK_SLACK  # times the allowed seconds; giving up wastes what has arrived
 SLOW_DOWNLOAD = 3.0  # times the seconds of collecting, in which all members should get the averages
+FOLLOW_SECONDS = 0.5  # after an update's first file; some round trips, which its other layers need
 ASKED = "chunk.progressive_share asks for that"
 
 
@@ -332,7 +333,9 @@ def layers_end(chunk: ChunkArrivals, seen: Observations) -> float:
         return math.inf
     patience = max(spare_seconds(chunk.training_seconds), FAR_SLOWER * _usual_seconds(chunk))
     # A busy processor alone can delay layers by as long as their coding took.
-    return max(each.began for each in slow) + max(patience, seen.coding_seconds)
+    allowed = max(each.began for each in slow) + max(patience, seen.coding_seconds)
+    # After a short outage, the first file is late, but the others are just behind it.
+    return max(allowed, max(each.first for each in slow) + FOLLOW_SECONDS)
 
 
 def idle_from(chunk: ChunkArrivals) -> float:

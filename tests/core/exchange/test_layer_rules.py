@@ -42,5 +42,9 @@ def test_the_first_layer_is_always_awaited():
     assert wait_for(arrival(math.inf, math.inf)) == math.inf
 
 
+def test_layers_that_were_held_up_together_may_follow_the_first():
+    assert wait_for(arrival(4, math.inf)) == pytest.approx(4.5)
+
+
 def test_the_wait_ends_when_all_layers_are_here():
     assert wait_for(arrival(0.1, 2), coding=12) == -math.inf
