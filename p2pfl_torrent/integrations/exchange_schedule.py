@@ -172,9 +172,9 @@ class ExchangeSchedule(ABC):
         if self.is_over:
             return
         self._link.save_plans(self._history)
-        if self._is_due(self._round) and (
-            self._has_own_training or self._round == self._plan.rounds
-        ):
+        # With overlap, the round's update was published before the checkpoint was saved.
+        has_update = self._has_own_training or self.config.federate.overlap
+        if self._is_due(self._round) and (has_update or self._round == self._plan.rounds):
             self._end_round(lambda: None)
         if not self.is_over:
             self._print_plan()

@@ -100,7 +100,8 @@ class PeerParts:
         arrays = self.model.arrays()
         if samples and self.inner.is_drawn:
             self.model.check_update(arrays)
-            self.output.check_training(partial(self.model.is_as_loaded, arrays))
+            if not self.inner.member.life.has_signed(self.inner.round):
+                self.output.check_training(partial(self.model.is_as_loaded, arrays))
             if self._checks_moving_average:
                 self._checks_moving_average = False
                 self.model.check_moving_average()

@@ -34,4 +34,17 @@ FOUND = {
         (1, 1, 1), 2, settings={"federate.train_timeout": 4, "bittorrent.timeout": 30},
         faults=(Fault("lost weights", 2, 2, "training", 0.5, 40),),
     ),
+    "a short outage holds up the first layers": Case(
+        (3.5, 1.7, 2.0), 2, program="attach", values=4096, longest_job=0.2, seed=2173,
+        faults=(Fault("outage", 1, 1, "training", 0.112, 3.8),),
+        settings={"federate.aggregator": "nesterov", "federate.drift_correction": "auto"},
+    ),
+    **{
+        f"with overlap, {program} restarts after it has published": Case(
+            (5.6, 6.3, 3.6), 3, uses_init=False, program=program, longest_job=0.2, seed=2160,
+            faults=(Fault("error", 0, 3, "training", 1.36, 182.2),),
+            settings={"federate.overlap": True, PATIENCE: 600},
+        )
+        for program in ("attach", "trainer")
+    },
 }  # fmt: skip

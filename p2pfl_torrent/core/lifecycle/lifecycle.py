@@ -462,7 +462,11 @@ class Lifecycle:
         It must sign only one, also after a restart or a cancelled call: a peer that signs two
         updates for a round is excluded from it.
         """
-        return not self._has_begun and self._earlier_update() is None
+        return not self._has_begun and not self.has_signed(self.round)
+
+    def has_signed(self, round: int) -> bool:
+        """Whether this peer already has an update for a round, perhaps from before a restart."""
+        return self.machine.registry.find(self.machine.local, round) is not None
 
     @property
     def _has_begun(self) -> bool:
