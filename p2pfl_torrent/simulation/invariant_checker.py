@@ -102,6 +102,7 @@ class InvariantChecker:
         """A peer has started, or restarted."""
         if not has_disk:
             self._invariants.arithmetic.disk_wiped(process.name)
+            self._invariants.forget_lost_updates(process.name)
         self._invariants.killed_at.pop(process.name, None)
         self._invariants.final_models.pop(process.name, None)
 
@@ -237,7 +238,8 @@ class InvariantChecker:
 
     def finishes_alone(self, process: SimulatedProcess, seconds: float) -> None:
         """A peer finishes the run with its own weights, ``seconds`` after its training."""
-        self._invariants.waits_before_it_ends_alone(process, seconds)
+        if not process.has_left:  # a simulated program runs on for a moment after its peer has left
+            self._invariants.waits_before_it_ends_alone(process, seconds)
 
     def finished(self, process: SimulatedProcess) -> None:
         """A peer's program is about to use the final model."""

@@ -12,6 +12,7 @@ from p2pfl_torrent.simulation.simulated_run import Case
 NO_DEADLINE = {"deadline": False, "chunks": 2}
 AUTO, DRAWN = {**NO_DEADLINE, "mode": "auto"}, {**NO_DEADLINE, "draws_settings": True}
 HARSH = {**DRAWN, "spares_peers": False}
+CORRECTED = {"federate.drift_correction": "auto"}
 
 
 def faults(text):
@@ -38,6 +39,21 @@ FOUND = {
         "absence", 5, 3, 32270, absence_timeout=900, **DRAWN
     ),
     "too few sites wait to dismiss one": Case("pace", 3, 1, 50294, (), go_on_after=100, **HARSH),
+    "a peer leaves just before its last exchange": Case(
+        "hub", 2, 3, 51084, changes=CORRECTED, spares_peers=False, **AUTO | {"deadline": True}
+    ),
+    "an update is lost with its only disk": Case(
+        "churn",
+        2,
+        3,
+        51058,
+        changes=CORRECTED,
+        makes_sums=True,
+        absence_timeout=900,
+        spares_peers=False,
+        go_on_after=100,
+        **AUTO,
+    ),
     "a ban stops a round": Case("poison", 2, 3, 40072, **AUTO),
     "a restart meets only a member that waits": Case(
         "midway",
