@@ -52,6 +52,7 @@ def test_containers_run_a_program_on_their_own_data():
     assert describe_remains(run) is None
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_two_sites")
 def test_a_sweep_runs_only_what_is_missing_and_its_results_can_be_read(capsys):
     sweep = ["sweep", *WITH_DATA, "--seeds", "1", "--vary"]
