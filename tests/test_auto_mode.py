@@ -142,7 +142,9 @@ def test_a_refusal_has_the_reason_of_each_mode():
 def test_it_says_only_what_it_chose():
     assert describe_choice(auto()) == (
         f"federate.mode: auto chose reduce, with topology.type: full and chunk.compression: {BEST}."
+        " So updates are lossy if links are slow."
     )
+    assert "lossy" not in describe_choice(auto({"chunk": {"progressive_share": 1}}))
     given = auto({"topology": {"type": "ring"}, "chunk": {"compression": "int8"}})
     assert describe_choice(given) == "federate.mode: auto chose swarm."
     assert describe_choice(PeerConfig()) == ""

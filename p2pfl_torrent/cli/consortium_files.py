@@ -144,8 +144,15 @@ class RunFiles:
                 f"Note: {some_of(hidden)} have no address, and need a relay to reach each other: "
                 "set network.relay: true in the file of a site that has one."
             )
-        yield "Send each site the files that its command names."
-        yield "The site puts them beside its state directory, and runs the command there:"
+        if any(site.is_on_this_machine for site in self.sites):
+            yield (
+                "These sites can meet only on this machine. For real sites, run init in another "
+                "directory, with --site NAME=PEERID@HOST:PORT."
+            )
+            yield "Run each command in its own terminal, in the directory of these files:"
+        else:
+            yield "Send each site the files that its command names."
+            yield "The site puts them beside its state directory, and runs the command there:"
         for site in self.sites:
             files = shlex.join([program, self.path.name, self._site_file(site).name])
             line = f"  python {files}    # {site.name}"

@@ -102,13 +102,17 @@ def adopt_choice(config: Config, theirs: Terms) -> Config:
 
 
 def describe_choice(config: Sections) -> str:
-    """Return a sentence that says what ``auto`` has chosen; an empty string for other modes."""
+    """Describe what ``auto`` has chosen; return an empty string for other modes."""
     if not is_auto(config):
         return ""
     values = {OVERLAY: config.topology_type(), CODEC: config.chunk.compression}
     chosen = [f"{key}: {value}" for key, value in values.items() if key not in config._origin.given]
     details = f", with {' and '.join(chosen)}" if chosen else ""
-    return f"federate.mode: auto chose {config.federate.mode}{details}."
+    choice = f"federate.mode: auto chose {config.federate.mode}{details}."
+    follows_links = f"{CODEC}: progressive" in chosen and not config.chunk.progressive_share
+    if follows_links and config.bittorrent.enable:
+        return f"{choice} So updates are lossy if links are slow."
+    return choice
 
 
 def outgrown_warning(config: Sections, members: int) -> str:

@@ -46,7 +46,9 @@ class ProgressOutput:
         self._events = inner.feed.subscribe() if is_on else None
         self._names = SiteNames(inner.config).by_id
         self._reported: set[str] = set()  # advice
-        self._rounds = RoundLines(lambda: inner.member.life.total)
+        self._rounds = RoundLines(
+            lambda: inner.member.life.total, is_networked=inner.config.bittorrent.enable
+        )
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
         if is_on:

@@ -147,10 +147,7 @@ def _describe_participation(event: events.Participation, name_of: NameOf) -> str
 
 def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
     slowest_first = sorted(event.usual_seconds.items(), key=lambda item: -item[1])
-    members = [
-        f"{name_of(member)} ({f'usually {duration(seconds)}' if seconds else 'its first training'})"
-        for member, seconds in slowest_first
-    ]
+    members = [f"{name_of(member)} ({_usual_time(seconds)})" for member, seconds in slowest_first]
     advice = f"{event.key} can limit this wait"
     if event.key == "bittorrent.linger":
         advice = f"with {event.key}: 0, it would leave them without the final model"
@@ -161,6 +158,10 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
         )
     limit = f" up to {duration(event.in_seconds)}" if event.in_seconds else ""
     return f"round {event.round}: waits{limit} for {some_of(members)}; {advice}"
+
+
+def _usual_time(seconds: float) -> str:
+    return f"usually {duration(seconds)}" if seconds else "still training"
 
 
 def _describe_standstill(event: events.WaitingForData, name_of: NameOf) -> str:

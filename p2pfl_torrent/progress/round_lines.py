@@ -21,12 +21,19 @@ class RoundLines:
 
     Args:
         total: returns the number of the last round, which early stopping may lower.
+        is_networked: whether updates are exchanged at all. If not, a solo round is no failure.
     """
 
     def __init__(
-        self, total: Callable[[], int], clock: Callable[[], float] = time.monotonic
+        self,
+        total: Callable[[], int],
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        is_networked: bool = True,
     ) -> None:
-        self._total, self._clock = total, clock
+        self._total = total
+        self._clock = clock
+        self._is_networked = is_networked
         self._described: set[tuple[int, str, float]] = set()
         self._began: float | None = None  # the current round
         self._durations: deque[float] = deque(maxlen=RECENT_ROUNDS)
@@ -59,7 +66,9 @@ class RoundLines:
         loss = report.metrics.get("loss", self._loss.pop(report.round, None))
         if loss is not None:
             head.append(f"loss {_number(loss)}")
-        scores, outcome, outlook = _scores(report), _outcome(report), self._outlook(report, total)
+        scores = _scores(report)
+        outcome = _outcome(report) if self._is_networked else ["alone"]
+        outlook = self._outlook(report, total)
         exchange = [] if report.solo else [f"exchange {report.seconds:.1f} s"]
         if exchange and report.seconds >= 100:
             exchange = [f"exchange {duration(report.seconds)}"]
@@ -86,9 +95,10 @@ def _number(value: float) -> str:
 
 def _scores(report: RoundReport) -> list[str]:
     """Return the scores of the new model, and then the members' shared metrics."""
+    # A line that is too long loses its last scores, and it already shows the training's loss.
+    losses_last = sorted(report.scores("after").items(), key=lambda score: "loss" in score[0])
     scores = [
-        f"{'test loss' if name == 'loss' else name} {_number(value)}"
-        for name, value in report.scores("after").items()
+        f"{'test loss' if name == 'loss' else name} {_number(value)}" for name, value in losses_last
     ]
     scores += [f"shared {name} {_number(value)}" for name, value in report.shared_metrics.items()]
     if report.best_round is not None:

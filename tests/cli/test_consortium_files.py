@@ -41,6 +41,22 @@ def test_every_site_is_admitted_with_the_files_of_init(options):
         assert not list(config_warnings(config))
 
 
+@pytest.mark.parametrize(
+    ("sites", "is_local"),
+    [
+        (FOUR, True),
+        (f"--site a={A}@localhost --site b={B}", True),
+        (f"--site a={A}@203.0.113.7 --site b={B}", False),
+    ],
+    ids=["names only", "localhost", "public"],
+)
+def test_files_that_work_only_on_this_machine_are_not_to_be_sent(sites, is_local, capsys):
+    assert run(f"init {sites} --yes") == 0
+    printed = capsys.readouterr().out
+    assert ("only on this machine" in printed) == is_local
+    assert ("Send each site" in printed) != is_local
+
+
 def test_each_form_of_an_address():
     sites = [
         f"St Mary={A}@203.0.113.7",

@@ -60,3 +60,18 @@ def test_the_loss_of_progress_is_shown_if_the_report_has_none():
     lines.note_loss(1, 0.00002)
     assert "  loss 2e-05  " in lines.describe(finished(1, metrics={}), str)[0]
     assert "loss" not in lines.describe(finished(2, metrics={}), str)[0]
+
+
+def test_a_long_line_keeps_the_accuracy_rather_than_a_second_loss():
+    scores = {"eval_loss": 0.5, "eval_accuracy": 0.9}
+    assert run_of(40, 200).describe(finished(1, scores_after=scores), str) == [
+        "round 1/40  loss 0.412  eval_accuracy 0.900  3 of 3 sites  2 h 10 min left"
+    ]
+
+
+def test_a_site_that_is_meant_to_train_alone_reports_no_failure():
+    solo = finished(1, closed_by="solo")
+    assert "nothing was merged" in RoundLines(lambda: 9).describe(solo, str)[0]
+    assert RoundLines(lambda: 9, is_networked=False).describe(solo, str) == [
+        "round 1/9  loss 0.412  auc 0.810  alone"
+    ]
