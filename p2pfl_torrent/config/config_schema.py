@@ -759,7 +759,7 @@ class ChunkSection:
         "normalisation modules: `average` them, keep them `local`, or `recalibrate` them on your "
         "data. `restate` makes one BatchNorm fit sites with unlike data; it needs `optimizer=`, "
         "and no more traffic. `auto` is `restate` unless another setting conflicts",
-        "plain FedAvg; docs/how-to/good-model.md compares them",
+        "plain FedAvg; docs/how-to/good-model.md recommends `auto` for unlike data",
     )
 
 
