@@ -5,6 +5,7 @@ load_run             reads a run directory into a run summary
 round_attendance     whose updates were merged in which rounds
 slow_links           finds links that slowed down the exchange
 highlights           describes a run in sentences
+site_warnings        describes the warnings that the sites have logged
 plotting             creates plots as SVG and PNG files, with matplotlib
 round_plots, traffic_plots, network_plots, timeline_plot, arrival_plot   the plots
 html_page            the page

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from statistics import median
 
 from p2pfl_torrent.core.exchange.exchange_time import least_timeout
+from p2pfl_torrent.fleetlog.run_history import score
 from p2pfl_torrent.report.plotting import format_bit_rate
 from p2pfl_torrent.report.round_attendance import (
     describe_attendance,
@@ -15,6 +18,7 @@ from p2pfl_torrent.report.round_attendance import (
 )
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.score_direction import direction
+from p2pfl_torrent.report.site_warnings import POOR_MODEL, describe_warnings
 from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links, slowest_uplink
 from p2pfl_torrent.wording import (
     ALONE,
@@ -87,10 +91,12 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
         (sentence for name in run.score_names() for sentence in _harmed_sites(run, name)),
         _secure_sums(run),
         _attacks(run),
+        describe_warnings(run, POOR_MODEL),
         _ends(run),
         _absent(run, links),
         _late(run),
         _privacy(run),
+        _restarts(run),
         _links(run, links),
         _not_emulated(run),
     )
@@ -106,6 +112,7 @@ def highlights(run: RunSummary) -> list[str]:
     return [
         *_learning(run),
         *_models(run),
+        *islice(describe_warnings(run, POOR_MODEL), MAX_SENTENCES),
         *_mode(run),
         *_depths(run),
         *_why_lossy(run),
@@ -116,6 +123,7 @@ def highlights(run: RunSummary) -> list[str]:
         *_absent(run, links),
         *_late(run),
         *_ends(run),
+        *_restarts(run),
         *_faults(run),
         *_not_emulated(run),
         *_attacks(run),
@@ -190,13 +198,13 @@ def _not_emulated(run: RunSummary) -> Iterator[str]:
 
 
 def _learning(run: RunSummary) -> Iterator[str]:
-    names = run.score_names()
+    names = sorted(run.score_names(), key=lambda name: "loss" in name)
     for what in [name for name in names if name != "loss" or "accuracy" not in names]:
-        after, name = run.means(f"{what}_after"), score_title(what)
+        after = run.means(f"{what}_after")
         if not after:
             continue
         first, last = min(after), max(after)
-        text = f"{name} was {after[first]:.3f} after round {first}"
+        text = f"{score_title(what)} was {after[first]:.3f} after round {first}"
         if last > first:
             text += f" and {after[last]:.3f} after round {last}"
         is_solo = all(report.solo for report in dict(run.reports())[last].values())
@@ -204,7 +212,7 @@ def _learning(run: RunSummary) -> Iterator[str]:
         alone = (
             "" if before is None else f"; the peers' own models had {before:.3f} before that merge"
         )
-        yield f"{text}{alone}."
+        yield f"{text}{alone}.{_score_range(run, what, last)}"
         yield from _harmed_sites(run, what)
     if not names and (losses := run.means("loss_before")):
         yield f"The training loss was {_first_and_last(losses)}."
@@ -213,6 +221,19 @@ def _learning(run: RunSummary) -> Iterator[str]:
         yield f"The members' shared {what} was {_first_and_last(means)}."
     if (final := run.last_report) is not None and final.best_round is not None:
         yield f"The best model is that of round {final.best_round}, by federate.best_metric."
+
+
+def _score_range(run: RunSummary, what: str, round: int) -> str:
+    """Name the sites with the lowest and the highest score after a round, if these differ."""
+    scores = sorted(
+        (value, label)
+        for label, report in dict(run.reports())[round].items()
+        if (value := score(report, f"{what}_after")) is not None and not math.isnan(value)
+    )
+    if len({f"{value:.3f}" for value, _ in scores}) < 2:
+        return ""
+    lowest, *_, highest = (f"{value:.3f} at {label}" for value, label in scores)
+    return f" The last scores range from {lowest} to {highest}."
 
 
 def _first_and_last(means: Mapping[int, float]) -> str:
@@ -441,6 +462,14 @@ def _ends(run: RunSummary) -> Iterator[str]:
             f"The log{'s' if many else ''} of {names} end{'' if many else 's'} {where}: "
             f"{'they were' if many else 'it was'} killed, or still run{'' if many else 's'}."
         )
+
+
+def _restarts(run: RunSummary) -> Iterator[str]:
+    """Name the peers that were restarted, unless a testnet's faults explain that."""
+    killed = {label for fault in run.faults if fault.what == "kill" for label in fault.peers}
+    restarted = (label for label, peer in run.peers.items() if len(peer.joined) > 1)
+    if labels := [label for label in restarted if label not in killed]:
+        yield f"{some_of(labels)} {'were' if len(labels) > 1 else 'was'} restarted."
 
 
 def _faults(run: RunSummary) -> Iterator[str]:

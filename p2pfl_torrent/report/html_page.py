@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timezone
 from html import escape
 from importlib.resources import files
@@ -34,6 +34,7 @@ from p2pfl_torrent.report.round_plots import (
     plot_round_times,
 )
 from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
+from p2pfl_torrent.report.site_warnings import describe_warnings
 from p2pfl_torrent.report.timeline_plot import plot_timeline
 from p2pfl_torrent.report.traffic_plots import plot_memory, plot_speeds, plot_traffic
 from p2pfl_torrent.wording import byte_share, duration, in_rounds, mean, named
@@ -68,6 +69,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *(html_figure(plot) for plot in drawn),
         "</main>",
         f"<section><h2>Further findings</h2>{_html_list(details)}</section>" if details else "",
+        *_warnings(run, {*main, *details}),
         *_attendance(run, attended),
         *_depths(run),
         *_rounds(run, attended),
@@ -131,6 +133,11 @@ def html_table(
     )
 
 
+def _warnings(run: RunSummary, shown: Collection[str]) -> Iterator[str]:
+    if others := [each for each in describe_warnings(run) if each not in shown]:
+        yield f"<section><h2>Warnings</h2>{_html_list(others[:MAX_ROWS])}</section>"
+
+
 def _attendance(run: RunSummary, rounds: Sequence[RoundAttendance]) -> Iterator[str]:
     rows = attendance_rows(rounds_by_member(run, rounds))
     if rows:
@@ -162,7 +169,8 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
         _round(number, counted.get(number, "none"), list(by_peer.values()))
         for number, by_peer in rounds[-MAX_ROWS:]
     ]
-    yield html_table("Rounds", heads, rows)
+    caption = "Before and after the merge: the peers' mean accuracy or, without one, their loss."
+    yield html_table("Rounds", heads, rows, caption)
 
 
 def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, ...]:
@@ -229,14 +237,19 @@ def _scores_by_site(run: RunSummary) -> Iterator[str]:
 
 def _peers(run: RunSummary) -> Iterator[str]:
     with_device = any(seat.device for seat in run.seats.values())
+    scores = run.score_names()[:MAX_SCORES]
     heads = ("peer", *(("device",) if with_device else ()), "rounds", "received", "sent",
-             "edges", "complete", "accuracy", "end")  # fmt: skip
+             "edges", "complete", *scores, "end")  # fmt: skip
     yield html_table(
-        "Peers", heads, [_peer(run, peer, with_device=with_device) for peer in run.peers.values()]
+        "Peers",
+        heads,
+        [_peer(run, peer, scores, with_device=with_device) for peer in run.peers.values()],
     )
 
 
-def _peer(run: RunSummary, peer: PeerSummary, *, with_device: bool) -> tuple[str, ...]:
+def _peer(
+    run: RunSummary, peer: PeerSummary, scores: Sequence[str], *, with_device: bool
+) -> tuple[str, ...]:
     reports = [done.report for done in peer.rounds.values()]
     final = peer.last_report
     if peer.stopped is not None:
@@ -251,7 +264,7 @@ def _peer(run: RunSummary, peer: PeerSummary, *, with_device: bool) -> tuple[str
         format_bytes(sum(report.bytes_uploaded for report in reports)),
         str(len(peer.neighbours)),
         _percent(None if peer.trains_alone else mean(report.completeness for report in reports)),
-        format_number(score(final, "accuracy_after") if final is not None else None),
+        *(format_number(score(final, f"{name}_after") if final else None) for name in scores),
         end,
     )
 

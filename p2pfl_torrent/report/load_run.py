@@ -20,6 +20,7 @@ from p2pfl_torrent.fleetlog import (
 )
 from p2pfl_torrent.report.run_summary import (
     MAX_ARRIVALS,
+    MAX_WARNINGS,
     PeerRound,
     PeerSummary,
     RunSummary,
@@ -142,6 +143,8 @@ class _PeerLogReader:
                 peer.uplinks[event.round] = 8 * event.uplink
             case events.BlockRefused():
                 peer.altered_blocks[event.sender] += 1
+            case events.WarningIssued() if len(peer.warnings) < MAX_WARNINGS:
+                peer.warnings.setdefault(event.topic, event.message)
 
     def _take_chunk(self, t: float, event: events.ChunkReceived) -> None:
         self._peer.bytes_by_sender[event.source] += event.size

@@ -15,6 +15,7 @@ from p2pfl_torrent.runlog import Sample
 
 MAX_POINTS = 600  # most points of a series over time; a plot cannot show more
 MAX_CHOICES = 2000  # of one peer, which makes about three in a round
+MAX_WARNINGS = 100  # of one peer
 MAX_ARRIVALS = 20_000  # most chunks of an exchange to keep for its plot
 
 T = TypeVar("T")
@@ -112,6 +113,7 @@ class PeerSummary(PeerHistory):
         choices: the latest by which it has adapted rounds to the links.
         uplinks: the bit/s at which other members have received from it, by round.
         altered_blocks: number of altered blocks, by sender.
+        warnings: the first message of each topic.
     """
 
     joined: list[float] = field(default_factory=list)
@@ -127,6 +129,7 @@ class PeerSummary(PeerHistory):
     choices: deque[ChoiceMade] = field(default_factory=lambda: deque(maxlen=MAX_CHOICES))
     uplinks: dict[int, float] = field(default_factory=dict)
     altered_blocks: Counter[str] = field(default_factory=Counter)
+    warnings: dict[str, str] = field(default_factory=dict)
 
 
 class RunSummary(RunHistory[PeerSummary]):

@@ -5,25 +5,37 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from p2pfl_torrent import Joined, PeerConfig, RoundFinished
+from p2pfl_torrent import Joined, PeerConfig, RoundFinished, WarningIssued
 from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings
+from p2pfl_torrent.report.highlights import findings
 from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.runlog import RunLogWriter
 from tests.progress.swarms import IDS, owners, report
 
+SITES = ("north", "south", "east")
 AUTO = PeerConfig.from_mapping({"federate.mode": "auto", "federate.client_num": 3})
 
 
-def run_of_north(folder, *reports):
-    names = dict(zip(IDS, ("north", "south", "east"), strict=False))
+def start_site(folder, site, *events):
+    names = dict(zip(IDS, SITES, strict=False))
+    peer = IDS[SITES.index(site)]
     joined = Joined(
-        "f" * 64, IDS[0], 0, 3, "reduce", changed_settings(AUTO), describe_choice(AUTO), names
+        "f" * 64, peer, 0, 3, "reduce", changed_settings(AUTO), describe_choice(AUTO), names
     )
-    with RunLogWriter(folder / "run-north") as log:
-        for t, event in enumerate((joined, *map(RoundFinished, reports))):
+    with RunLogWriter(folder / f"run-{site}") as log:
+        for t, event in enumerate((joined, *events)):
             log.write(event, float(t))
+
+
+def validated(**scores):
+    unscored = dict.fromkeys(("accuracy_before", "accuracy_after", "loss_before", "loss_after"))
+    return RoundFinished(report(1, scores_after=scores, **unscored))
+
+
+def run_of_north(folder, *reports):
+    start_site(folder, "north", *map(RoundFinished, reports))
     return load_run(folder)
 
 
@@ -77,3 +89,32 @@ def test_the_report_says_which_averages_were_exact(tmp_path):
     assert "all complete, with a lossy average in 1 round." in page
     assert "The average was lossy in round 2, and exact in round 1." in page
     assert page.index("<td>exact</td><td>1.2") < page.index("<td>9.0% of bytes</td>")
+
+
+def test_the_mean_does_not_hide_a_site_at_which_the_model_fails(tmp_path):
+    for site, value in zip(SITES, (0.9, 0.2, 0.7), strict=True):
+        start_site(tmp_path, site, validated(val_loss=1.0, val_acc=value))
+    run = load_run(tmp_path)
+    main, details = findings(run)
+    assert main[0] == (
+        "val_acc was 0.600 after round 1. The last scores range from 0.200 at south to 0.900 "
+        "at north."
+    )
+    assert "val_loss was 1.000 after round 1." in details
+    assert "<td>0.700</td>" in html_page(run, []).partition("<h2>Peers</h2>")[2]
+
+
+def test_all_warnings_are_listed_and_those_about_the_model_come_first(tmp_path):
+    for site in SITES[:2]:
+        unlike = WarningIssued("unlike statistics", "The statistics differ.")
+        start_site(tmp_path, site, WarningIssued("kernels", "No <kernels>."), unlike, validated())
+    run = load_run(tmp_path)
+    warned = [each for each in findings(run)[0] if "warned" in each]
+    assert warned == ["north and south warned: The statistics differ."]
+    assert "<li>north and south warned: No &lt;kernels&gt;.</li>" in html_page(run, [])
+
+
+def test_a_restart_is_named_also_without_a_testnet(tmp_path):
+    for site in ("north", "south", "south"):
+        start_site(tmp_path, site, validated())
+    assert "south was restarted." in findings(load_run(tmp_path))[0]
