@@ -14,7 +14,7 @@ from torch import nn
 import p2pfl_torrent
 
 EPOCHS = 20
-CONFIG = {"federate.drift_correction": "auto"}
+CONFIG = {"federate.drift_correction": "auto", "chunk.norm_policy": "auto"}
 
 
 def digits(place: int) -> tuple[torch.Tensor, ...]:

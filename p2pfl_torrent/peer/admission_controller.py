@@ -116,8 +116,8 @@ class AdmissionController:
         if not config.storage.state_dir:
             raise ConfigError(
                 "storage.state_dir is empty, so this peer gets a new PeerId at each start, which "
-                "nobody can invite: give the site's own file after the swarm's, or set it to a "
-                "directory that keeps the peer's key."
+                "the swarm cannot admit: give the site's own file after the swarm's, or set it to "
+                "a directory that keeps the peer's key."
             )
         if self._path.exists():
             try:

@@ -80,4 +80,7 @@ def _advice(config: PeerConfig, model: Module, spec: ModelSpec) -> str:
         return ""
     conflict = conflicting_setting(config, NORM_KEY)
     without = f" That works only without {conflict}." if conflict else ""
-    return f"Set {NORM_KEY}: restate at all sites, and pass optimizer=.{without}"
+    return (
+        f"Set {NORM_KEY}: restate at all sites, and pass optimizer= unless you use a "
+        f"callback.{without}"
+    )
