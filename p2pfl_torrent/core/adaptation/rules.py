@@ -261,7 +261,8 @@ def choose_layers(
     Args:
         last: None before the last round.
     """
-    counted, is_asked = seen.counted_depths, bool(layout.compression.progressive_share)
+    counted = seen.counted_depths
+    is_asked = bool(layout.compression.progressive_share)
     depths = _file_depths(layout.num_layers, counted)
     has_counted = len(counted) == len(layout.chunks)
     if has_counted and seen.quick_round == round - 1 and not is_asked:
@@ -276,8 +277,10 @@ def choose_layers(
         return Choice(sorted({*depths, layout.num_layers}), choose_layers, ASKED)
     if not counted:
         reason = "it has not seen yet what the links deliver"
-    elif median_low(counted) == EXACT:
+    elif median_low(counted) == EXACT and seen.was_exact_slow:
         reason = "exact values took too long in the round before"
+    elif median_low(counted) == EXACT:
+        reason = "it does not know whether exact values are quick enough"
     else:
         reason = f"its last update counted with {median_low(counted)} layers"
     return Choice(depths, choose_layers, reason)

@@ -1,12 +1,13 @@
-"""How long a lead waits for the layers of a slow member."""
+"""Why an update has layers, and how long a lead waits for those of a slow member."""
 
 import math
 
 import pytest
 
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals, Observations
-from p2pfl_torrent.core.adaptation.rules import layers_end
+from p2pfl_torrent.core.adaptation.rules import choose_layers, layers_end
 from p2pfl_torrent.core.model.chunking import cut_evenly
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
 LAYOUT = cut_evenly(ModelSpec((TensorSpec("w", "F32", (50, 50)),)), num_chunks=1, block_size=1024)
@@ -48,3 +49,9 @@ def test_layers_that_were_held_up_together_may_follow_the_first():
 
 def test_the_wait_ends_when_all_layers_are_here():
     assert wait_for(arrival(0.1, 2), coding=12) == -math.inf
+
+
+@pytest.mark.parametrize("was_slow", [False, True], ids=["after a restart", "slow"])
+def test_exact_values_are_called_slow_only_if_that_was_measured(was_slow):
+    seen = Observations(counted_depths=[EXACT], was_exact_slow=was_slow)
+    assert ("took too long" in choose_layers(seen, LAYOUT, 9, None).reason) == was_slow
