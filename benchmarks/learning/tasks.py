@@ -328,5 +328,5 @@ TASKS: dict[str, Callable[[int, int, str], LearningTask]] = {
     "digits": digits,
     "text": text,
 }
-TARGETS = {"mnist": 0.9, "digits": 0.9, "text": 0.3}
+TARGETS = {"mnist": 0.9, "mnist_lenet": 0.98, "digits": 0.9, "text": 0.3}
 """Accuracy that counts as reached."""
