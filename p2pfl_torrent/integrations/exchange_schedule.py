@@ -172,8 +172,7 @@ class ExchangeSchedule(ABC):
         if self.is_over:
             return
         self._link.save_plans(self._history)
-        # With overlap, the round's update was published before the checkpoint was saved.
-        has_update = self._has_own_training or self.config.federate.overlap
+        has_update = self._has_own_training or self._is_checkpoint_published()
         if self._is_due(self._round) and (has_update or self._round == self._plan.rounds):
             self._end_round(lambda: None)
         if not self.is_over:
@@ -192,6 +191,11 @@ class ExchangeSchedule(ABC):
     def _is_due(self, round: int) -> bool:
         """Whether this site was stopped after the round's last step, and before its average."""
         return self._stored is not None and self.step_count == self._plan.end_of(round)
+
+    def _is_checkpoint_published(self) -> bool:
+        """Whether the checkpoint was saved while its round was exchanged in the background."""
+        is_at_end = self._first_step == self._plan.end_of(self._round)
+        return self.config.federate.overlap and is_at_end and self._link.has_published()
 
     def _check_added_steps(self) -> None:
         """Warn if a finished run is resumed with more steps, but with no more rounds."""
@@ -335,8 +339,7 @@ class ExchangeSchedule(ABC):
             self._has_own_training = True
             return
         self._undo_loading()
-        is_published = self.config.federate.overlap and step == self._plan.end_of(self._round)
-        if is_trained and not is_published and not self._is_ahead:
+        if is_trained and not self._is_checkpoint_published() and not self._is_ahead:
             warn_user(
                 f"This site continues from the weights with which round {self._round} starts, so "
                 f"it lacks the training of steps {self._plan.end_of(self._round - 1) + 1} to "

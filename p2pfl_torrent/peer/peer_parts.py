@@ -100,7 +100,7 @@ class PeerParts:
         arrays = self.model.arrays()
         if samples and self.inner.is_drawn:
             self.model.check_update(arrays)
-            if not self.inner.member.life.has_signed(self.inner.round):
+            if not self.has_published():
                 self.output.check_training(partial(self.model.is_as_loaded, arrays))
             if self._checks_moving_average:
                 self._checks_moving_average = False
@@ -163,6 +163,10 @@ class PeerParts:
         if round != self.inner.round:
             return False
         return self._has_kept_checkpoint or (self._can_continue() and self.model.is_changed())
+
+    def has_published(self) -> bool:
+        """Whether the current round already has this site's update, as it may after a restart."""
+        return self.inner.member.life.has_signed(self.inner.round)
 
     def follows_checkpoint(self, round: int) -> bool:
         """Whether this round starts from the weights that the model had before joining."""

@@ -89,6 +89,10 @@ class ScheduleLink:
         """As ``PeerParts.has_checkpoint``."""
         return self._ask("attach", lambda parts: parts.has_checkpoint(round), bool)
 
+    def has_published(self) -> bool:
+        """As ``PeerParts.has_published``."""
+        return self._ask("attach", PeerParts.has_published, bool)
+
     def follows_checkpoint(self, round: int) -> bool:
         """As ``PeerParts.follows_checkpoint``."""
         return self._ask("attach", lambda parts: parts.follows_checkpoint(round), bool)

@@ -173,6 +173,25 @@ def test_an_attached_peer_keeps_only_a_checkpoint_that_is_loaded_in_its_block(in
         assert (model.value, round_ends(site)) == (5, [6, 9])
 
 
+@pytest.mark.thorough
+@pytest.mark.filterwarnings("ignore:The loop has ended", "ignore:The model was changed after")
+def test_with_overlap_a_checkpoint_that_was_never_published_gets_a_warning(tmp_path):
+    def first(number, model, options):
+        interrupt(model, storage__state_dir=str(tmp_path / str(number)), **options)
+
+    def second(number, model, options):
+        options = {**options, "storage__state_dir": str(tmp_path / str(number))}
+        model.learn(6)
+        site = attach(model, num_samples=1, total_steps=9, steps_done=6, **options)
+        exchanged_at_once = len(site.reports)
+        round_ends(site)
+        return exchanged_at_once
+
+    together(first, rounds=3, federate__overlap=True)
+    with pytest.warns(P2PFLWarning, match="lacks the training of steps 4 to 6"):
+        assert together(second, rounds=3, federate__overlap=True) == [0, 0]
+
+
 def test_a_checkpoint_with_which_the_swarm_starts_needs_no_warning():
     (model := Counter()).learn(2)
     site = alone(model, total_steps=3, rounds=1, steps_done=2)
