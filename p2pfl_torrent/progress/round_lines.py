@@ -96,7 +96,9 @@ def _number(value: float) -> str:
 def _scores(report: RoundReport) -> list[str]:
     """Return the scores of the new model, and then the members' shared metrics."""
     # A line that is too long loses its last scores, and it already shows the training's loss.
-    losses_last = sorted(report.scores("after").items(), key=lambda score: "loss" in score[0])
+    losses_last = sorted(
+        report.scores("after").items(), key=lambda score: "loss" in score[0].lower()
+    )
     scores = [
         f"{'test loss' if name == 'loss' else name} {_number(value)}" for name, value in losses_last
     ]

@@ -198,7 +198,7 @@ def _not_emulated(run: RunSummary) -> Iterator[str]:
 
 
 def _learning(run: RunSummary) -> Iterator[str]:
-    names = sorted(run.score_names(), key=lambda name: "loss" in name)
+    names = sorted(run.score_names(), key=lambda name: "loss" in name.lower())
     for what in [name for name in names if name != "loss" or "accuracy" not in names]:
         after = run.means(f"{what}_after")
         if not after:

@@ -169,7 +169,7 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
         _round(number, counted.get(number, "none"), list(by_peer.values()))
         for number, by_peer in rounds[-MAX_ROWS:]
     ]
-    caption = "Before and after the merge: the peers' mean accuracy or, without one, their loss."
+    caption = "Before and after the merge: the mean of the score named accuracy, or else the loss."
     yield html_table("Rounds", heads, rows, caption)
 
 

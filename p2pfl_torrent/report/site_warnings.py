@@ -9,7 +9,15 @@ from p2pfl_torrent.report.run_summary import RunSummary
 from p2pfl_torrent.wording import printable, some_of
 
 POOR_MODEL = frozenset(
-    {"unlike statistics", "uncorrected", "outlier", "trained outside", "copies of the weights"}
+    {
+        "unlike statistics",
+        "uncorrected",
+        "outlier",
+        "trained outside",
+        "copies of the weights",
+        "unfrozen",
+        "added",
+    }
 )
 """The topics of the warnings that can explain a poor model."""
 
