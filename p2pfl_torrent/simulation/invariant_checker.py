@@ -102,9 +102,19 @@ class InvariantChecker:
         """A peer has started, or restarted."""
         if not has_disk:
             self._invariants.arithmetic.disk_wiped(process.name)
-            self._invariants.forget_lost_updates(process.name)
+            self._forget_lost_updates(process.name)
         self._invariants.killed_at.pop(process.name, None)
         self._invariants.final_models.pop(process.name, None)
+
+    def _forget_lost_updates(self, owner: PeerId) -> None:
+        """Forget the updates that were only on a peer's wiped disk, since nobody can know them."""
+        nodes = self._network.nodes.values()
+        signed = self._invariants.signed
+        for (peer, round), update in list(signed.items()):
+            is_known = any(node.machine.registry.find(peer, round) for node in nodes)
+            is_stored = any(update in node.manifests for node in nodes)
+            if peer == owner and not (is_known or is_stored):
+                del signed[peer, round]
 
     # --- rounds ------------------------------------------------------------------------------
 

@@ -79,15 +79,6 @@ class Invariants:
         """Whether the ``number`` rounds up to ``last`` were not disturbed."""
         return self.disturbed_rounds.isdisjoint(range(last - number + 1, last + 1))
 
-    def forget_lost_updates(self, owner: PeerId) -> None:
-        """Forget the updates that were only on a peer's wiped disk, since nobody can know them."""
-        nodes = self.network.nodes.values()
-        for (peer, round), update in list(self.signed.items()):
-            is_known = any(node.machine.registry.find(peer, round) for node in nodes)
-            is_stored = any(update in node.manifests for node in nodes)
-            if peer == owner and not (is_known or is_stored):
-                del self.signed[peer, round]
-
     # --- when a round begins -------------------------------------------------------------------
 
     def begins_with_the_others(self, process: SimulatedProcess, round: int) -> None:
