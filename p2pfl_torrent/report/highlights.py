@@ -467,7 +467,7 @@ def _ends(run: RunSummary) -> Iterator[str]:
 def _restarts(run: RunSummary) -> Iterator[str]:
     """Name the peers that were restarted, unless a testnet's faults explain that."""
     killed = {label for fault in run.faults if fault.what == "kill" for label in fault.peers}
-    restarted = (label for label, peer in run.peers.items() if len(peer.joined) > 1)
+    restarted = (label for label, peer in run.peers.items() if peer.was_restarted)
     if labels := [label for label in restarted if label not in killed]:
         yield f"{some_of(labels)} {'were' if len(labels) > 1 else 'was'} restarted."
 

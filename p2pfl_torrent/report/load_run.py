@@ -130,6 +130,7 @@ class _PeerLogReader:
             case events.Joined():
                 peer.stopped = None
                 peer.joined.append(t)
+                peer.was_restarted = peer.round > 0
             case events.Left():
                 peer.stopped = (t, event.reason)
             case events.ManifestSeen() | events.DeadlineSet() | events.RoundClosed():

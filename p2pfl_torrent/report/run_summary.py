@@ -114,6 +114,7 @@ class PeerSummary(PeerHistory):
         uplinks: the bit/s at which other members have received from it, by round.
         altered_blocks: number of altered blocks, by sender.
         warnings: the first message of each topic.
+        was_restarted: whether it has joined again after it had begun a round.
     """
 
     joined: list[float] = field(default_factory=list)
@@ -130,6 +131,7 @@ class PeerSummary(PeerHistory):
     uplinks: dict[int, float] = field(default_factory=dict)
     altered_blocks: Counter[str] = field(default_factory=Counter)
     warnings: dict[str, str] = field(default_factory=dict)
+    was_restarted: bool = False
 
 
 class RunSummary(RunHistory[PeerSummary]):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from p2pfl_torrent import Joined, PeerConfig, RoundFinished, WarningIssued
+from p2pfl_torrent import Joined, PeerConfig, RoundFinished, RoundStarted, WarningIssued
 from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings
 from p2pfl_torrent.report.highlights import findings
@@ -115,6 +115,7 @@ def test_all_warnings_are_listed_and_those_about_the_model_come_first(tmp_path):
 
 
 def test_a_restart_is_named_also_without_a_testnet(tmp_path):
+    start_site(tmp_path, "north")  # it founds a swarm, and then moves to that of south
     for site in ("north", "south", "south"):
-        start_site(tmp_path, site, validated())
+        start_site(tmp_path, site, RoundStarted(1, "ab" * 32, 3), validated())
     assert "south was restarted." in findings(load_run(tmp_path))[0]
