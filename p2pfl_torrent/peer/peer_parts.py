@@ -166,7 +166,7 @@ class PeerParts:
 
     def has_published(self) -> bool:
         """Whether the current round already has this site's update, as it may after a restart."""
-        return self.inner.member.life.has_signed(self.inner.round)
+        return self.inner.member.life.signed_update(self.inner.round) is not None
 
     def follows_checkpoint(self, round: int) -> bool:
         """Whether this round starts from the weights that the model had before joining."""

@@ -190,7 +190,7 @@ BUGS = (
     Bug("waiting: a round goes on without a member that is away", "absence", 1,
         (waiting, "_for_absent"), lambda right: lambda facts, goal: ()),
     Bug("closing: a second update is signed after a restart", "farewell", 1,
-        (Lifecycle, "_earlier_update"), lambda right: lambda self: None),
+        (Lifecycle, "signed_update"), lambda right: lambda self, round: None),
     Bug("catching up: updates in the fetched weights are merged again", "churn", 0,
         (Lifecycle, "begin"), _forget_takeover),
     Bug("overlap: the training during an exchange is dropped", "calm", 0,

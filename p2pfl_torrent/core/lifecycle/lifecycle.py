@@ -462,11 +462,15 @@ class Lifecycle:
         It must sign only one, also after a restart or a cancelled call: a peer that signs two
         updates for a round is excluded from it.
         """
-        return not self._has_begun and not self.has_signed(self.round)
+        return not self._has_begun and self.signed_update(self.round) is None
 
-    def has_signed(self, round: int) -> bool:
-        """Whether this peer already has an update for a round, perhaps from before a restart."""
-        return self.machine.registry.find(self.machine.local, round) is not None
+    def signed_update(self, round: int) -> Manifest | None:
+        """This peer's update of a round if it was already signed, for instance before a restart.
+
+        Chunks of it that the disk has lost are downloaded from others.
+        """
+        known = self.machine.registry.find(self.machine.local, round)
+        return known.manifest if known is not None else None
 
     @property
     def _has_begun(self) -> bool:
@@ -481,7 +485,7 @@ class Lifecycle:
         """
         if self._has_begun:
             return
-        manifest = manifest or self._earlier_update()
+        manifest = manifest or self.signed_update(self.round)
         if manifest is None:
             self._announce_no_update()
         self._publish(manifest)
@@ -496,14 +500,6 @@ class Lifecycle:
         self._is_published = True
         self._advance(PhaseEvent.EXCHANGE_BEGINS)
         self.runtime.feed(ev.NoUpdate() if manifest is None else ev.UpdateReady(manifest))
-
-    def _earlier_update(self) -> Manifest | None:
-        """This peer's update of the round if it was already signed, for instance before a restart.
-
-        Chunks of it that the disk has lost are downloaded from others.
-        """
-        known = self.machine.registry.find(self.machine.local, self.round)
-        return known.manifest if known is not None else None
 
     async def wait_for_close(self) -> ev.CloseRound | TakenState:
         """Wait until the exchange is over. The call may be cancelled and repeated.
