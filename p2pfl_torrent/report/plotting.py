@@ -32,6 +32,9 @@ RANKS = ("#0d3a61", "#2b659a", "#5a8fc0", "#8fb6d9", "#c0d7ea", "#e4eef6")
 PHASES = (("training", THIRD), ("waiting", WAITING), ("exchange", MERGED), ("averaging", OWN))
 """The parts of a round, as in ``PeerRound.phase_times``, with their colours."""
 
+SOLO_PHASES = (("training", THIRD), ("", OWN), ("", OWN), ("end of the round", OWN))
+"""The same for peers that train alone. Parts without a name are left out of the legend."""
+
 DARK = {
     INK: "#e8ecf0", QUIET: "#a3aeb9", GRID: "#39424b", PAPER: "#1a2027",
     MERGED: "#63aee8", OWN: "#f2a65a", THIRD: "#5f7283", WRONG: "#ff8a86", WAITING: "#45412f",

@@ -13,6 +13,7 @@ from p2pfl_torrent.report.plotting import (
     OWN,
     PHASES,
     QUIET,
+    SOLO_PHASES,
     THIRD,
     Plot,
     add_legend,
@@ -78,7 +79,11 @@ def _plot_score(run: RunSummary, file: str, what: str) -> Plot | None:
 def _learning_caption(run: RunSummary, what: str) -> str:
     before, after = run.means(f"{what}_before"), run.means(f"{what}_after")
     both = [number for number in before if number in after]
-    key = "Bold: the mean of all peers. Thin: each peer."
+    reports = [each for peer in run.peers.values() for each in peer.reports.values()]
+    name = f"{what}_after" if after else f"{what}_before"
+    is_weighted = all(each.test_samples for each in reports if score(each, name) is not None)
+    weights = "weighted by their test samples" if is_weighted else "with equal weights"
+    key = f"Bold: the mean of all peers, {weights}. Thin: each peer."
     if not both or run.trains_alone:
         return key
     gain = after[both[-1]] - before[both[-1]]
@@ -193,7 +198,7 @@ def plot_round_times(run: RunSummary) -> Plot | None:
         slowest = [max(sum(p) for _, parts in bar for p in parts) for bar in bars]
         width = 0.72 * together
         bottom = [0.0] * len(bars)
-        for i, (name, colour) in enumerate(PHASES):
+        for i, (name, colour) in enumerate(SOLO_PHASES if run.trains_alone else PHASES):
             heights = [mean[i] for mean in means]
             axes.bar(middles, heights, width, bottom, color=colour, label=name)
             bottom = [b + h for b, h in zip(bottom, heights, strict=True)]
@@ -204,22 +209,24 @@ def plot_round_times(run: RunSummary) -> Plot | None:
         set_round_axis(axes, [number for number, _ in rounds])
         add_legend(axes, columns=3, handletextpad=0.5)
 
+    scale = f" Each bar is the mean of {together} rounds." if together > 1 else ""
+    return Plot("round-time", "Time of a round", _describe_usual_round(run, total) + scale, draw)
+
+
+def _describe_usual_round(run: RunSummary, total: PhaseSeconds) -> str:
+    length = f"A round took {duration(sum(total))} on average"
+    if run.trains_alone:
+        return f"{length}."
     _, waiting, exchange, _ = (part / (sum(total) or 1.0) for part in total)
     trainer = "a group's slowest trainer" if run.has_groups else "the slowest trainer"
     usual = (
-        f"A round took {duration(sum(total))} on average: {waiting:.0%} of it waiting for "
+        f"{length}: {waiting:.0%} of it waiting for "
         f"{trainer}, and {exchange:.0%} for the exchange after that."
     )
     usual += _describe_slowest_trainer(run)
     if any("federate.overlap" in peer.settings for peer in run.peers.values()):
         usual += " The peers trained the next round meanwhile."
-    scale = f" Each bar is the mean of {together} rounds." if together > 1 else ""
-    return Plot(
-        "round-time",
-        "Time of a round",
-        usual + scale,
-        draw,
-    )
+    return usual
 
 
 def _mean_seconds(found: Sequence[PhaseSeconds]) -> PhaseSeconds:

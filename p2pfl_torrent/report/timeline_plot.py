@@ -14,6 +14,7 @@ from p2pfl_torrent.report.plotting import (
     PAPER,
     PHASES,
     QUIET,
+    SOLO_PHASES,
     WRONG,
     Box,
     Plot,
@@ -145,7 +146,8 @@ def _draw_rows(axes: Axes, run: RunSummary, peers: Sequence[PeerSummary]) -> Non
         phases = list(_phases(peer, run.began))
         for box, place in _phase_columns(phases, row) if is_crowded else _phase_boxes(phases, row):
             found[place].append(box)
-    for (name, colour), of_phase in zip(PHASES, found, strict=True):
+    styles = SOLO_PHASES if run.trains_alone else PHASES
+    for (name, colour), of_phase in zip(styles, found, strict=True):
         draw_boxes(axes, of_phase, color=colour, label=name)
     for row, peer in enumerate(peers):
         silent = peer.stopped is None and not run.is_running and peer.label not in run.down

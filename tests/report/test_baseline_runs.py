@@ -10,6 +10,8 @@ from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.report.round_plots import plot_learning, plot_round_times
+from p2pfl_torrent.report.timeline_plot import plot_timeline
 from p2pfl_torrent.runlog import RunLogWriter
 from tests.progress.swarms import IDS, drawn, report
 
@@ -40,6 +42,7 @@ def test_training_alone_on_purpose_is_no_failure(tmp_path, peers):
     assert not [each for each in highlights(run) if "reduce" in each or "alone" in each]
     assert ">0.0%<" not in html_page(run, [])
     assert not [plot for plot in create_plots(run) if "merging" in plot.title + plot.caption]
+    assert "waiting" not in html_page(run, [plot_round_times(run), plot_timeline(run)])
 
 
 def test_a_peer_that_lacks_partners_is_still_reported(tmp_path):
@@ -55,3 +58,9 @@ def test_all_means_are_weighted_by_the_test_samples(tmp_path):
     assert ">0.500<" in html_page(run, [])
     assert any("to 0.500" in line for line in lines)
     assert "-> 0.500" in drawn(rounds_table([(1, reports)]), 100)[1]
+
+
+@pytest.mark.parametrize(("samples", "words"), [(3, "weighted by"), (0, "equal weights")])
+def test_a_plot_states_how_its_mean_is_weighted(tmp_path, samples, words):
+    _, run = play(tmp_path, [report(1, test_samples=n) for n in (1, samples)], {})
+    assert words in plot_learning(run).caption
