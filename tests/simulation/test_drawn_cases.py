@@ -54,6 +54,9 @@ FOUND = {
         go_on_after=100,
         **AUTO,
     ),
+    "a member is back, and ahead, before its streams are": Case(
+        "partition", 4, 5, 51765, absence_timeout=900, **HARSH
+    ),
     "a ban stops a round": Case("poison", 2, 3, 40072, **AUTO),
     "a restart meets only a member that waits": Case(
         "midway",

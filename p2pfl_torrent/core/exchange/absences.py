@@ -225,6 +225,14 @@ class Absences:
         """Whether a member was lost, and has not counted in a round since."""
         return member in self._absences
 
+    def reconnects_until(self, member: PeerId) -> float:
+        """Return until when an awaited member that is back may still be opening its streams."""
+        absence = self._absences.get(member)
+        if absence is None or absence.is_given_up or member not in self._facts.live:
+            return -math.inf
+        patient_until = absence.since + patience_seconds(self._facts)
+        return min(self._changed_at + REUNION_SECONDS, patient_until)
+
     def first_rounds(self) -> dict[PeerId, int]:
         """Return ``Absence.first_round`` of each such member."""
         return {member: each.first_round for member, each in self._absences.items()}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -209,14 +210,26 @@ class EverybodyRoute(Route):
         assert clock is not None
         if self._is_waiting() and not clock.is_over(now) and now < exchange.give_up_at(now):
             return None
-        may_be_underway = not all(map(self._has_published, self._gone_ahead))
-        if may_be_underway and not clock.is_over(now) and not exchange.has_settled(now):
-            return None  # a member's record can overtake its manifest
+        if self._may_be_underway(now) and not clock.is_over(now):
+            return None
         return close_decision(
             self.progress(),
             exchange.window(now),
             exchange.round_terms.min_completion_ratio,
             lambda: exchange.give_up_at(now) <= now,
+        )
+
+    def next_wakeup(self, now: float) -> float:
+        times = map(self.exchange.pace.absences.reconnects_until, self._gone_ahead)
+        return min((time for time in times if time > now), default=math.inf)
+
+    def _may_be_underway(self, now: float) -> bool:
+        """Whether the record of a member that is ahead may have overtaken its manifest."""
+        exchange = self.exchange
+        return any(
+            not exchange.has_settled(now) or now < exchange.pace.absences.reconnects_until(member)
+            for member in self._gone_ahead
+            if not self._has_published(member)
         )
 
     def _is_waiting(self) -> bool:
