@@ -11,6 +11,7 @@ from typing import Any
 import trio
 
 from p2pfl_torrent.config import ConfigSource
+from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
@@ -29,7 +30,7 @@ from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
 
 class AsyncPeer:
-    """A member of a swarm, in trio code.
+    """A member of a swarm, in trio code. With asyncio, run a `Peer` in a thread instead.
 
     ``async with AsyncPeer(...)`` joins the swarm and loads the common start weights into ``model``.
     At the end of the block, the peer uploads what its neighbours still need, then leaves the swarm.
@@ -89,7 +90,14 @@ class AsyncPeer:
 
     async def __aenter__(self) -> AsyncPeer:
         self._origins.enter_block()
-        self._token = trio.lowlevel.current_trio_token()
+        try:
+            self._token = trio.lowlevel.current_trio_token()
+        except RuntimeError:
+            self._model.corrections.close()
+            raise ConfigError(
+                "AsyncPeer runs only under trio. With asyncio, run `with Peer(...)` in "
+                "asyncio.to_thread, and end it with peer.stop()."
+            ) from None
         await self._stack.__aenter__()
         self._stack.callback(self._model.corrections.close)
         try:

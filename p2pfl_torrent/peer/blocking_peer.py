@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar, cast
@@ -13,6 +14,7 @@ import trio
 from outcome import Error, Outcome, Value
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig
+from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.errors import PeerStoppedError as PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
@@ -25,16 +27,26 @@ from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
 from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
+from p2pfl_torrent.store import StoreError
 
 T = TypeVar("T")
 
 SIGNAL_LATENCY = 0.2  # seconds after which Ctrl-C is noticed at the latest
 PROGRESS_INTERVAL = 0.1  # seconds between two reports of training progress
+
+STOPPED = (
+    "This peer was stopped on request. To resume, start a new one with the same storage.state_dir."
+)
+IN_TRIO_TASK = (
+    "Peer blocks its thread, so its calls fail in a trio task: use `async with AsyncPeer(...)`,"
+    " or run the whole with block in trio.to_thread.run_sync."
+)
 
 
 class Peer:
@@ -118,7 +130,8 @@ class Peer:
         self._is_ending = False
         self._calls: trio.Nursery | None = None
         self._stop = trio.Event()
-        self._scope = self._parts.interruption.scope
+        self._interruption = self._parts.interruption
+        self._scope = self._interruption.scope
         self._error: BaseException | None = None
         self._progress_at = 0.0
         leave = partial(self.__exit__, None, None, None)
@@ -141,7 +154,7 @@ class Peer:
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         with self._scope:
-            if self._is_ending:
+            if self._is_ending or self._interruption.has_happened:
                 self._scope.cancel()
             async with run_peer(self._inner):
                 async with trio.open_nursery() as self._calls:
@@ -180,6 +193,7 @@ class Peer:
 
     def _call(self, function: Callable[..., Awaitable[T]], *args: object) -> T:
         """Run an async function in the network's thread and wait for its result."""
+        _refuse_trio_task()
         try:
             result = trio.from_thread.run(
                 self._run_in_nursery, function, args, trio_token=self._running_token()
@@ -197,14 +211,31 @@ class Peer:
 
     def _stopped_error(self) -> PeerStoppedError:
         _wait(self._ended)
-        if self._error is None:
-            return PeerStoppedError("This peer has stopped: make this call inside its with block.")
-        return PeerStoppedError(f"This peer has stopped: {str(self._error).rstrip('.')}.")
+        if self._error is not None:
+            return PeerStoppedError(f"This peer has stopped: {str(self._error).rstrip('.')}.")
+        if self._interruption.has_happened:
+            return PeerStoppedError(STOPPED)
+        return PeerStoppedError("This peer has stopped: make this call inside its with block.")
+
+    def _raise_if_stopped(self) -> None:
+        if self._interruption.has_happened:
+            raise PeerStoppedError(STOPPED)
+
+    @contextmanager
+    def _reading_state(self) -> Iterator[None]:
+        """Surround reads of the state directory, which ``stop`` may close at any moment."""
+        try:
+            yield
+        except StoreError:
+            self._raise_if_stopped()
+            raise
 
     def __enter__(self) -> Peer:
         self._origins.enter_block()
         if self._thread.ident is not None:
             raise PeerStoppedError("This peer has been started before: make a new one.")
+        if _is_in_trio_task():  # no error, since the block may leave its calls to a thread
+            warn_user(IN_TRIO_TASK)
         try:
             self._thread.start()
         except BaseException:
@@ -214,10 +245,10 @@ class Peer:
             with self._output.shown(JOINING):
                 while not self._ready.wait(SIGNAL_LATENCY):
                     self._issue_warnings()  # joining can take a day
-            if self._parts.interruption.has_happened:
-                raise PeerStoppedError("This site's job was stopped while it joined the swarm.")
+            self._raise_if_stopped()
             if self._error is None:
-                self._parts.load_start()
+                with self._reading_state():
+                    self._parts.load_start()
             self._issue_warnings()
         except BaseException:  # such as Ctrl-C; the block is not entered, so no __exit__ follows
             self._end(self._scope.cancel)
@@ -233,7 +264,7 @@ class Peer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if kind is None and self._parts.interruption.is_away:
+        if self._interruption.has_happened or (kind is None and self._interruption.is_away):
             error = SystemExit()
             kind = SystemExit
         self._inner.failure = error
@@ -249,6 +280,17 @@ class Peer:
         if self._inner.final_weights is not None:
             self._model.end(self._inner.final_weights, has_failed=kind is not None)
         self._issue_warnings()
+
+    def stop(self) -> None:
+        """Make this peer leave the swarm as after Ctrl-C, and return without waiting for that.
+
+        Any thread or signal handler may call this, at any time and more than once. Joining,
+        ``rounds``, ``progress``, ``exchange`` and ``sum`` then raise `PeerStoppedError`, also if
+        they are waiting. The end of the block raises nothing, and no longer waits for the others.
+
+        A new peer with the same ``storage.state_dir`` resumes the run.
+        """
+        self._interruption.interrupt()
 
     def _issue_warnings(self) -> None:
         self._inner.feed.warnings.issue()
@@ -302,7 +344,12 @@ class Peer:
         by ``federate.patience``, or by the file ``go-on`` while too few members are left.
         """
         self._running_token()
-        return self._inner.rounds()
+        return self._rounds_until_stopped()
+
+    def _rounds_until_stopped(self) -> Iterator[int]:
+        for round in self._inner.rounds():
+            self._raise_if_stopped()
+            yield round
 
     def exchange(self, num_samples: int, metrics: Mapping[str, float] | None = None) -> RoundReport:
         """Share the model's weights, and replace them in place by the swarm's aggregate.
@@ -327,18 +374,20 @@ class Peer:
             ModelMismatchError: this peer keeps computing another model than the other members.
             ConfigError: the importance method needs gradients, and ``gradients`` has recorded none.
                 Nothing was shared.
-            PeerStoppedError: the network has failed.
+            PeerStoppedError: the network has failed, or ``stop`` was called.
         """
         self._running_token()
-        samples, values = sample_count(num_samples), metric_values(metrics)
+        self._raise_if_stopped()
+        samples = sample_count(num_samples)
+        values = metric_values(metrics)
         before = self._model.score()
         arrays = self._parts.read_update(samples)
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._call(self._inner.exchange, arrays, samples, values)
-        report = self._parts.apply_result(
-            result, before, partial(self._call_soon, self._inner.finished)
-        )
+        finished = partial(self._call_soon, self._inner.finished)
+        with self._reading_state():
+            report = self._parts.apply_result(result, before, finished)
         self._output.show_round(report)
         self._issue_warnings()
         return report
@@ -366,13 +415,14 @@ class Peer:
             SumError: a value is not finite or too large, and nothing was shared; the names, shapes
                 or labels differ from most members'; the swarm adds noise; or too few members took
                 part. Inside the loop, too few members give a warning and this site's values.
-            PeerStoppedError: the network has failed.
+            PeerStoppedError: the network has failed, or ``stop`` was called.
         """
         arguments = SumArguments(values, show, self._origins.current(name))
         return arguments.convert(self._sum(arguments), self.config)
 
     def _sum(self, arguments: SumArguments) -> Result:
         self._running_token()
+        self._raise_if_stopped()
         with self._output.shown(SUMMING):
             result = self._call(
                 self._inner.sum,
@@ -404,6 +454,7 @@ class Peer:
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""
+        self._raise_if_stopped()
         # Each call wakes the network's thread, which interrupts the training loop. Ten calls a
         # second are as many as a viewer can see.
         now = time.monotonic()
@@ -413,6 +464,7 @@ class Peer:
 
     def statistics(self) -> PeerStatistics:
         """Return a snapshot of this peer's current state."""
+        _refuse_trio_task()
         try:
             return trio.from_thread.run_sync(
                 self._inner.statistics, trio_token=self._running_token()
@@ -432,6 +484,19 @@ class Peer:
     def events(self, backlog: int = DEFAULT_BACKLOG) -> Subscription:
         """Return all events from now on, as a blocking iterator to use in another thread."""
         return self._inner.feed.subscribe(backlog)
+
+
+def _is_in_trio_task() -> bool:
+    try:
+        trio.lowlevel.current_task()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _refuse_trio_task() -> None:
+    if _is_in_trio_task():
+        raise ConfigError(IN_TRIO_TASK)
 
 
 class _Flag:

@@ -33,10 +33,10 @@ T = TypeVar("T")
 class DistributedPeer:
     """`Peer` for a site that trains with several ranks, with DDP or FSDP2.
 
-    Every rank of the job creates it and makes the same calls; only ``progress`` and ``statistics``
-    may be called by some ranks alone. Rank 0 has the network, the state directory and the warnings,
-    and its arguments count. Every rank gets the swarm's weights, the reports and the errors. If a
-    rank fails, the others raise `PeerStoppedError`.
+    Every rank of the job creates it and makes the same calls; only ``progress``, ``statistics`` and
+    ``stop`` may be called by some ranks alone. Rank 0 has the network, the state directory and the
+    warnings, and its arguments count. Every rank gets the swarm's weights, the reports and the
+    errors. If a rank fails, the others raise `PeerStoppedError`.
 
     Sites may have different numbers of ranks, or use `Peer`. Without a process group, this is the
     same as `Peer`.
@@ -102,7 +102,8 @@ class DistributedPeer:
                 self._ranks = SiteRanks(self._group, tasks | steps.tasks())
                 make = partial(FirstRankPeer, self._ranks, config, spread, steps)
             self._call("DistributedPeer", create, None)
-        parts = self._peer.parts if self._group is None or self._group.is_first else None
+        self._is_first = self._group is None or self._group.is_first
+        parts = self._peer.parts if self._is_first else None
         self.schedule_link = ScheduleLink(
             parts, self._origins, self._leave_swarm, self._call, self._steps
         )
@@ -131,6 +132,14 @@ class DistributedPeer:
         if kind is None:
             self._leave_swarm()
         self._close(error)
+
+    def stop(self) -> None:
+        """As ``Peer.stop`` at rank 0; does nothing at other ranks.
+
+        All ranks raise `PeerStoppedError` in the same call, so ``progress`` does not raise it.
+        """
+        if self._is_first:
+            self._peer.stop()
 
     def _leave_swarm(self) -> None:
         """Leave in order. The ranks stay connected, so ``restore_weights`` still works."""
@@ -189,7 +198,8 @@ class DistributedPeer:
 
     def rounds(self) -> Iterator[int]:
         """As ``Peer.rounds``."""
-        self.statistics()  # raises outside a with block
+        if not self._is_running:
+            self.statistics()  # raises outside a with block
         rounds = self._peer.rounds() if self._is_running else iter(())
 
         def begin() -> tuple[int | None, bool]:
@@ -230,8 +240,13 @@ class DistributedPeer:
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """As ``Peer.progress`` at rank 0; does nothing at other ranks."""
-        if self._is_running:
+        if not self._is_running:
+            return
+        try:
             self._peer.progress(done, total, loss)
+        except PeerStoppedError:
+            if not self._peer.parts.interruption.has_happened:
+                raise
 
     def statistics(self) -> PeerStatistics:
         """As ``Peer.statistics``. Ranks other than 0 get the snapshot from their last call."""

@@ -1,4 +1,4 @@
-"""Ends a peer's waits when its job is stopped by something that raises no exception."""
+"""Ends a peer's waits when its program or its job stops it without an exception."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Interruption:
 
     Attributes:
         scope: surrounds the running peer.
-        has_happened: whether ``watch`` has cancelled the peer.
+        has_happened: whether ``interrupt`` was called.
         is_away: whether the peer leaves as a stopped one, even if its block ends without an error.
     """
 
@@ -30,6 +30,17 @@ class Interruption:
         self.has_happened = False
         self.is_away = False
 
+    def interrupt(self) -> None:
+        """Cancel the peer, from any thread or a signal handler.
+
+        A run that has not begun must check ``has_happened`` once it has set its token.
+        """
+        self.is_away = True
+        self.has_happened = True
+        if (token := self._token()) is not None:
+            with suppress(trio.RunFinishedError):
+                token.run_sync_soon(self.scope.cancel)
+
     @contextmanager
     def watch(self, is_stopping: Callable[[], bool]) -> Iterator[None]:
         """Cancel the peer if the block still runs shortly after ``is_stopping`` has become true."""
@@ -37,13 +48,11 @@ class Interruption:
         ended.acquire()
 
         def run() -> None:
-            while (token := self._token()) is None or not is_stopping():
+            while self._token() is None or not is_stopping():
                 if ended.acquire(timeout=INTERVAL):
                     return
             if not ended.acquire(timeout=GRACE):
-                self.has_happened = self.is_away = True
-                with suppress(trio.RunFinishedError):
-                    token.run_sync_soon(self.scope.cancel)
+                self.interrupt()
 
         thread = threading.Thread(target=run, name="interruption", daemon=True)
         try:

@@ -43,7 +43,7 @@ TRAINED = (
     "huggingface",
     "lightning",
 )
-FAILING = ("nan", "other sum", "other call", "raises", "dies")
+FAILING = ("nan", "other sum", "other call", "stopped", "raises", "dies")
 FORK = multiprocessing.get_context("fork")
 
 
@@ -140,6 +140,9 @@ class Rank:
             next(model.parameters()).data[0] = torch.nan
         elif case == "other sum":
             peer.sum({"n": self.rank})
+        elif case == "stopped":
+            peer.stop()
+            peer.progress(1, 1)
         elif case == "late" and round == 1:
             self.be_late(peer)
         elif self.rank and case == "other call":

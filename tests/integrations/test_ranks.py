@@ -39,6 +39,7 @@ def test_two_sites_of_two_ranks(tmp_path):
         "nan": ["UpdateError"] * 2,
         "other sum": ["SumError: The ranks of this site passed different"] * 2,
         "other call": ["PeerStoppedError: This rank calls"] * 2,
+        "stopped": ["PeerStoppedError: This peer was stopped on request"] * 2,
         "raises": ["P2PFLError: of the program", stopped],
         "dies": [stopped],
     }.items():

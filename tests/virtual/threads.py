@@ -127,7 +127,9 @@ def install() -> None:
     blocking_peer.threading = interruption.threading = SimpleNamespace(Thread=Thread, Lock=Lock)
     blocking_peer.trio = own = SimpleNamespace(**vars(trio))
     own.run = lambda function: wait(_Run().main, function)
-    own.lowlevel = SimpleNamespace(current_trio_token=_Run.current.get)
+    own.lowlevel = SimpleNamespace(
+        current_trio_token=_Run.current.get, current_task=trio.lowlevel.current_task
+    )
     own.from_thread = SimpleNamespace(
         run=lambda *arguments, trio_token: trio_token.enter(wait, *arguments),
         run_sync=lambda *arguments, trio_token: trio_token.enter(call, *arguments),
