@@ -82,7 +82,9 @@ class ExchangeMachine:
     ) -> None:
         terms = genesis.terms
         terms = replace(terms, topology=topology or terms.topology, rounds=rounds or terms.rounds)
-        picker = dataclasses.replace(policy.picker, **route.picker_settings)
+        picker = dataclasses.replace(
+            policy.picker, has_deadline=terms.rounds.has_countdown, **route.picker_settings
+        )
         policy = dataclasses.replace(policy, picker=picker)
         self.state = state = ExchangeState(local, terms, layout, policy, rng)
         self.route = route(state)

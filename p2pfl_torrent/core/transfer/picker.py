@@ -52,6 +52,8 @@ from p2pfl_torrent.core.transfer.standing_requests import PieceRange
 
 __all__ = ["BlockRequest", "Picker", "PickerPolicy", "VerifiedPiece"]
 
+UNMEASURED_PRESSURE = 0.25  # priority outweighs the tie-break, but not a chunk's second holder
+
 
 @dataclass(slots=True)
 class _Holder:
@@ -92,6 +94,7 @@ class Picker:
         self._order = ChunkOrder(self._missing, policy, rng)
         self._deferred: dict[ChunkKey, _Deferral] = {}  # in the order in which they end
         self._rate_summary: RateSummary | None = None
+        self.set_deadline_pressure(0.0)
 
     # --- updates and holders -----------------------------------------------------------------
 
@@ -223,7 +226,12 @@ class Picker:
         """Set the predicted share of the updates that will miss the deadline, from 0 to 1.
 
         At 0 the rarest chunks are requested first, at 1 those with the highest priority.
+
+        No miss can be predicted before a rate is measured, and by then much of a small update is
+        requested. So with a deadline, priority decides among equally rare chunks until then.
         """
+        if self._policy.has_deadline and not self._policy.in_order and not self.measured_rate():
+            share = max(share, UNMEASURED_PRESSURE)
         self._order.set_pressure(share)
 
     def record_round_trip(self, peer: PeerId, round_trip: float) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from statistics import mean
+
 import pytest
 from msgspec.structs import replace
 
@@ -430,6 +432,15 @@ def test_a_viable_round_is_not_extended() -> None:
         assert 10.0 <= node.closed_at[1] < 10.5
         for count in close.contributions:
             assert count.critical_completeness == 1.0
+
+
+def test_the_critical_chunks_come_first_if_a_whole_update_is_requested_at_once() -> None:
+    setup = terms(exchange_timeout=10.0)
+    world = World("abcd", rate=130.0, block_size=512, terms=setup)
+    world.play()
+    cut = [c for n in world.peers for c in n.closed[1].contributions if c.manifest.owner != n.name]
+    arrived = mean(len(each.chunks) / len(world.layout.chunks) for each in cut)
+    assert mean(each.critical_completeness for each in cut) > arrived + 0.25
 
 
 def test_a_round_without_its_critical_chunks_is_not_viable() -> None:

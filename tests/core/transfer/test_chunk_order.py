@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from p2pfl_torrent.core.peers import PeerId
@@ -106,3 +108,21 @@ def test_the_first_chunks_are_random() -> None:
         for seed in range(40)
     }
     assert all("3" in taken for taken in second)
+
+
+def first_requests(**options: Any) -> set[str]:
+    """The chunks that 50 pickers request first, of three equally rare ones and a common one."""
+    scenes = [
+        picker("1112", importance="1829", seed=seed, active_requests=1, **options)
+        for seed in range(50)
+    ]
+    return {scene.take("p0", 1) for scene in scenes}
+
+
+def test_with_a_deadline_importance_decides_among_the_rarest_before_a_rate_is_known() -> None:
+    assert first_requests(has_deadline=True, tie_break_weight=0.05) == {"1"}
+
+
+def test_peers_that_expect_to_get_everything_request_different_chunks() -> None:
+    assert first_requests() == {"0", "1", "2"}
+    assert first_requests(has_deadline=True, rates=(1e6,)) == {"0", "1", "2"}
