@@ -181,7 +181,7 @@ def score_title(name: str) -> str:
     return name.capitalize() if name in ("accuracy", "loss", "training loss") else name
 
 
-def describe_average(is_exact: bool | None, depths: Sequence[float]) -> list[str]:
-    """Return phrases that say whether an average was exact, and how much of the updates it has."""
-    kind = [] if is_exact is None else ["exact average" if is_exact else "lossy average"]
-    return [*kind, *([describe_depths(depths)] if min(depths, default=1.0) < 1 else [])]
+def describe_average(kind: str, depths: Sequence[float]) -> list[str]:
+    """Return phrases for an average's kind, if it is known, and how much of the updates it has."""
+    phrases = [f"{kind} average"] if kind else []
+    return [*phrases, *([describe_depths(depths)] if min(depths, default=1.0) < 1 else [])]

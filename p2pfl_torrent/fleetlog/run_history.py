@@ -165,11 +165,35 @@ def mean_scores(reports: Sequence[RoundReport], when: str) -> dict[str, float]:
     return {name: value for name, value in means.items() if value is not None}
 
 
+def average_kind(reports: Iterable[RoundReport]) -> str:
+    """Return "lossy", "partial" or "exact" for the worst of some averages; "" if none is known.
+
+    A partial average is one of exact values that lacks chunks for which its peer has waited.
+    """
+    known = [report for report in reports if report.is_exact is not None]
+    if not known:
+        return ""
+    if not all(report.is_exact for report in known):
+        return "lossy"
+    return "partial" if any(map(_lacks_chunks, known)) else "exact"
+
+
+def _lacks_chunks(report: RoundReport) -> bool:
+    if report.completeness < 1 and not report.alone:
+        return True
+    incomplete = ("partial", "missing", "dead", "refused", "another base")
+    return any(own.status in incomplete for own in report.owners)
+
+
+def count_models(reports: Iterable[RoundReport]) -> int:
+    """Count the different models after a round, except later ones that peers have caught up to."""
+    return len({each.model_hash for each in reports if each.next_round <= each.round + 1})
+
+
 def average_cell(reports: Sequence[RoundReport]) -> str:
-    """Describe a round's average for a table: ``exact``, ``lossy``, or ``9% of bytes``."""
-    known = [report.is_exact for report in reports if report.is_exact is not None]
-    if not known or all(known):
-        return "exact" if known else "-"
+    """Describe a round's average for a table: its ``average_kind``, or ``9% of bytes``."""
+    if (kind := average_kind(reports)) != "lossy":
+        return kind or "-"
     depth = mean(depth for report in reports for depth in report.depths) or 1.0
     return f"{byte_share(depth)} of bytes" if depth < 1 else "lossy"
 
@@ -315,11 +339,14 @@ class RunHistory(Generic[P]):
         reports = [peer.last_report for peer in self.peers.values() if peer.last_report]
         return max(reports, key=lambda each: (each.round, bool(each.owners)), default=None)
 
-    def was_exact(self, round: int) -> bool | None:
-        """Whether every peer's average of a round was exact; None if no report says."""
-        reports = (peer.reports[round] for peer in self.peers.values() if round in peer.reports)
-        known = [report.is_exact for report in reports if report.is_exact is not None]
-        return all(known) if known else None
+    def reports_of(self, round: int) -> list[RoundReport]:
+        """Return the reports of the peers that have finished a round."""
+        return [peer.reports[round] for peer in self.peers.values() if round in peer.reports]
+
+    @property
+    def has_common_model(self) -> bool:
+        """Whether all peers should have the same model after a round."""
+        return self.mode not in PARTIAL_MODES and not self.trains_alone
 
     def depths(self) -> dict[str, dict[int, float]]:
         """Return each owner's ``OwnerReport.depth`` by round; nothing if all were exact."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from textwrap import shorten
+
 from p2pfl_torrent import statistics as events
-from p2pfl_torrent.fleetlog.run_history import RunHistory, mean_scores
+from p2pfl_torrent.fleetlog.run_history import RunHistory, average_kind, count_models, mean_scores
 from p2pfl_torrent.progress.event_text import describe_event
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.wording import (
@@ -21,8 +23,10 @@ from p2pfl_torrent.wording import (
     mean,
     number,
     rounded_up,
+    some_of,
 )
 
+MAX_REPEATED = 60  # characters of a repeated warning: enough to recognise it
 MAX_ANNOUNCED = 12  # most peers to announce one by one; of more, only when half and all are there
 
 
@@ -40,6 +44,8 @@ class EventNarrator:
         self._has_begun = False
         self._held: dict[int, list[str]] = {}  # lines of a round, until the previous one is over
         self._shown_scores: dict[int, set[str]] = {}  # the lines of each round
+        self._first_to_warn: dict[events.WarningIssued, str] = {}
+        self._also_warned: dict[events.WarningIssued, list[str]] = {}  # peers yet to be named
         self._dead: set[str] = set()
         self._relay_of: dict[tuple[str, str], str] = {}  # of each peer's edge to each neighbour
         self._last_described_round = 0  # the last round whose result was described
@@ -58,7 +64,9 @@ class EventNarrator:
                 return [*lines, *self.describe_finished_rounds()]
             case events.MemberChanged():
                 return [text] if self._is_new_status(event) else []
-            case events.StorageChanged() | events.WarningIssued():
+            case events.WarningIssued():
+                return self._warn(label, event, text)
+            case events.StorageChanged():
                 return [f"{label}: {text}"]
             case (
                 events.BlockRefused()
@@ -66,7 +74,6 @@ class EventNarrator:
                 | events.WaitingForWork()
                 | events.WaitingForAbsent()
                 | events.WaitingForData()
-                | events.WaitingToLeave()
                 | events.PeerDiscovered()
                 | events.PeerDropped()
                 | events.ReachabilityChanged()
@@ -89,6 +96,9 @@ class EventNarrator:
                 key = (event.round,)
             case events.DeadlineSet(is_configured=True):
                 key = (event.round, event.why)
+            case events.WaitingToLeave():
+                text = f"{label} {text}"
+                key = tuple(sorted(event.members))
             case events.ImportanceSwitched():
                 key = (text,)
             case events.WaitingForMembers():
@@ -115,9 +125,28 @@ class EventNarrator:
         while self._last_described_round < (min(last) if active else max(last, default=0)):
             self._last_described_round += 1
             finished = [peer for peer in running if self._last_described_round in peer.reports]
+            lines += self._describe_repeated_warnings()
             if finished:
                 lines.append(self._describe_round(self._last_described_round, finished))
             lines += self._held.pop(self._last_described_round + 1, [])
+        if not active:
+            lines += self._describe_repeated_warnings()
+        return lines
+
+    def _warn(self, label: str, warning: events.WarningIssued, text: str) -> list[str]:
+        """Describe a new warning. Peers that repeat it are named when the round is over."""
+        if self._first_to_warn.setdefault(warning, label) == label:
+            return [f"{label}: {text}"]
+        self._also_warned.setdefault(warning, []).append(label)
+        return []
+
+    def _describe_repeated_warnings(self) -> list[str]:
+        lines = []
+        for warning, labels in self._also_warned.items():
+            names = some_of([label for label in self._run.peers if label in labels])
+            start = shorten(warning.message, MAX_REPEATED, placeholder=" ...")
+            lines.append(f"{names} also warned: {start}")
+        self._also_warned.clear()
         return lines
 
     def _active(self) -> list[PeerState]:
@@ -194,7 +223,7 @@ class EventNarrator:
         complete = mean([report.completeness for report in together])
         after = mean_scores(reports, "after").get("accuracy")
         before = mean_scores(reports, "before").get("accuracy")
-        models = len({report.model_hash for report in reports})
+        models = count_models(reports)
         epsilons = [report.privacy.epsilon for report in reports if report.privacy]
         attendance = self._run.attendance(round)
         merged = "" if together else "no peer merged another's update"
@@ -206,13 +235,11 @@ class EventNarrator:
             *describe_scores(*(_other_scores(reports, when) for when in ("before", "after"))),
             *describe_shared(reports[0].shared_metrics, reports[0].best_round),
             merged,
-            *describe_average(
-                self._run.was_exact(round), [d for each in together for d in each.depths]
-            ),
+            *describe_average(average_kind(reports), [d for each in together for d in each.depths]),
             "" if complete in (1, None) else f"{complete:.0%} arrived",
             f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",
             counted(len(reports), "peer"),
-            "one model" if models == 1 else f"{models} models",
+            "one model" if models <= 1 else f"{models} models",
         ]
         return f"round {round} is over: {', '.join(part for part in parts if part)}"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pfl_torrent import statistics as events
+from p2pfl_torrent.fleetlog.run_history import average_kind
 from p2pfl_torrent.wording import (
     counted,
     describe_average,
@@ -249,7 +250,7 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
     )
     if report.closed_by == "complete" and not is_whole:
         del parts[0]  # "everything arrived" would be misleading
-    parts += describe_average(report.is_exact, report.depths)
+    parts += describe_average(average_kind([report]), report.depths)
     parts += describe_scores(report.scores("before"), report.scores("after"))
     parts += describe_shared(report.shared_metrics, report.best_round)
     parts += describe_shortcomings(report, name_of)

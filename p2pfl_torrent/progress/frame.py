@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Sequence
 
 from rich.console import Group
@@ -18,6 +19,7 @@ from p2pfl_torrent.progress.updates_panel import updates_panel
 MIN_EVENTS = 4  # fewest lines for events, except in a tiny terminal
 FEWEST_EVENTS = 2  # lines for events if the curve would not fit otherwise
 MAX_EVENTS = 12  # most lines for events
+MIN_EVENT_WIDTH = 20  # columns below which events are cut off instead of wrapped
 MIN_PANEL_HEIGHT = 5  # smallest useful height of a panel, in lines
 GAP = 3  # columns between panels
 MAX_OVERLAY_HEIGHT = 16  # most lines of the overlay, unless the panel beside it is higher
@@ -39,7 +41,7 @@ def live_frame(swarm: SwarmState, width: int, height: int, *, ascii_only: bool =
         lines = left - FEWEST_EVENTS - 1 - len(parts[0]) - 1
         parts.append(curve_panel(swarm, width, lines, glyphs) if width < WIDE_COLUMNS else [])
     panels = _stack(parts)
-    latest = latest_events(swarm, min(MAX_EVENTS, left - len(panels) - 1))
+    latest = latest_events(swarm, width, min(MAX_EVENTS, left - len(panels) - 1))
     return Group(*_stack([top, panels, latest])[: max(1, height - 1)])
 
 
@@ -94,9 +96,19 @@ def final_frame(swarm: SwarmState, width: int, *, ascii_only: bool = False) -> G
     return Group(*_stack([header(swarm, width), rows]), Line())
 
 
-def latest_events(swarm: SwarmState, lines: int) -> list[Line]:
-    """Return the latest events, oldest first."""
-    return [Line((text, "")) for text in list(swarm.latest_events)[-lines:]] if lines > 0 else []
+def latest_events(swarm: SwarmState, width: int, height: int) -> list[Line]:
+    """Return the latest events that fit, oldest first. A long one takes several lines."""
+    shown: list[str] = []
+    for text in reversed(swarm.latest_events):
+        if (free := height - len(shown)) <= 0:
+            break
+        lines = textwrap.wrap(
+            text, max(width, MIN_EVENT_WIDTH), subsequent_indent="  ", break_on_hyphens=False
+        )
+        if len(lines) > free:  # the last line takes the rest, so that it is marked as cut off
+            lines[free - 1 :] = [" ".join([lines[free - 1], *map(str.strip, lines[free:])])]
+        shown = lines + shown
+    return [Line((line, "")) for line in shown]
 
 
 def _stack(parts: Sequence[Sequence[Line]]) -> list[Line]:

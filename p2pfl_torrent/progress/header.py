@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from p2pfl_torrent.fleetlog.run_history import average_kind, count_models
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, justified_line
 from p2pfl_torrent.wording import counted, describe_average, describe_shared, mean, number
@@ -74,11 +75,15 @@ def header(swarm: SwarmState, width: int) -> list[Line]:
 
 
 def _last_round(swarm: SwarmState) -> str:
-    """Describe the last average: whether it was exact, if it could be lossy, and shared metrics."""
+    """Describe the last round: whether the models differ, its average, and shared metrics."""
     if (report := swarm.last_report) is None:
         return ""
-    is_exact = swarm.was_exact(report.round)
-    parts = describe_average(is_exact, report.depths) if swarm.choice or not is_exact else []
+    reports = swarm.reports_of(report.round)
+    models = count_models(reports)
+    parts = [f"{models} models"] if models > 1 and swarm.has_common_model else []
+    kind = average_kind(reports)
+    if swarm.choice or kind != "exact":
+        parts += describe_average(kind, report.depths)
     parts += describe_shared(report.shared_metrics, report.best_round)
     return f"Round {report.round}: {', '.join(parts)}." if parts else ""
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from statistics import median
 
 from p2pfl_torrent.core.exchange.exchange_time import least_timeout
-from p2pfl_torrent.fleetlog.run_history import score
+from p2pfl_torrent.fleetlog.run_history import average_kind, count_models, score
 from p2pfl_torrent.report.plotting import format_bit_rate
 from p2pfl_torrent.report.round_attendance import (
     describe_attendance,
@@ -74,7 +74,7 @@ def headline(run: RunSummary) -> str:
     lacking = describe_attendance(run, round_attendance(run))
     complete = _completeness(run)
     parts = [f"{which} by {peers}", *([] if lacking and complete == ALL_COMPLETE else [complete])]
-    if lossy := _lossy_rounds(run):
+    if lossy := _rounds_with_average(run, "lossy"):
         parts.append(f"with a lossy average in {counted(len(lossy), 'round')}")
     return f"{', '.join(parts)}{lacking and f': {lacking}'}."
 
@@ -83,8 +83,10 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
     """Divide ``highlights`` into the few that matter most, in that order, and the details.
 
     The result comes first. Each kind of finding gets one sentence, so that none hides the others.
+    A link that has cut rounds short comes before the missing and late updates that it explains.
     """
     links = slow_links(run)
+    cutting = [link for link in links if link.cut_rounds]
     kinds = (
         _learning(run),
         _models(run),
@@ -93,11 +95,12 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
         _attacks(run),
         describe_warnings(run, POOR_MODEL),
         _ends(run),
+        _links(run, cutting),
         _absent(run, links),
         _late(run),
         _privacy(run),
         _restarts(run),
-        _links(run, links),
+        () if cutting else chain(_slowest_uplink(run, links), _links(run, links)),
         _not_emulated(run),
     )
     sentences = highlights(run)
@@ -112,12 +115,14 @@ def highlights(run: RunSummary) -> list[str]:
     return [
         *_learning(run),
         *_models(run),
+        *_earlier_models(run),
         *islice(describe_warnings(run, POOR_MODEL), MAX_SENTENCES),
         *_mode(run),
         *_depths(run),
         *_why_lossy(run),
         *_privacy(run),
         *_secure_sums(run),
+        *_slowest_uplink(run, links),
         *_links(run, links),
         *_relayed(run),
         *_absent(run, links),
@@ -164,24 +169,28 @@ def _mode(run: RunSummary) -> Iterator[str]:
         yield f"No second member checked {averages} {in_rounds(unconfirmed)}."
 
 
-def _lossy_rounds(run: RunSummary) -> list[int]:
-    return [number for number, _ in run.reports() if run.was_exact(number) is False]
+def _rounds_with_average(run: RunSummary, kind: str) -> list[int]:
+    return [number for number, by_peer in run.reports() if average_kind(by_peer.values()) == kind]
 
 
 def _depths(run: RunSummary) -> Iterator[str]:
     """Say in which rounds the average was exact, and how much of the updates has counted."""
-    exact, lossy = [n for n, _ in run.reports() if run.was_exact(n)], _lossy_rounds(run)
-    if exact and lossy:
-        yield f"The average was lossy {in_rounds(lossy)}, and exact {in_rounds(exact)}."
-    elif exact or lossy:
-        yield f"The average was {'exact' if exact else 'lossy'} in every round."
+    kinds = ("lossy", "partial", "exact")
+    rounds = {kind: found for kind in kinds if (found := _rounds_with_average(run, kind))}
+    parts = [
+        f"{kind} {in_rounds(numbers) if len(rounds) > 1 else 'in every round'}"
+        for kind, numbers in rounds.items()
+    ]
+    if parts:
+        note = " A partial average lacks some updates or chunks." if "partial" in rounds else ""
+        yield f"The average was {', and '.join(parts)}.{note}"
     if depths := [depth for each in run.depths().values() for depth in each.values()]:
         yield f"Progressive {describe_depths(depths)}."
 
 
 def _why_lossy(run: RunSummary) -> Iterator[str]:
     """Give the logged reason for the last lossy round, and the setting for exact rounds."""
-    if not (lossy := _lossy_rounds(run)):
+    if not (lossy := _rounds_with_average(run, "lossy")):
         return
     reasons = (
         f"Round {made.round} was lossy because {made.reason}. "
@@ -273,6 +282,13 @@ def _models(run: RunSummary) -> Iterator[str]:
         yield f"After round {last} the peers hold {len(hashes)} different models."
 
 
+def _earlier_models(run: RunSummary) -> Iterator[str]:
+    """Name the rounds before the last that ended with different models."""
+    counts = {number: count_models(by_peer.values()) for number, by_peer in run.reports()[:-1]}
+    if run.has_common_model and (split := [number for number in counts if counts[number] > 1]):
+        yield f"The peers ended with up to {max(counts.values())} models {in_rounds(split)}."
+
+
 def _privacy(run: RunSummary) -> Iterator[str]:
     """State the largest privacy loss of any peer."""
     reports = (peer.last_report for peer in run.peers.values())
@@ -300,11 +316,14 @@ def _secure_sums(run: RunSummary) -> Iterator[str]:
     yield from _describe_rounds(run, rounded, ROUNDED_TO_ZERO, "with most changes rounded to 0")
 
 
-def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
-    """Describe slow links, and suggest a sufficient ``bittorrent.timeout``."""
+def _slowest_uplink(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
     if (slowest := slowest_uplink(run)) and all(link.peer != slowest[0] for link in links):
         name, rate = run.name_of(slowest[0]), format_bit_rate(slowest[1])
         yield f"{name} had the slowest measured uplink, {rate}."
+
+
+def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
+    """Describe slow links, and suggest a sufficient ``bittorrent.timeout``."""
     for link in links[:MAX_SENTENCES]:
         why = f"{run.name_of(link.peer)}'s link was slow" if link.peer else "most links were slow"
         rates = [

@@ -132,9 +132,10 @@ def plot_completeness(run: RunSummary) -> Plot | None:
         axes = figure.add_subplot()
         numbers = list(shares)
         least = [min(found) for found in shares.values()]
+        most = [max(found) for found in shares.values()]
         means = [sum(found) / len(found) for found in shares.values()]
         axes.fill_between(
-            numbers, least, 1, color=THIRD, alpha=0.35, lw=0, label="range of the peers"
+            numbers, least, most, color=THIRD, alpha=0.35, lw=0, label="range of the peers"
         )
         dots = [(n, share) for n, found in shares.items() for share in set(found) if share < 1]
         if dots and len(dots) <= 1000:

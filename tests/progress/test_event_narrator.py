@@ -18,6 +18,8 @@ from p2pfl_torrent.core.user_events import (
     RoundStarted,
     ScoresShown,
     StorageChanged,
+    WaitingToLeave,
+    WarningIssued,
 )
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from tests.progress.swarms import IDS, owners, report
@@ -179,3 +181,23 @@ def test_shown_scores_are_described_once() -> None:
     swarm, _ = joined(3)
     event = ScoresShown(PeerId("id-1"), 2, {"dice": 0.91234, "n": 120.0})
     assert apply_to_all(swarm, event) == ["peer-2 shows dice 0.9123, n 120 after round 2"]
+
+
+def test_a_warning_is_shown_once_and_the_other_peers_are_named_after_the_round() -> None:
+    swarm, _ = joined(3)
+    assert apply_to_all(swarm, WarningIssued("slow", "A is slow.")) == [
+        "peer-1: warning: A is slow."
+    ]
+    assert swarm.handle_event("peer-2", WarningIssued("slow", "B is slow.")) == [
+        "peer-2: warning: B is slow."
+    ]
+    others, _ = apply_to_all(swarm, RoundFinished(report(1)))
+    assert others == "peer-2 and peer-3 also warned: A is slow."
+
+
+def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None:
+    swarm, _ = joined(3)
+    apply_to_all(swarm, RoundFinished(report(1)))
+    assert len(apply_to_all(swarm, WaitingToLeave((IDS[0],), 5.0))) == 1
+    assert len(apply_to_all(swarm, WarningIssued("final model", "It lacks A."))) == 1
+    assert apply_to_all(swarm, Left("finished")) == ["peer-2 and peer-3 also warned: It lacks A."]

@@ -1,11 +1,12 @@
 """The summary names a slow uplink, the reason for lossy rounds, and what was not emulated."""
 
+from dataclasses import replace
+
 import pytest
 
 from p2pfl_torrent import ChoiceMade, LinksObserved
 from p2pfl_torrent.report.highlights import highlights
 from p2pfl_torrent.report.load_run import load_run
-from p2pfl_torrent.report.run_summary import RunSummary
 from p2pfl_torrent.report.traffic_plots import _link_speeds
 from p2pfl_torrent.runlog import RunLogWriter
 from testnet.runs.run_directory import RunDir
@@ -24,9 +25,11 @@ def run_with(folder, megabits):
 
 
 @pytest.mark.parametrize(("others", "is_named"), [(20, True), (0, True), (3, False)])
-def test_the_summary_says_why_rounds_were_lossy(tmp_path, monkeypatch, others, is_named):
-    monkeypatch.setattr(RunSummary, "was_exact", lambda run, round: round == 2)
-    summary = " ".join(highlights(run_with(tmp_path, [others, others, 2.5])))
+def test_the_summary_says_why_rounds_were_lossy(tmp_path, others, is_named):
+    run = run_with(tmp_path, [others, others, 2.5])
+    for peer in run.peers.values():
+        peer.reports = {n: replace(each, is_exact=n == 2) for n, each in peer.reports.items()}
+    summary = " ".join(highlights(run))
     assert ("peer-3 had the slowest measured uplink, 2.5 Mbit/s" in summary) == is_named
     assert "Round 1 was lossy because exact values take 9 s." in summary
     assert "chunk.compression: none" in summary
