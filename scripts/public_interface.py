@@ -13,6 +13,7 @@ import inspect
 import json
 import os
 import re
+import runpy
 import subprocess
 import sys
 import tempfile
@@ -52,6 +53,15 @@ DOCUMENTED = (
 )
 """Names that the documentation imports from modules inside the package."""
 
+FLOWER_ADAPTER = "p2pfl_torrent.integrations.flower"
+FLOWER_MODULES = (
+    "flwr.app",
+    "flwr.common",
+    "flwr.compat.common",
+    "flwr.supercore.corestate.utils",
+    "flwr.supercore.task_identity",
+)
+
 Entries = Iterator[tuple[str, str]]
 """Names, each with a value that must not change, such as a default."""
 
@@ -89,6 +99,13 @@ def python_names() -> Entries:
         value = getattr(importlib.import_module(f"p2pfl_torrent.{module}"), name)
         yield f"p2pfl_torrent.{path}", _kind(value)
     yield from _described("Peer.events()", get_type_hints(p2pfl_torrent.Peer.events)["return"])
+    yield from _described(f"{FLOWER_ADAPTER}.run_client_app", _flower_adapter()["run_client_app"])
+
+
+def _flower_adapter() -> dict[str, Any]:
+    """Return the names in the adapter's module. Flower itself need not be installed."""
+    with mock.patch.dict(sys.modules, dict.fromkeys(FLOWER_MODULES, mock.Mock())):
+        return runpy.run_module(FLOWER_ADAPTER)
 
 
 def _kind(value: object) -> str:
@@ -130,6 +147,7 @@ def _parameters(name: str, function: Any) -> Entries:
         is_named = parameter.kind is parameter.KEYWORD_ONLY
         is_required = parameter.default is parameter.empty
         default = REQUIRED if is_required else f"default {parameter.default!r}"
+        default = re.sub(r" at 0x\w+", "", default)  # the address of a function
         place_or_name = "by name" if is_named else f"argument {place}"
         yield f"{name}({parameter.name})", f"{default}, {place_or_name}"
 

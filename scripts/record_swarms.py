@@ -63,6 +63,15 @@ LAYERS: Sections = {  # on loopback, only a share makes peers send layers
     "federate": {"mode": "auto", "client_num": 3},
     "chunk": {"progressive_share": 0.03},
 }
+CORRECTED: Sections = {
+    "federate": {"mode": "auto", "client_num": 3, "drift_correction": "auto"},
+    "chunk": {"norm_policy": "auto"},
+}
+MESH: Sections = {
+    **LAYERS,
+    "federate": {"mode": "auto", "client_num": 5},
+    "topology": {"type": "mesh", "connections": 2},
+}
 SWARMS: Mapping[str, Sections] = {
     "plain": {"federate": {"client_num": 3}},
     "invited": {"security": {"admission": "invitation"}},
@@ -98,6 +107,15 @@ SWARMS: Mapping[str, Sections] = {
     },
     "swarm-layers": {"chunk": {"compression": "progressive", **LAYERS["chunk"]}},
     "killed-swarm-layers": {"chunk": {"compression": "progressive", **LAYERS["chunk"]}},
+    "mesh-layers": MESH,
+    "killed-mesh-layers": MESH,
+    "corrected": CORRECTED,
+    "killed-corrected": CORRECTED,
+    "secure-corrected": {
+        **CORRECTED,
+        **SECURE,
+        "federate": {**CORRECTED["federate"], **SECURE["federate"]},
+    },
 }
 
 
@@ -178,13 +196,14 @@ async def run_swarm(
             own["security"] = {"invitation": str(place / "invitation")}
         config = PeerConfig.from_mapping(merged(shared, own))
         is_plain = (config.chunk.compression, config.federate.aggregator) == ("none", "fedavg")
-        model = small_model(has_buffers=not is_plain)
+        is_corrected = config.chunk.norm_policy == "auto"
+        model = small_model(has_buffers=is_corrected or not is_plain)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-        statistics: dict[str, Any] = {}
+        options: dict[str, Any] = {"optimizer": optimizer} if is_corrected else {}
         if config.federate.aggregator == "scaffold":
-            statistics["controls"] = Scaffold(model, optimizer)
-            statistics["gradients"] = GradientStats(model, optimizer)
-        async with AsyncPeer(config, model, on_address=on_address, **statistics) as peer:
+            options["controls"] = Scaffold(model, optimizer)
+            options["gradients"] = GradientStats(model, optimizer)
+        async with AsyncPeer(config, model, on_address=on_address, **options) as peer:
             while len(peer.statistics().members) < count:  # noqa: ASYNC110 - no event is public
                 await trio.sleep(0.01)
             async with aclosing(peer.rounds()) as rounds:
