@@ -117,6 +117,7 @@ def _report_metrics(report: RoundReport) -> Iterator[Metric]:
     seconds = GaugeMetricFamily(f"{last}_seconds", "Time of its exchange call", labels=["part"])
     seconds.add_metric(["exchange"], report.exchange_seconds)
     seconds.add_metric(["aggregate"], report.aggregate_seconds)
+    seconds.add_metric(["download"], report.download_seconds)
     yield seconds
     yield GaugeMetricFamily(
         f"{last}_completeness_ratio", "Share of the updates that arrived", report.completeness

@@ -30,7 +30,7 @@ class OwnerReport:
         status: "complete", "partial", "late" (merged in this round, but trained in an earlier one),
             "missing" (not received, though its owner is live), "dead" (its owner died first),
             "dropped" (older than max_staleness), "refused" (its values could not be averaged),
-            "another base" (a change of weights that this peer does not have), "absent" (its owner
+            "another base" (only in logs of earlier versions; see is_rebased), "absent" (its owner
             did not take part in the round: it was disconnected, stopped without leaving, returned
             too late, or had no data) or "left" (its owner left, and no other member has replaced
             it).
@@ -39,6 +39,8 @@ class OwnerReport:
             many.
         depth: with ``chunk.compression: progressive``, the bytes that have counted of the merged
             chunks, as a share of their exact values, 0-1. With other codecs it is 1.
+        is_rebased: whether its change was added to other weights than it was trained from. Its
+            training has then counted, but not what only those weights had learned before.
     """
 
     owner: PeerId
@@ -51,6 +53,7 @@ class OwnerReport:
     status: str
     critical: float
     depth: float = 1.0
+    is_rebased: bool = False
 
     @property
     def merged(self) -> bool:
@@ -107,6 +110,7 @@ class RoundReport:
         seconds: from the call of ``exchange`` to the aggregate.
         exchange_seconds: the part of ``seconds`` until the round closed.
         aggregate_seconds: the part of ``seconds`` spent on averaging.
+        download_seconds: the part of ``seconds`` spent on downloading other members' models.
         model_hash: hex model_hash of the aggregate; it covers the exchanged tensors.
         importance_method: the method that ranked this peer's update. Empty if none did: in a solo
             or late round, or if the update is from before a restart.
@@ -201,6 +205,7 @@ class RoundReport:
     num_samples: int = 0
     test_samples: int = 0
     test_checksum: int = 0
+    download_seconds: float = 0.0
 
     def scores(self, when: str) -> dict[str, float]:
         """Return the results of ``evaluate`` "before" or "after" merging, also of older logs."""
@@ -252,7 +257,7 @@ def report_without_merging(
     model_hash: str,
     metrics: Mapping[str, float],
     exchange_seconds: float = 0.0,
-    aggregate_seconds: float = 0.0,
+    download_seconds: float = 0.0,
     late: bool = False,
     attested: bool | None = None,
 ) -> RoundReport:
@@ -269,7 +274,8 @@ def report_without_merging(
         bytes_uploaded=0,
         seconds=seconds,
         exchange_seconds=exchange_seconds,
-        aggregate_seconds=aggregate_seconds,
+        aggregate_seconds=0.0,
+        download_seconds=download_seconds,
         model_hash=model_hash,
         late=late,
         attested=attested,

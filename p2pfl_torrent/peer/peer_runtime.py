@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -50,7 +50,9 @@ class PeerRuntime:
         state_fetcher: StateFetcher,
         emit: Callable[[PeerEvent], None],
         bytes_sent: Callable[[], int],
+        nursery: trio.Nursery,
     ) -> None:
+        self._nursery = nursery
         self._initial = bytes.fromhex(genesis.initial_hash)
         self._start_weights: StartWeights | None = start
         self._total = total
@@ -71,6 +73,9 @@ class PeerRuntime:
 
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
+
+    def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
+        self._nursery.start_soon(function)
 
     def emit(self, event: PeerEvent) -> None:
         self._emit(event)

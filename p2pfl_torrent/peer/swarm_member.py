@@ -165,6 +165,7 @@ class SwarmMember:
             state_fetcher=sharing.fetcher,
             emit=self._emit,
             bytes_sent=self._bytes_sent,
+            nursery=nursery,
         )
         self._accountant = PrivacyAccountant(local, plan, exchange.disk_writer)
         self._reviews = [self._accountant.review]  # each adds what it knows to a round's report

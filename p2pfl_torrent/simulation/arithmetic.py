@@ -302,9 +302,20 @@ class Arithmetic:
             return np.asarray(np.median(rows, axis=0))
         return np.asarray(np.average(rows, axis=0, weights=weights))
 
-    def _central_update(self, close: ev.CloseRound) -> int:
+    def _as_merged(self, update: UpdateId, merged: MergedRound, chunk: int) -> Vector:
+        """Return the values with which a chunk of an update counts."""
+        sent = self._sent[update]
+        if update not in merged.rebased:
+            return sent.values[chunk]
+        change = sent.values[chunk] - sent.base[chunk]
+        return self._values(self._states[merged.start_hash], chunk) + change
+
+    def _central_update(self, close: ev.CloseRound, merged: MergedRound) -> int:
         """Return the position of the update that is closest to its n - f - 2 nearest ones."""
-        updates = [flat(self._sent[each.manifest.update].values) for each in close.contributions]
+        updates = [
+            flat(self._as_merged(each.manifest.update, merged, k) for k in self._chunks)
+            for each in close.contributions
+        ]
         near = len(updates) - self._plan.terms.aggregation.byzantine - 2
         distances = [sorted(norm(a - b) ** 2 for b in updates) for a in updates]
         return int(np.argmin([sum(row[1 : 1 + near]) for row in distances]))
@@ -362,19 +373,18 @@ class Arithmetic:
                 if chunk in each.wanted:
                     return None, {}  # the rules for replacing it have tests of their own
                 continue
-            if each.manifest.update in merged.baseless:
-                continue
             sent = self._sent[each.manifest.update]
-            rows.append(sent.values[chunk])
+            rows.append(self._as_merged(each.manifest.update, merged, chunk))
             weights.append(each.weight * sent.factors[chunk])
-            has_boost = sent.boosts and sent.base_hash == merged.start_hash
+            is_rebased = each.manifest.update in merged.rebased
+            has_boost = sent.boosts and (is_rebased or sent.base_hash == merged.start_hash)
             boosts.append(sent.boosts[chunk][EXACT_DEPTH] if has_boost else np.ones(1))
         owners = {each.manifest.owner for each in close.contributions}
         is_plain = self._plan.aggregator.is_weighted or len(owners) == len(close.contributions)
         if len(rows) < self._plan.aggregator.least or not is_plain:
             return None, {}
         if self._plan.aggregator.name == "krum":
-            rows = [rows[self._central_update(close)]]
+            rows = [rows[self._central_update(close, merged)]]
             weights = [1.0]
         return self._merged(rows, weights, boosts, self._values(start, chunk)), {}
 

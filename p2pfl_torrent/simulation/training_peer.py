@@ -7,7 +7,7 @@ up are the code of real peers. Subclasses decide what it learns, and how it know
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from random import Random
 
 from msgspec.structs import replace
@@ -132,6 +132,10 @@ class TrainingPeer(ABC):
     async def sleep(self, seconds: float) -> None:
         """See ``Runtime.sleep``."""
         await suspend(lambda wake: self._network.later(self.node, seconds, lambda: wake(None)))
+
+    def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
+        """See ``Runtime.start_soon``."""
+        start_task(function)
 
     def emit(self, event: PeerEvent) -> None:
         """See ``Runtime.emit``."""

@@ -7,7 +7,9 @@ if the same updates gave another model. Members' ``Derivation`` tells the two ap
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import ModelMismatchError
@@ -18,6 +20,7 @@ from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.user_events import WarningIssued
 
 PATIENCE = 2.0  # seconds for an answer; the round waits meanwhile
+LOOKS = 10  # at the members' votes during an exchange that lasts until its deadline
 MAX_FAULTS, RECENT_ROUNDS = 3, 10  # so many faults in so many rounds are an error
 OTHER_RESULT = "other result"  # the topic of the warning about a fault
 REMEDY = (
@@ -45,6 +48,35 @@ class ModelCheck:
         self._local = life.machine.local
         self._faults: set[int] = set()  # recent rounds that a majority has computed otherwise
         self._disputes: set[int] = set()  # the same, also where no majority agrees
+        self._watched_round = 0
+        self._early: dict[PeerId, Derivation | None] = {}  # members asked during its exchange
+
+    def begin(self) -> None:
+        """Ask the members during the exchange, since a deadline may leave no time after it."""
+        life = self._life
+        if life.round_terms.has_deadline and self._watched_round != life.round:
+            self._watched_round = life.round
+            self._early = {}
+            self._runtime.start_soon(partial(self._watch, life.round))
+
+    async def _watch(self, round: int) -> None:
+        life = self._life
+        while True:
+            await self._runtime.sleep(life.round_terms.exchange_timeout / LOOKS)
+            if life.round != round or life.phase != "exchanging":
+                return
+            votes = self._disputed_votes()
+            for member in self._members_to_ask(votes):
+                # A member without a vote may not have merged the last round yet.
+                if member in votes and member not in self._early:
+                    self._early[member] = None
+                    self._runtime.start_soon(partial(self._ask_early, member, round))
+
+    async def _ask_early(self, member: PeerId, round: int) -> None:
+        patience = self._life.round_terms.exchange_timeout
+        answers = await self._runtime.ask_derivations([member], round - 1, patience)
+        if round == self._watched_round:
+            self._early.update(answers)
 
     async def run(self) -> CommonStart | None:
         """Warn if most members began the current round with other weights.
@@ -55,14 +87,12 @@ class ModelCheck:
         Raises:
             ModelMismatchError: again and again, a majority got another model from the same updates.
         """
-        life, own = self._life, self._life.base_hash
-        if life.round == 1 or not life.machine.route.has_common_model:
+        life = self._life
+        own = life.base_hash
+        last = life.round - 1
+        if not (votes := self._disputed_votes()):
             return None
-        owners, signers = self._votes()
-        if Poll(owners.items()).has_majority(own) and Poll(signers.items()).has_majority(own):
-            return None
-        votes, last = {**signers, **owners}, life.round - 1
-        asked = sorted(self._runtime.others(), key=lambda peer: votes.get(peer) == own)[:MAX_ASKED]
+        asked = self._members_to_ask(votes)
         answers = await self._ask(asked, last)
         votes |= {peer: answer.model_hash for peer, answer in answers.items()}
         poll = Poll(votes.items())
@@ -83,8 +113,8 @@ class ModelCheck:
             self._warn(
                 "other model",
                 f"this peer ended with another model than {share}, as after a missed deadline or "
-                "a split. The next round that all complete makes one model again. If this "
-                f"recurs, {advice}.",
+                "a split. It gets one model with them again once the links carry all updates "
+                f"and a model in time. If this recurs, {advice}.",
             )
             return None
         if witnesses := _count_witnesses(ours, alike):
@@ -94,17 +124,45 @@ class ModelCheck:
         is_chosen = is_half and poll.winner == theirs
         return CommonStart(theirs, holders) if is_chosen else None
 
+    def _disputed_votes(self) -> dict[PeerId, bytes]:
+        """Return the members' votes; none if this peer's start weights have a majority."""
+        life = self._life
+        if life.round == 1 or not life.machine.route.has_common_model:
+            return {}
+        owners, signers = self._votes()
+        if all(Poll(votes.items()).has_majority(life.base_hash) for votes in (owners, signers)):
+            return {}
+        return {**signers, **owners}
+
+    def _members_to_ask(self, votes: Votes) -> list[PeerId]:
+        own = self._life.base_hash
+        return sorted(self._runtime.others(), key=lambda peer: votes.get(peer) == own)[:MAX_ASKED]
+
     async def _ask(self, members: Sequence[PeerId], round: int) -> Mapping[PeerId, Derivation]:
         """Ask members how they got the model of a round.
 
         A few silent members delay the round only briefly. If most are silent, this peer or its link
         is probably busy, so it waits longer. Without answers, it cannot recognise a fault.
         """
-        answers = dict(await self._runtime.ask_derivations(members, round, PATIENCE))
-        silent = [peer for peer in members if peer not in answers]
-        if len(silent) > len(answers):
-            answers.update(await self._runtime.ask_derivations(silent, round, ASK_PATIENCE))
+        answers = {peer: answer for peer in members if (answer := self._early.get(peer))}
+        until = self._latest_answer()
+        for patience in (PATIENCE, ASK_PATIENCE):
+            silent = [peer for peer in members if peer not in answers]
+            seconds = min(patience, until - self._runtime.now())
+            if silent and seconds > 0:
+                answers.update(await self._runtime.ask_derivations(silent, round, seconds))
+            if 2 * len(answers) >= len(members):
+                break
         return answers
+
+    def _latest_answer(self) -> float:
+        """Return until when a closed round may wait for answers."""
+        clock = self._life.machine.state.clock
+        if not self._life.round_terms.has_deadline or clock is None or clock.deadline is None:
+            return math.inf
+        if self._early:
+            return clock.deadline
+        return max(clock.deadline, self._runtime.now() + PATIENCE)
 
     def _votes(self) -> tuple[Votes, Votes]:
         """Return the votes of the owners of updates, and of members that only sign averages.

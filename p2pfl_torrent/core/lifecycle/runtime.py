@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -63,6 +63,10 @@ class Runtime(Protocol):
 
     async def sleep(self, seconds: float) -> None:
         """Wait for some time."""
+        ...
+
+    def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
+        """Run a coroutine function in the background, until it returns or this peer stops."""
         ...
 
     def emit(self, event: PeerEvent) -> None:

@@ -10,6 +10,8 @@
     encoders           encode: makes the files of an update, with the codec or with masks
     layer_encoder      the same for a codec with layers
     round_merger       combine and step: averages what the route has delivered
+    merge_bases        chooses the weights to which the changes in updates are added
+    model_downloads    decides when a merge may wait for other members' weights
     carry_over         carries changes that missed the average into the next round
     unsent             stores the changes that a codec has left out
     reports            the report of a round

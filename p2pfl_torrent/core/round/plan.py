@@ -52,6 +52,12 @@ class Plan:
         return _has_noise(self.terms)
 
     @property
+    def limits_influence(self) -> bool:
+        """Whether clipping or a robust rule limits what one member can do to the model."""
+        is_mean = self.aggregator.combine is None and self.aggregator.choose is None
+        return bool(self.terms.clip_norm) or not is_mean
+
+    @property
     def averages_need_start(self) -> bool:
         """Whether the file of an average depends on the start weights of the peer that makes it."""
         compression = self.layout.compression

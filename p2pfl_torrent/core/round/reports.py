@@ -48,7 +48,7 @@ class RoundReporter:
             members=len(self._machine.live),
             seconds=now - self._began,
             exchange_seconds=closed_at - self._began,
-            aggregate_seconds=now - closed_at,
+            download_seconds=now - closed_at,
             model_hash=taken.base_hash.hex(),
             late=True,
             attested=taken.attested,
@@ -60,7 +60,7 @@ class RoundReporter:
     ) -> RoundReport:
         """Return the report of a round that this peer has merged."""
         machine, refused = self._machine, {chunk.owner for chunk in merged.result.refused}
-        owners = owner_reports(close, self._plan.layout, refused, merged.baseless)
+        owners = owner_reports(close, self._plan.layout, refused, merged.baseless, merged.rebased)
         now, closed_at = self._life.runtime.now(), self._life.closed_at
         received = machine.downloader.bytes_received
         return RoundReport(
@@ -75,7 +75,8 @@ class RoundReporter:
             bytes_uploaded=machine.uploader.bytes_uploaded - self._uploaded_before,
             seconds=now - self._began,
             exchange_seconds=closed_at - self._began,
-            aggregate_seconds=now - closed_at,
+            aggregate_seconds=max(0.0, now - closed_at - merged.download_seconds),
+            download_seconds=merged.download_seconds,
             model_hash=merged.model_hash.hex(),
             agreement=self._agreement(),
             extended=close.extended,
@@ -125,13 +126,17 @@ class RoundReporter:
 
 
 def owner_reports(
-    close: ev.CloseRound, layout: Layout, refused: set[PeerId], baseless: Container[UpdateId]
+    close: ev.CloseRound,
+    layout: Layout,
+    refused: set[PeerId],
+    baseless: Container[UpdateId],
+    rebased: Container[UpdateId] = (),
 ) -> tuple[OwnerReport, ...]:
     """Return an entry for each owner: what of its update was merged, or why nothing was.
 
     Args:
         refused: owners whose chunks could not be averaged.
-        baseless: updates whose base model is missing. Their chunks are no substitutes, either.
+        baseless, rebased: as in ``MergeBases``.
     """
     total = len(layout.chunks)
     reports = [
@@ -143,9 +148,10 @@ def owner_reports(
             chunks=len(merged.chunks),
             filled=sum(each.update not in baseless for each in merged.substitutes.values()),
             total=total,
-            status=_status(merged, refused, baseless),
+            status="refused" if merged.manifest.owner in refused else merged.status,
             critical=merged.critical_completeness,
             depth=_depth(merged, layout),
+            is_rebased=merged.manifest.update in rebased,
         )
         for merged in close.contributions
     ]
@@ -162,12 +168,6 @@ def owner_reports(
             OwnerReport(member, close.round, 0, 0.0, 0, 0, total, status, 0.0) for member in members
         ]
     return tuple(sorted(reports, key=lambda report: (report.owner, report.trained_round)))
-
-
-def _status(merged: ev.Contribution, refused: set[PeerId], baseless: Container[UpdateId]) -> str:
-    if merged.manifest.update in baseless:
-        return "another base"
-    return "refused" if merged.manifest.owner in refused else merged.status
 
 
 def _depth(merged: ev.Contribution, layout: Layout) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set, Sized
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
@@ -22,6 +23,8 @@ from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context, File, hold_chunks
+from p2pfl_torrent.core.round.merge_bases import BaseChooser, MergeBases
+from p2pfl_torrent.core.round.model_downloads import ModelDownloads
 from p2pfl_torrent.core.routes.reduce.jobs import (
     average_chunks,
     copy_averages,
@@ -48,15 +51,18 @@ class MergedRound:
     Attributes:
         model_hash: of the new weights.
         start_hash: of the start weights that were used.
-        baseless: updates that were left out, because their base model is unavailable.
+        rebased, baseless: as in ``MergeBases``.
         sources_hash: as ``Derivation.sources``.
+        download_seconds: for which the merge has waited for other members' weights.
     """
 
     result: AggregateResult
     model_hash: bytes
     start_hash: bytes
+    rebased: Set[UpdateId]
     baseless: Set[UpdateId]
     sources_hash: bytes
+    download_seconds: float
 
 
 class RoundMerger:
@@ -68,12 +74,17 @@ class RoundMerger:
         self._layout = context.plan.layout
         self._registry = context.registry
         self._storage = context.storage
+        self._bases = BaseChooser(context)
         self._fetched: dict[bytes, Arrays] = {}  # other members' start weights of this round
 
     # --- the end of a round ------------------------------------------------------------------
 
     async def merge(
-        self, close: ev.CloseRound, base_hash: bytes, common: CommonStart | None = None
+        self,
+        close: ev.CloseRound,
+        base_hash: bytes,
+        common: CommonStart | None,
+        downloads: ModelDownloads,
     ) -> MergedRound:
         """Average a round that this peer started from ``base_hash`` into its checkpoint.
 
@@ -81,39 +92,38 @@ class RoundMerger:
             common: replaces this peer's start weights, unless the round's files need others.
         """
         plan = plan_merge(self._layout, close, self._plan.terms, self._own_source(close.round))
-        bases = await self._storage.bases(self._needing_bases(plan), fetch=True)
-        baseless = {update for update, base in bases.items() if base is None}
+        downloads.seconds = 0.0
+        if close.averages is None:
+            bases = await self._bases.choose(close, plan, base_hash, common, downloads)
+        else:
+            bases = await self._start_of_averages(close, base_hash, common, downloads)
         sources = {
-            chunk: [source for source in listed if source[1] not in baseless]
+            chunk: [source for source in listed if source[1] not in bases.baseless]
             for chunk, listed in plan.sources.items()
         }
-        for update, base in bases.items():
-            if base is not None:  # a second download could fail
-                self._fetched[self._registry[update].manifest.header.base_hash] = base
-        start_hash, start = await self._start(
-            close.round, base_hash, self._start_votes_for_merge(close), common
-        )
-        self._fetched.clear()
         plan = replace(plan, sources=sources)
-        sources_hash = self._hash_sources(plan)
-        merge = partial(plan.merge, self._storage.read, start)
-        bases = {  # layers that change the start itself are weighted by their factors
-            update: base
-            for update, base in bases.items()
-            if self._registry[update].manifest.header.base_hash != start_hash
-        }
+        sources_hash = self._hash_sources(plan, bases.rebased)
+        merge = partial(plan.merge, self._storage.read, bases.start)
         # Exact values are merged as fast as memory delivers them, so threads would gain nothing.
         has_layers = self._layout.compression.is_layered and not is_exact(
             close, self._layout, self._registry
         )
         threads = self._storage.map_chunks if has_layers else None
         result, new_hash = await self._storage.write_checkpoint(
-            close.round, lambda write: merge(write, lambda u: bases.get(u, start), threads)
+            close.round, lambda write: merge(write, bases.base_of, threads)
         )
         self._report_refused(result.refused, close.round)
-        return MergedRound(result, new_hash, start_hash, baseless, sources_hash)
+        return MergedRound(
+            result,
+            new_hash,
+            bases.start_hash,
+            bases.rebased,
+            bases.baseless,
+            sources_hash,
+            downloads.seconds,
+        )
 
-    def _hash_sources(self, plan: AggregationPlan) -> bytes:
+    def _hash_sources(self, plan: AggregationPlan, rebased: Set[UpdateId]) -> bytes:
         """Hash all that decides a merge's result, besides the start weights and the terms."""
 
         def content(update: UpdateId | None, chunk: int) -> bytes | None:
@@ -126,7 +136,7 @@ class RoundMerger:
             for chunk, listed in sorted(plan.sources.items())
             for _, update, weight in listed
         ]
-        return blake3(msgspec.msgpack.encode(merged)).digest()
+        return blake3(msgspec.msgpack.encode([*merged, *sorted(rebased)])).digest()
 
     def _own_source(self, round: int) -> ChunkSource | None:
         """This peer's update, for chunks that nobody else shared where each has its own model."""
@@ -135,12 +145,20 @@ class RoundMerger:
             return None
         return own.manifest.owner, own.manifest.update, 1.0
 
-    def _needing_bases(self, plan: AggregationPlan) -> list[Manifest]:
-        """The updates that can be merged only with the weights that they were trained from."""
-        updates = {update for sources in plan.sources.values() for _, update, _ in sources}
-        if plan.has_averages or not self._layout.compression.needs_base:
-            updates.intersection_update(plan.recycled)
-        return [self._registry[update].manifest for update in sorted(filter(None, updates))]
+    async def _start_of_averages(
+        self,
+        close: ev.CloseRound,
+        base_hash: bytes,
+        common: CommonStart | None,
+        downloads: ModelDownloads,
+    ) -> MergeBases:
+        """Return the weights to which the averages of other members apply."""
+        deciding = self._start_votes_for_merge(close)
+        is_own = common is None and all(m.header.base_hash == base_hash for m in deciding)
+        with nullcontext() if is_own else downloads.timed():
+            start_hash, start = await self._start(close.round, base_hash, deciding, common)
+        self._fetched.clear()
+        return MergeBases(start_hash, start)
 
     def _start_votes_for_merge(self, close: ev.CloseRound) -> list[Manifest]:
         """The manifests whose most common start weights the merge needs; none if any will do."""
@@ -152,9 +170,7 @@ class RoundMerger:
             # Only updates of equal weights can be summed. If members kept their different weights,
             # too few might ever agree again.
             return self._updates_of(close.round)
-        # The mean of layers is a change of the start, so different starts would stay different.
-        has_layers = close.averages is None and self._layout.compression.is_layered
-        if self._plan.steps_from_start or has_layers:
+        if self._plan.steps_from_start:
             merged = (each.manifest for each in close.contributions)
             return [manifest for manifest in merged if manifest.round == close.round]
         return []

@@ -22,6 +22,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.round.carry_over import carry_over
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.hand_in import HandIn
+from p2pfl_torrent.core.round.model_downloads import ModelDownloads
 from p2pfl_torrent.core.round.reports import RoundReporter
 from p2pfl_torrent.core.round.round_merger import MergedRound, RoundMerger
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
@@ -73,6 +74,7 @@ class RoundRunner:
         self._machine = life.machine
         self._record_round = record_round
         self._model_check = ModelCheck(life)
+        self._downloads = ModelDownloads(context, life)
         self._is_called = False
         self._spare_calls = 0  # a loop of fixed length has one left for each round that was skipped
         self._lacked_averages = False  # in the round before
@@ -198,6 +200,7 @@ class RoundRunner:
         life, reporter, start = self.life, self._reporter, self._storage.checkpoint(self.round - 1)
         assert reporter is not None
         round, began = self.round, self.now()
+        self._model_check.begin()
         outcome = await life.wait_for_close()
         if life.has_run_ended and not isinstance(outcome, TakenState):  # no other loop has gone on
             return self._final_result(metrics, began)
@@ -205,7 +208,8 @@ class RoundRunner:
             close, report = None, reporter.report_taken(outcome, metrics)
         else:
             await self._keep_as_received(outcome, start)
-            merged = await self.merger.merge(outcome, self.base_hash, await self._model_check.run())
+            common = await self._model_check.run()
+            merged = await self.merger.merge(outcome, self.base_hash, common, self._downloads)
             close, report = outcome, reporter.report_merged(outcome, merged, metrics)
             await self._record_round(report, outcome, merged)
             self._warn_of_lost_base(outcome, merged)

@@ -167,9 +167,16 @@ def _missing_updates(
             f"the average lacks members that were not running: {named(absent)}. The model does "
             "not learn from their data until they are started.",
         )
-    if unusable := {each.owner for each in others if each.status in ("refused", "another base")}:
+    if invalid := {each.owner for each in others if each.status == "refused"}:
         yield (
             "unusable updates",
-            f"the updates of {named(sorted(unusable))} were left out: their values were invalid, "
-            "or they changed weights that this peer lacks. Look at the logs of those sites.",
+            f"chunks of the updates of {named(sorted(invalid))} were left out, because their "
+            "values were invalid. Look at the logs of those sites.",
+        )
+    if rebased := {each.owner for each in others if each.is_rebased and each.merged}:
+        yield (
+            "rebased updates",
+            f"{named(sorted(rebased))} had trained from other weights, as after a missed deadline "
+            "or a split. That training has counted, but not what only those weights had learned "
+            f"before. {_advice(terms)}",
         )

@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace as replace_struct
 from safetensors.numpy import load_file
 
+from p2pfl_torrent import WarningIssued
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunking import TensorSlice, cut_model
 from p2pfl_torrent.core.model.compression import Compression
@@ -184,24 +185,20 @@ async def test_a_missing_base_is_fetched_from_its_owner() -> None:
 
 
 @pytest.mark.thorough
-async def test_an_update_with_an_unknown_base_is_left_out_and_reported() -> None:
+async def test_an_update_with_an_unknown_base_is_rebased_and_reported() -> None:
     async def lie(member: Member, round: int) -> None:
         if member.number == 1 and round == 2:
             change_round_1(member, claimed=bytes(32))
 
     async with members_of(3, before_exchange=lie, chunk=CHANGES) as members:
         await all_done(members)
-    first_id = members[0].id
-    for member in members[1:]:
-        status_by_owner = statuses(member)
-        assert status_by_owner.pop(first_id) == "another base"
-        assert set(status_by_owner.values()) == {"complete"}
-    assert members[1].reports[1].model_hash == members[2].reports[1].model_hash
-    status_by_owner = statuses(members[0])
-    assert (
-        status_by_owner.pop(first_id) == "another base"
-    )  # its checkpoint does not have the hash that it named
-    assert set(status_by_owner.values()) == {"complete"}  # it fetched the base of the others
+    for member in members:
+        assert set(statuses(member).values()) == {"complete"}
+        assert [o.owner for o in member.reports[1].owners if o.is_rebased] == [members[0].id]
+    assert len({member.reports[1].model_hash for member in members}) == 1
+    topics = {warning.topic for warning in members[1].events_of(WarningIssued)}
+    assert "rebased updates" in topics
+    assert "unusable updates" not in topics
 
 
 def fill_first_chunk(member: Member, owner: PeerId) -> None:

@@ -1,0 +1,116 @@
+"""Decides when a merge may wait for the download of other members' weights.
+
+A model is far larger than an update with layers. A peer whose link cannot bring one would lose
+every round to the attempt, so it merges from its own weights until the link is faster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Set
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.waiting import transfer_seconds
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.context import FETCH_SHARE, Context
+
+RISKED_SHARE = 0.15  # of the deadline, on average over rounds, for downloads that may be in vain
+FASTER = 2.0  # times the rate at which a download has failed; the link then gets another attempt
+
+
+class _Attempt(NamedTuple):
+    """A download of start weights.
+
+    Attributes:
+        paused_until: the last round in which a further download needs a reason to end better.
+        rate: of the link before the download, in bytes per second.
+        was_cut: whether its round had lacked chunks.
+    """
+
+    paused_until: int
+    holders: Set[PeerId]
+    rate: float
+    was_cut: bool
+    has_failed: bool
+
+
+class ModelDownloads:
+    """Limits and measures the time for which merges wait for weights.
+
+    Attributes:
+        seconds: that the current merge has waited so far.
+    """
+
+    def __init__(self, context: Context, life: Lifecycle) -> None:
+        self.seconds = 0.0
+        self._context = context
+        self._life = life
+        self._size = context.plan.state.nbytes
+        self._last: _Attempt | None = None
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        """Add the time of the block to ``seconds``."""
+        began = self._life.runtime.now()
+        yield
+        self.seconds += self._life.runtime.now() - began
+
+    @property
+    def was_slow(self) -> bool:
+        """Whether this merge has waited for longer than members wait for a base."""
+        return self.seconds > self._share_of_timeout(FETCH_SHARE)
+
+    def has_room(self, close: ev.CloseRound) -> bool:
+        """Whether the link seems to carry a round's updates and a model within the deadline."""
+        if not self._life.round_terms.has_deadline:
+            return True
+        local = self._context.local
+        others = [each for each in close.contributions if each.manifest.owner != local]
+        if 2 * sum(each.status == "partial" for each in others) > len(others):
+            return False
+        current = [each.manifest for each in others if each.manifest.round == close.round]
+        needed = self._size + sum(manifest.header.payload_bytes for manifest in current)
+        return needed <= self._rate() * self._share_of_timeout(1.0)
+
+    async def fetch_start(
+        self, close: ev.CloseRound, start_hash: bytes, holders: Collection[PeerId]
+    ) -> Arrays | None:
+        """Download start weights; None if that fails, or is not worth an attempt in this round."""
+        slow = {each.manifest.owner for each in close.contributions if each.status == "partial"}
+        if slow.issuperset(holders) or not self.has_room(close) or self._is_paused(close, holders):
+            return None
+        rate = self._rate()
+        with self.timed():
+            start = await self._context.storage.fetch_start(start_hash, holders, is_patient=True)
+        pause = int(self.seconds / self._share_of_timeout(RISKED_SHARE))
+        self._last = _Attempt(
+            close.round + pause, set(holders), rate, _is_cut(close), start is None
+        )
+        return start
+
+    def _is_paused(self, close: ev.CloseRound, holders: Collection[PeerId]) -> bool:
+        """Whether a download would probably be in vain, and the last one was too costly to risk it.
+
+        After a cut round, models may differ again whatever their start was.
+        """
+        last = self._last
+        if last is None or close.round > last.paused_until:
+            return False
+        if not last.has_failed:
+            return _is_cut(close)
+        has_recovered = last.was_cut and not _is_cut(close)
+        is_faster = self._rate() > FASTER * last.rate
+        return not (has_recovered or is_faster or last.holders.isdisjoint(holders))
+
+    def _rate(self) -> float:
+        return self._life.machine.state.picker.total_rate()
+
+    def _share_of_timeout(self, share: float) -> float:
+        return transfer_seconds(self._life.round_terms, self._size, share)
+
+
+def _is_cut(close: ev.CloseRound) -> bool:
+    return close.closed_by != "complete"
