@@ -145,6 +145,14 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     return OTHER_VERSION if has_other_label and not found else "; ".join(found)
 
 
+def explain_stored_differences(ours: Terms, stored: Terms) -> str:
+    """As ``explain_differences``, for a stored run, whose schedule may be changed."""
+    text = explain_differences(ours, stored.with_schedule(ours.rounds))
+    if stored.drift_correction and not ours.drift_correction:  # as after a repeated ``init``
+        return f"{text} (that run needs the line `drift_correction: auto` under `federate:`)"
+    return text
+
+
 def _key_of(path: str) -> str:
     """Return the configuration key that sets a term."""
     if path in _KEYS:

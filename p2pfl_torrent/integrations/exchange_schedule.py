@@ -139,7 +139,7 @@ class ExchangeSchedule(ABC):
         self._link.set_phase(TrainerPhase.RUNNING)
         self._result_warnings = self._link.result_warnings
         try:
-            self.peer.schedule_link.use_optimizer(training.optimizer)
+            self.peer.schedule_link.use_optimizer(training.optimizer, trains=self._num_samples != 0)
             self._rounds = self.peer.rounds()
             with self._waiting(self.peer):
                 self._resume()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,14 +13,16 @@ import torch
 from torch import nn, optim
 from torch.utils.hooks import RemovableHandle
 
-from p2pfl_torrent.core.model.restated_norms import NormValues
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.learning.norm_layers import batch_norms
 from p2pfl_torrent.learning.optimizers import (
+    all_optimizers,
     call_before_updates,
+    finds_own_rate,
     gradient_scale,
     stepping_optimizers,
 )
+from p2pfl_torrent.learning.restated_layer import RestatedLayer
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.wrappers import parameters_by_name
 
@@ -28,7 +31,7 @@ SPIKE = 5.0  # times that norm; a larger mean comes from a few outliers
 
 Adjustments = Iterable[tuple[str, Array]]
 """The name of a parameter with the offset of its gradients, or the prefix of a BatchNorm layer
-with the `NormValues` of the swarm's layer and of the restated one."""
+with its ``Restatement.table``."""
 
 
 @dataclass(slots=True)
@@ -64,21 +67,26 @@ class CorrectedSteps:
 
     Attributes:
         obstacle: why these optimizers' steps cannot be corrected; empty if they can.
+        rate_finder: the class name of an optimizer that finds its own learning rate, if any.
         is_closed: whether the corrections have ended for good.
     """
 
     def __init__(self, model: nn.Module, optimizer: object) -> None:
         self._model = model
         self.obstacle = ""
+        self.rate_finder = ""
         self.is_closed = False
         self._optimizers: list[Any] = []
         self._hooks: list[RemovableHandle] = []
         self._parameters: dict[str, torch.Tensor] = {}
         self._offsets: dict[torch.Tensor, torch.Tensor] = {}
         self._sums: dict[torch.Tensor, _GradientSum] = {}
-        self._norms: dict[torch.Tensor, tuple[nn.Module, torch.Tensor]] = {}  # by their weights
+        self._norms: dict[torch.Tensor, RestatedLayer] = {}  # by their weights
         self._measured: set[torch.Tensor] = set()
         self._stepped: set[torch.Tensor] = set()
+        self._embeddings: set[torch.Tensor] = set()
+        self._step_counts: Counter[int] = Counter()  # by the id of the optimizer
+        self._without_gradient: set[torch.Tensor] = set()  # so far, and in no optimizer
         self._is_resumed = False
         self.use(optimizer)
 
@@ -86,6 +94,11 @@ class CorrectedSteps:
     def has_optimizer(self) -> bool:
         """Whether there is an optimizer whose steps can be corrected."""
         return bool(self._optimizers) and not self.obstacle
+
+    @property
+    def steps_taken(self) -> int:
+        """The most steps that one of the optimizers has taken since ``begin``."""
+        return max(self._step_counts.values(), default=0)
 
     def use(self, optimizer: object) -> bool:
         """Take these optimizers for the next ``begin`` if any is new; return whether one is."""
@@ -95,6 +108,8 @@ class CorrectedSteps:
         self._release_optimizers()
         self._optimizers = optimizers
         self.obstacle = _find_obstacle(self._model, optimizers)
+        finders = filter(finds_own_rate, all_optimizers(optimizer))
+        self.rate_finder = next((type(each).__name__ for each in finders), "")
         return True
 
     @torch.inference_mode(False)
@@ -111,7 +126,9 @@ class CorrectedSteps:
         if not self.has_optimizer:
             return
         trained = {p for optimizer in self._optimizers for p in _parameters_of(optimizer)}
+        self._without_gradient = {p for p in self._parameters.values() if p.requires_grad} - trained
         self._measured = {self._parameters[name] for name in measured if name in self._parameters}
+        self._embeddings = set(_embedding_tables(self._model))
         norms = batch_norms(self._model)
         for name, array in adjustments:
             parameter = self._parameters.get(f"{name}weight" if name in norms else name)
@@ -121,7 +138,8 @@ class CorrectedSteps:
             if name not in norms:
                 self._offsets[parameter] = _wide_zeros(parameter).copy_(values)
             elif self.needs_gradient(f"{name}bias") and self._parameters[f"{name}bias"] in trained:
-                self._norms[parameter] = norms[name], values.to(parameter.device, _wide(parameter))
+                table = values.to(parameter.device, _wide(parameter))
+                self._norms[parameter] = RestatedLayer(norms[name], table)
         if not self._hooks:  # new ones would make torch compile the step again
             self._install_hooks()
 
@@ -147,12 +165,24 @@ class CorrectedSteps:
             self._hooks.pop().remove()
 
     def _forget_round(self) -> None:
-        for collection in (self._offsets, self._sums, self._norms, self._stepped):
+        for collection in (
+            self._offsets,
+            self._sums,
+            self._norms,
+            self._stepped,
+            self._step_counts,
+        ):
             collection.clear()
 
-    def has_stepped(self, name: str) -> bool:
-        """Whether an optimizer has had a gradient of this parameter since ``begin``."""
-        return self._parameters.get(name) in self._stepped
+    def may_be_trained_elsewhere(self, name: str) -> bool:
+        """Whether a parameter may have had gradients since ``begin``, but no step of ours.
+
+        That is not so for a moving average, which is in no optimizer and gets no gradients.
+        """
+        if not self.needs_gradient(name) or (parameter := self._parameters[name]) in self._stepped:
+            return False
+        is_passive = parameter in self._without_gradient and parameter.grad is None
+        return not (is_passive and self._stepped)
 
     def needs_gradient(self, name: str) -> bool:
         """Whether this is a parameter that is not frozen."""
@@ -174,11 +204,13 @@ class CorrectedSteps:
     def _before_step(self, optimizer: Any) -> None:
         if _records_cuda_graph():  # its replays would use these tensors after they are freed
             return
+        self._step_counts[id(optimizer)] += 1
         gradients = {p: p.grad for p in _parameters_of(optimizer) if p.grad is not None}
+        self._without_gradient = {p for p in self._without_gradient if p.grad is None}
         for parameter in gradients.keys() - self._stepped:
             self._stepped.add(parameter)
             if parameter in self._norms:
-                _restate(*self._norms[parameter], is_resumed=self._is_resumed)
+                self._norms[parameter].restate(is_resumed=self._is_resumed)
             if parameter in self._measured and not gradients[parameter].is_sparse:
                 self._sums[parameter] = _GradientSum(optimizer, _wide_zeros(parameter))
         corrected = {
@@ -215,9 +247,9 @@ class CorrectedSteps:
     def _correct(self, gradients: dict[torch.Tensor, torch.Tensor]) -> None:
         if gradients:
             torch._foreach_add_([self._sums[p].total for p in gradients], [*gradients.values()])
-        if shifted := [parameter for parameter in gradients if parameter in self._offsets]:
-            offsets = [self._offsets[parameter] for parameter in shifted]
-            torch._foreach_add_([gradients[parameter] for parameter in shifted], offsets)
+        for parameter, gradient in gradients.items():
+            if parameter in self._offsets:
+                self._add_offset(parameter, gradient, self._offsets[parameter])
 
     def _correct_scaled(
         self,
@@ -235,16 +267,26 @@ class CorrectedSteps:
             found.total.addcdiv_(gradient.masked_fill(is_skipped, 0), scale)
             found.skipped = found.skipped + is_skipped
             if parameter in self._offsets:
-                gradient.addcmul_(self._offsets[parameter], scale)
+                self._add_offset(parameter, gradient, self._offsets[parameter] * scale)
+
+    def _add_offset(
+        self, parameter: torch.Tensor, gradient: torch.Tensor, offset: torch.Tensor
+    ) -> None:
+        """Add the offset wherever the gradient is not 0, or everywhere in an embedding.
+
+        Without a gradient to counter it, Adam turns an offset into full steps. But most rows of an
+        embedding lack a gradient in any one step, and would hardly be corrected at all.
+        """
+        if parameter in self._embeddings:
+            gradient.add_(offset)
+        else:
+            gradient.addcmul_(offset, torch.ne(gradient, 0, out=torch.empty_like(gradient)))
 
 
-def _restate(norm: nn.Module, values: torch.Tensor, *, is_resumed: bool) -> None:
-    """Restate a layer, unless it comes from a checkpoint in which a step has done that."""
-    tensors = [getattr(norm, name) for name in NormValues._fields]
-    common, restated = values.to(tensors[0].device)
-    change = torch.stack(tensors[:2]) - common[:2]  # of the weight and the bias
-    for tensor, new in zip(tensors, [*(restated[:2] + change), *restated[2:]], strict=True):
-        tensor.copy_(torch.where(change.any(), tensor, new) if is_resumed else new)
+def _embedding_tables(model: nn.Module) -> Iterator[torch.Tensor]:
+    for module in model.modules():
+        if isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
+            yield from module.parameters()
 
 
 def _find_obstacle(model: nn.Module, optimizers: Iterable[Any]) -> str:
@@ -256,12 +298,15 @@ def _find_obstacle(model: nn.Module, optimizers: Iterable[Any]) -> str:
         if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
             return f"a {type(optimizer).__name__} takes no hooks, unlike the optimizers of torch"
         if _extends_a_step(type(optimizer)):  # a hook would send gradients that still lack noise
-            return f"the step of {type(optimizer).__name__} may change gradients for its base class"
+            return (
+                f"{type(optimizer).__name__} overrides the step of a base class, and the library "
+                "cannot tell at which point its gradients are final"
+            )
     return ""
 
 
 def _extends_a_step(kind: type) -> bool:
-    """Whether a class overrides the step of a complete optimizer."""
+    """Whether a class overrides the step of a base class other than torch's ``Optimizer``."""
     bases = (base for base in kind.__mro__ if base is not optim.Optimizer and "step" in vars(base))
     return len({inspect.unwrap(vars(base)["step"]) for base in bases}) > 1
 

@@ -7,13 +7,20 @@ from collections.abc import Iterator
 import numpy as np
 from torch import nn
 
+from p2pfl_torrent.core.model.control_variates import SHARES
 from p2pfl_torrent.core.model.drift_correction import (
     corrected_names,
     gradient_offsets,
+    has_secure_sums,
     next_controls,
 )
 from p2pfl_torrent.core.model.own_tensors import as_own, own_part
-from p2pfl_torrent.core.model.restated_norms import NormValues, Restatement, statistics_spec
+from p2pfl_torrent.core.model.restated_norms import (
+    NormValues,
+    Restatement,
+    is_undone,
+    statistics_spec,
+)
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, is_changed
 from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.norm_layers import exchanged_norms
@@ -26,9 +33,12 @@ class Corrections:
 
     Args:
         spec: the model's exchanged tensors.
+        spares_rate_finders: whether an optimizer that finds its own rate gets no offsets.
+        stops_if_undone: whether restating ends for good once a round's training has undone it.
 
     Attributes:
         norms: the ``eps`` of each layer that is restated, by the prefix of its tensors' names.
+        was_undone: whether restating has ended for that reason.
     """
 
     def __init__(
@@ -39,15 +49,33 @@ class Corrections:
         *,
         corrects_drift: bool,
         restates_norms: bool,
+        spares_rate_finders: bool = False,
+        stops_if_undone: bool = False,
     ) -> None:
         self._spec = spec
         self._steps = steps
         self._corrects_drift = corrects_drift
+        self._spares_rate_finders = spares_rate_finders
+        self._stops_if_undone = stops_if_undone
+        self.was_undone = False
         self._measured = corrected_names(spec) if corrects_drift else []
         self.norms = exchanged_norms(model, spec, NormValues._fields) if restates_norms else {}
         self._restatements: dict[str, Restatement] = {}
         self._start: Arrays = {}
         self._is_resumed = False
+
+    @property
+    def adds_offsets(self) -> bool:
+        """Whether this site's gradients are corrected."""
+        return self._corrects_drift and not (self._spares_rate_finders and self._steps.rate_finder)
+
+    @property
+    def sends_gradients(self) -> bool:
+        """Whether updates have this site's mean gradients; known from the first ``begin`` on.
+
+        They stay in a secure sum even without offsets, because they hide those of the other sites.
+        """
+        return self.adds_offsets or (SHARES in self._start and has_secure_sums(self._start))
 
     def begin(self, start: Arrays, *, is_resumed: bool = False) -> None:
         """Start a round. The model does not change before the first step of an optimizer.
@@ -64,12 +92,13 @@ class Corrections:
             for prefix, eps in self.norms.items()
             if f"{prefix}running_mean" in own
         }
-        self._steps.begin(self._adjustments(), self._measured, is_resumed)
+        measured = self._measured if self.sends_gradients else []
+        self._steps.begin(self._adjustments(), measured, is_resumed)
 
     def _adjustments(self) -> Iterator[tuple[str, Array]]:
         for prefix, restatement in self._restatements.items():
-            yield prefix, np.array([restatement.common, restatement.restated])
-        if self._corrects_drift:
+            yield prefix, restatement.table()
+        if self.adds_offsets:
             yield from gradient_offsets(self._spec, self._start)
 
     def complete(self, trained: Arrays) -> dict[str, Array]:
@@ -79,11 +108,13 @@ class Corrections:
         within the round.
         """
         update = dict(trained)
-        for prefix, restatement in self._restatements.items():
-            is_trained = any(self._is_changed(trained, prefix + n) for n in ("weight", "bias"))
-            if is_trained and self._steps.may_be_restated(prefix):
-                layer = restatement.convert_back(NormValues.read(trained, prefix))
-                update |= layer.rounded(trained, prefix)
+        layers = self._restated_layers(trained)
+        if self._stops_if_undone and is_undone(layers):
+            self.was_undone = True
+            self.norms = {}
+        else:
+            for restatement, layer in layers.items():
+                update |= restatement.convert_back(layer).rounded(trained, restatement.prefix)
         if self.norms:
             update |= as_own(self._own_statistics(trained))
         if self._corrects_drift:
@@ -91,9 +122,17 @@ class Corrections:
                 self._spec,
                 self._start,
                 self._steps.gradient_sum,
-                is_resumed=self._is_resumed,
+                is_resumed=self._is_resumed and self.sends_gradients,
             )
         return update
+
+    def _restated_layers(self, trained: Arrays) -> dict[Restatement, NormValues]:
+        return {
+            restatement: NormValues.read(trained, prefix)
+            for prefix, restatement in self._restatements.items()
+            if any(self._is_changed(trained, prefix + name) for name in ("weight", "bias"))
+            if self._steps.may_be_restated(prefix)
+        }
 
     def _own_statistics(self, trained: Arrays) -> dict[str, Array]:
         """Return the model's statistics, or the earlier ones of a layer that has seen no data."""
@@ -110,7 +149,7 @@ class Corrections:
         return [
             name
             for name in self._measured or [f"{prefix}weight" for prefix in self.norms]
-            if self._steps.needs_gradient(name) and not self._steps.has_stepped(name)
+            if self._steps.may_be_trained_elsewhere(name)
             if self._is_changed(trained, name)
         ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from typing import Any
 
@@ -13,6 +14,9 @@ from p2pfl_torrent.learning.wrappers import unwrap_optimizer
 
 Optimizers = optim.Optimizer | Sequence[optim.Optimizer]
 """One optimizer, or all of a model that has several."""
+
+OWN_RATE_CLASSES = re.compile("Prodigy|DAdapt|DoW?G|COCOB|Mechanic|Momo")
+OWN_RATE_OPTIONS = {"d0", "growth_rate", "reps_rel"}  # of Prodigy, D-Adaptation and DoG
 
 
 def all_optimizers(given: object) -> list[Any]:
@@ -60,6 +64,13 @@ def _members(value: object) -> Iterator[object]:
 def _is_optimizer(value: object) -> bool:
     has_parameters = hasattr(value, "param_groups") or hasattr(value, "param_group")
     return has_parameters and callable(getattr(value, "step", None))
+
+
+def finds_own_rate(optimizer: object) -> bool:
+    """Whether an optimizer is known to estimate its learning rate from the gradients."""
+    if any(OWN_RATE_CLASSES.search(kind.__name__) for kind in type(optimizer).__mro__):
+        return True
+    return not OWN_RATE_OPTIONS.isdisjoint(getattr(optimizer, "defaults", None) or ())
 
 
 def has_state(optimizer: object) -> bool:

@@ -147,9 +147,9 @@ class PeerParts:
         if self.inner.round > self.inner.member.life.total:
             self.model.corrections.close()
 
-    def follow_optimizer(self, *, is_new: bool) -> None:
+    def follow_optimizer(self, *, is_new: bool, trains: bool) -> None:
         """As ``SiteCorrections.follow_optimizer``, and issue its warnings."""
-        self.model.corrections.follow_optimizer(is_new=is_new)
+        self.model.corrections.follow_optimizer(is_new=is_new, trains=trains)
         self.inner.feed.warnings.issue()
 
     def restore_weights(self) -> bool:

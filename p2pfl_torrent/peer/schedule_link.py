@@ -67,9 +67,10 @@ class ScheduleLink:
             self._parts.output.print(text)
 
     def print_corrections(self) -> None:
-        """Print the plan's line on the corrections for unlike data, if any is in force."""
-        if self._parts is not None and (corrected := self._parts.model.corrections.describe()):
-            self.print(f"  this site corrects {corrected} for unlike data")
+        """Print the plan's lines on the corrections for unlike data, if any is in force."""
+        if self._parts is not None:
+            for line in self._parts.model.corrections.plan_lines():
+                self.print(f"  {line}")
 
     def expect_checkpoint(self, round_of: Callable[[int], int]) -> None:
         """Set ``PeerParts.checkpoint_round``, before joining."""
@@ -80,10 +81,12 @@ class ScheduleLink:
         """Raise ConfigError if the model no longer has the tensors that the peer exchanges."""
         self._ask("attach", lambda parts: bool(parts.model.arrays()), bool)
 
-    def use_optimizer(self, optimizer: object) -> None:
+    def use_optimizer(self, optimizer: object, *, trains: bool) -> None:
         """Correct the steps of a trainer's optimizers; with None, of those that the peer has."""
         is_new = self._steps is not None and self._steps.use(optimizer)
-        self._ask("attach", lambda parts: parts.follow_optimizer(is_new=is_new), None)
+        self._ask(
+            "attach", lambda parts: parts.follow_optimizer(is_new=is_new, trains=trains), None
+        )
 
     def has_checkpoint(self, round: int) -> bool:
         """As ``PeerParts.has_checkpoint``."""

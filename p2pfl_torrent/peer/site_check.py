@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.auto_mode import adopt_choice
-from p2pfl_torrent.config.term_differences import compare_versions, explain_differences
+from p2pfl_torrent.config.term_differences import compare_versions, explain_stored_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.member_messages import Join, MemberResponse, Mismatch, Refused
@@ -76,7 +76,7 @@ def differences_from_stored_run(config: PeerConfig) -> str:
     if stored is None or not has_finished_round(folder):
         return ""
     ours = _with_model_of(config, stored.terms)
-    return explain_differences(ours, stored.terms.with_schedule(ours.rounds))
+    return explain_stored_differences(ours, stored.terms)
 
 
 def compare_with_members(config: PeerConfig) -> dict[str, str]:

@@ -105,7 +105,64 @@ def test_the_plan_names_the_corrections(capsys):
         return model.state_dict()
 
     together(second)
-    assert "corrects drift and BatchNorm's statistics" in capsys.readouterr().err
+    plan = capsys.readouterr().err
+    assert "corrects drift and BatchNorm's statistics" in plan
+    assert "sends its mean gradients" in plan
+
+
+@pytest.mark.thorough
+def test_a_site_that_only_validates_needs_no_optimizer():
+    def second(config):
+        model = network()
+        site = p2pfl_torrent.attach(model, config=config, num_samples=0, steps_per_round=1)
+        for _ in range(ROUNDS):
+            site.step()
+        return model.state_dict()
+
+    assert not [each for each in together(second)[1] if "not corrected" in each]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["frozen", "outside the optimizer", "without weights"])
+def test_a_trained_layer_does_not_silence_the_warning_about_another(kind):
+    def partly_trained(config, number=1, **options):
+        body = nn.BatchNorm1d(4, momentum=0.3, affine=kind != "without weights")
+        model = nn.Sequential(body.requires_grad_(kind != "frozen"), head := network())
+        optimizer = torch.optim.Adam(head.parameters(), RATE)
+        train(model, optimizer, samples(number), attached(model, optimizer, config, **options))
+        return model.state_dict()
+
+    found = together(partly_trained, first=partly_trained)[1]
+    assert ["layer '0'" in each and "evaluation mode" in each for each in found] == [True, True]
+
+
+@pytest.mark.thorough
+def test_with_auto_a_program_that_bounds_its_change_keeps_that_bound():
+    def bounded(config, number=1, **options):
+        model = network()
+        optimizer = torch.optim.Adam(model.parameters(), RATE)
+        site = attached(model, optimizer, config, steps_per_round=1, **options)
+        x, y = samples(number)
+        for _ in range(ROUNDS):
+            start = copy.deepcopy(model.state_dict())
+            for _ in range(STEPS):
+                optimizer.zero_grad()
+                cross_entropy(model(x), y).backward()
+                optimizer.step()
+            for name, parameter in model.named_parameters():
+                parameter.data.clamp_(start[name] - 0.01, start[name] + 0.01)
+            site.step()
+        return model.state_dict()
+
+    weights, found = together(bounded, {**PLAIN, "chunk.norm_policy": "auto"}, bounded)
+    assert (weights["1.weight"] - 1).abs().max() < ROUNDS * 0.0101
+    assert ["pulls BatchNorm's weights back" in each for each in found] == [True, True]
+
+
+@pytest.mark.thorough
+def test_unlike_sites_are_warned_that_one_step_is_too_few_to_restate():
+    found = together(partial(loop, steps=1), first=partial(loop, steps=1))[1]
+    assert ["take ten or more steps" in each for each in found] == [True, True]
 
 
 @pytest.mark.thorough

@@ -116,6 +116,41 @@ def test_no_gradient_is_read_before_a_subclass_has_added_its_noise():
     assert not site.update()["weight:c"].any()
 
 
+@pytest.mark.parametrize("is_scaled", [False, True])
+def test_a_value_whose_gradient_is_zero_gets_no_offset(is_scaled):
+    model = line()
+    Site(model, optimizer := SGD(model.parameters(), lr=1, momentum=0))
+    if is_scaled:
+        optimizer.found_inf = torch.tensor(0.0)
+    model.weight.grad = torch.tensor([[1.0, 0.0, -2.0]])
+    optimizer.step()
+    assert model.weight.tolist() == [[-1.5, 0, 1.5]]
+
+
+def test_an_embeddings_unused_rows_get_their_offset():
+    model = nn.Embedding(2, 1)
+    Site(model, optimizer := optim.SGD(model.parameters(), lr=1))
+    model(torch.tensor(0)).backward()
+    optimizer.step()
+    assert model.weight.grad.tolist() == [[1.5], [0.5]]
+
+
+@pytest.mark.parametrize("gets_gradient", ["never", "before the step", "after the step"])
+def test_a_part_outside_the_optimizer_is_uncorrected_only_if_it_gets_gradients(gets_gradient):
+    trained, other = model = nn.ModuleList([line(), line()])
+    site = Site(model, optimizer := optim.SGD(trained.parameters(), lr=1))
+    backward(trained, 1)
+    if gets_gradient == "before the step":
+        backward(other, 1)
+    optimizer.step()
+    model.zero_grad()
+    if gets_gradient == "after the step":
+        backward(other, 1)
+    other.load_state_dict(trained.state_dict())
+    expected = [] if gets_gradient == "never" else ["1.weight"]
+    assert site.corrections.uncorrected(site.update()) == expected
+
+
 def test_a_step_with_a_closure_is_corrected():
     model = line()
     Site(model, optimizer := optim.SGD(model.parameters(), lr=1))
@@ -235,10 +270,49 @@ def test_the_first_step_gives_a_layer_the_sites_statistics_and_keeps_its_functio
     model = wrap(norm())
     Site(model, optimizer := optim.SGD(model.parameters(), lr=0), corrects_drift=False)
     assert all(map(torch.equal, model.state_dict().values(), norm().state_dict().values()))
-    train(model, optimizer, 1)
+    train(model.eval(), optimizer, 1)
 
     assert next(model.buffers()).tolist() == [2, 2, 2]
     torch.testing.assert_close(model.eval()(X), norm().eval()(X))
+
+
+@pytest.mark.filterwarnings("ignore:.*jit.script")
+@pytest.mark.parametrize("wrap", [lambda model: model, torch.jit.script])
+@pytest.mark.parametrize("momentum", [0.1, 1.0, None])
+@pytest.mark.parametrize("passes", [1, 3])
+def test_the_statistics_keep_what_was_measured_before_the_first_step(passes, momentum, wrap):
+    model = nn.BatchNorm1d(3, momentum=momentum)
+    model.num_batches_tracked += 5
+    expected = copy.deepcopy(model)
+    expected.running_mean.fill_(2)
+    expected.running_var.fill_(9)
+    model = wrap(model)
+    Site(model, optimizer := optim.SGD(model.parameters(), lr=0))
+    for _ in range(passes):
+        model(X).sum().backward()
+        expected(X)
+    optimizer.step()
+    torch.testing.assert_close(list(model.buffers()), list(expected.buffers()))
+
+
+@pytest.mark.parametrize("variance", [9, 0])
+@pytest.mark.parametrize("steps_before", [0, 1])
+def test_a_pruned_channel_is_sent_as_zeros(steps_before, variance):
+    model = norm()
+    site = Site(model, optimizer := optim.SGD(model.parameters(), lr=0), variance=variance)
+    train(model, optimizer, steps_before)
+    for parameter in model.parameters():
+        parameter.data[1] = 0
+    train(model, optimizer, 1)
+    assert [each[1] for each in site.sent_model().parameters()] == [0, 0]
+
+
+def test_weights_that_are_written_before_the_first_step_are_sent_as_written():
+    model = norm()
+    site = Site(model, optimizer := optim.SGD(model.parameters(), lr=0))
+    written = [parameter.data.mul_(0.8).clone() for parameter in model.parameters()]
+    train(model, optimizer, 1)
+    torch.testing.assert_close(list(site.sent_model().parameters()), written)
 
 
 def test_the_update_has_the_weights_converted_back_and_the_sites_statistics():
@@ -302,7 +376,7 @@ def test_a_critics_step_leaves_the_generators_graph_usable():
     optimizers[1].step()
     critic(fake).square().sum().backward()
     optimizers[0].step()
-    assert generator[0].running_mean.tolist() == [2, 2, 2]
+    torch.testing.assert_close(generator[0].running_mean, 0.9 * 2 + 0.1 * X.mean(0))
 
 
 @pytest.mark.parametrize("kind", ["tied", "frozen bias"])

@@ -10,7 +10,8 @@ A site without a c_i trains uncorrected, and takes c for c_i and n for m.
 
 The corrections must cancel in the swarm's mean, because Adam turns even a tiny constant rest into
 full steps. So a site that has no gradient of a parameter sends zeros, and all sites add c - s c_i,
-where s is the share of the weight of the sites that have had one.
+where s is the share of the weight of the sites that have had one. The exception is a value whose
+gradient is exactly 0 in a step: it gets no offset in that step, unless it is in an embedding.
 
 With secure sums, a sum with the other sites' zeros would hide nothing, and s would reveal their
 numbers of samples. So ``SHARES`` has integers, whose mean is not weighted, and a c_i is sent and
@@ -30,6 +31,11 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 WHOLE_SHARE = 4096  # stands for s = 1
 STEPS = SHARES + OWN_SUFFIX
 """The number of steps m of each parameter; 0 if the site has no c_i for it."""
+
+POSSIBLE_CAUSE = (
+    " federate.drift_correction changes the gradients, and can cause this: try a run without it."
+)
+"""Ends the messages about a diverging training while the correction is in force."""
 
 GradientSum = Callable[[str], tuple[Array, int] | None]
 """Returns the sum of a parameter's gradients and their number; None if it has had none."""
@@ -83,13 +89,17 @@ def next_controls(
     return {**controls, SHARES: shares, STEPS: steps}
 
 
+def has_secure_sums(start: Arrays) -> bool:
+    """Whether the control variates of this swarm travel in secure sums."""
+    return np.issubdtype(start[SHARES].dtype, np.integer)
+
+
 def _share(start: Arrays, index: int) -> float:
     return min(1.0, max(0.0, float(start[SHARES][index]) / WHOLE_SHARE))
 
 
 def _is_withheld(start: Arrays, index: int) -> bool:
-    has_secure_sums = np.issubdtype(start[SHARES].dtype, np.integer)
-    return has_secure_sums and _share(start, index) < 1
+    return has_secure_sums(start) and _share(start, index) < 1
 
 
 def _earlier_steps(start: Arrays, index: int) -> int:

@@ -12,6 +12,7 @@ the weight and the bias converted back, and the site's own statistics.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -24,6 +25,11 @@ STATISTICS = ("running_mean", "running_var")
 MAX_LEVERAGE = 4.0
 """By how much converting back may magnify a change. Without a limit, a channel that is constant at
 one site, where r is almost 0, would be ruined for all others."""
+
+UNDONE = 0.4
+"""A round that leaves less than this share of the restatement has undone it. Ordinary training
+leaves nearly all of it, and long rounds with strong weight decay about half."""
+NEGLIGIBLE = 0.1  # a restatement's size beside the weights, below which undoing it does no harm
 
 Vector = npt.NDArray[np.float64]
 
@@ -64,6 +70,7 @@ class Restatement:
     """
 
     def __init__(self, start: Arrays, own: Arrays, prefix: str, eps: float) -> None:
+        self.prefix = prefix
         self.common = common = NormValues.read(start, prefix)
         mean, variance = (widened(own[prefix + name]) for name in STATISTICS)
         ratio, self._shift = _ratio_and_shift(start, own, prefix, eps)
@@ -72,6 +79,14 @@ class Restatement:
         exact = NormValues(ratio * common.weight, bias, mean, variance)
         self.restated = NormValues.read(exact.rounded(start, prefix), prefix)
 
+    def table(self) -> Vector:
+        """Return all that is needed to restate a module, with the shape (5, 2, channels).
+
+        The pairs are the swarm's weight and bias, its statistics, the same two of the restated
+        layer, and the factors by which a change of the weight enters the restated weight and bias.
+        """
+        return np.reshape([*self.common, *self.restated, self._divisor, self._shift], (5, 2, -1))
+
     def convert_back(self, trained: NormValues) -> NormValues:
         """Return the layer to send: the swarm's, with what training has changed in this one."""
         common = self.common
@@ -79,12 +94,29 @@ class Restatement:
         weight_change = change.weight / self._divisor
         weight = common.weight + weight_change
         bias = common.bias + change.bias - self._shift * weight_change
+        is_pruned = trained.weight == 0  # such a channel computes the same with any statistics
+        weight = np.where(is_pruned, trained.weight, weight)
+        bias = np.where(is_pruned, trained.bias, bias)
         if not (change.running_mean.any() or change.running_var.any()):  # in evaluation mode
             return common._replace(weight=weight, bias=bias)
         # If a channel has another constant at each site, the mean variance must not become 0.
         least = np.square((trained.running_mean - common.running_mean) / MAX_LEVERAGE)
         variance = np.maximum(trained.running_var, least)
         return NormValues(weight, bias, trained.running_mean, variance)
+
+
+def is_undone(trained: Mapping[Restatement, NormValues]) -> bool:
+    """Whether training has pulled the restated weights and biases back to the swarm's.
+
+    A proximal term does that, and so does a program that clips its round's change. Converting back
+    would then subtract a restatement that is no longer there.
+    """
+    if not trained:
+        return False
+    common = np.hstack([each.common[:2] for each in trained])
+    applied = np.linalg.norm(np.hstack([each.restated[:2] for each in trained]) - common)
+    left = np.linalg.norm(np.hstack([each[:2] for each in trained.values()]) - common)
+    return bool(applied > NEGLIGIBLE * np.linalg.norm(common) and left < UNDONE * applied)
 
 
 def statistics_spec(model: ModelSpec) -> ModelSpec:

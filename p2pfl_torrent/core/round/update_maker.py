@@ -9,6 +9,7 @@ from p2pfl_torrent.core.errors import CompressionError, UpdateError
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.compression import slice_format
+from p2pfl_torrent.core.model.drift_correction import POSSIBLE_CAUSE
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
 from p2pfl_torrent.core.model.tiles import all_finite
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
@@ -84,10 +85,11 @@ class UpdateMaker:
             array, dtype = arrays[tensor.name], tensor.dtype
             is_finite = not tensor.is_float or all_finite(dtype, array)
             if not is_finite and has_diverged(dtype, array, start[tensor.name]):
+                cause = POSSIBLE_CAUSE if self._plan.terms.drift_correction else ""
                 raise UpdateError(
                     f"Tensor {tensor.name!r} holds NaN or infinity: training has diverged, so this "
                     "update was not shared; lower the learning rate or restore an earlier "
-                    "checkpoint."
+                    f"checkpoint.{cause}"
                 )
         self._warn_of_untrained(round, arrays, start)
 

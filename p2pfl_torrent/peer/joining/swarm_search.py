@@ -14,6 +14,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
+from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, PreviousRun, Terms, decode_genesis, encode_terms
 from p2pfl_torrent.core.meanings import not_compared
@@ -248,7 +249,7 @@ class SwarmSearch:
         if not ours.is_compatible(upgraded.terms) and not self._adapt_to(upgraded.terms):
             if not self._has_rounds:
                 return None
-            differences = explain_differences(ours, upgraded.terms.with_schedule(ours.rounds))
+            differences = explain_stored_differences(ours, upgraded.terms)
             raise StoreError(
                 f"{local.state_dir} holds the state of another swarm or an earlier run, which had "
                 f"other terms: {differences}. To continue that run, use its values. For a new run, "

@@ -217,12 +217,13 @@ class LocalModel:
     def check_update(self, trained: Arrays) -> None:
         """Warn of trained tensors that an update lacks, and of constants that joining replaced."""
         self.corrections.check_update(trained)
-        self._statistics.record_update(trained)
         if self._optimizer is not None:
             for warning in outside_warnings(self._optimizer, self._trained, self.spec):
                 self._emit(warning)
-        replaced, self._replaced = self._replaced, []
+        replaced = self._replaced
+        self._replaced = []
         if self._loaded is not None:
+            self._statistics.record_update(trained, self._loaded, self.steps.steps_taken)
             for warning in constant_warnings(replaced, self._loaded, trained):
                 self._emit(warning)
 

@@ -7,6 +7,7 @@ import trio
 
 from p2pfl_torrent.core.model.change_watch import ChangeWatch, Mixture, Outlier, Sample
 from p2pfl_torrent.core.model.chunking import checkpoint_layout, write_tensors
+from p2pfl_torrent.core.model.drift_correction import POSSIBLE_CAUSE
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
@@ -75,7 +76,8 @@ class OutlierCheck:
             if outlier := watch.check(starts[index], ends[index], change, mixture):
                 self._is_on = False
                 way_back = await trio.to_thread.run_sync(self._save_start, report.round)
-                message = f"In round {report.round}, {_describe(outlier)} {way_back}"
+                cause = POSSIBLE_CAUSE if self._plan.terms.drift_correction else ""
+                message = f"In round {report.round}, {_describe(outlier)}{cause} {way_back}"
                 self._local.feed.emit(WarningIssued("outlier", message))
                 return
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 
 from p2pfl_torrent.config import PeerConfig
@@ -14,6 +14,13 @@ from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections import Corrections
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.wording import some_of
+
+UNDONE = (
+    "This site's training pulls BatchNorm's weights back to those of the round's start, as a "
+    "proximal term or a clipped change does. That undoes their correction for unlike data, so this "
+    "site now trains without it. To keep it, leave BatchNorm out of the term or the clipping. "
+    f"Otherwise set {NORM_KEY}: average at all sites."
+)
 
 
 class SiteCorrections:
@@ -41,6 +48,8 @@ class SiteCorrections:
             steps,
             corrects_drift=corrects_drift,
             restates_norms=is_in_force(config, NORM_KEY),
+            spares_rate_finders=not is_demanded(config, DRIFT_KEY),
+            stops_if_undone=not is_demanded(config, NORM_KEY),
         )
         applies = {DRIFT_KEY: corrects_drift, NORM_KEY: bool(self._corrections.norms)}
         self._keys = [key for key in applies if applies[key]]
@@ -48,11 +57,18 @@ class SiteCorrections:
         if not (self._keys and config.bittorrent.enable):
             steps.close()
         self._check_obstacle()
+        self._check_rate_finder()
 
-    def describe(self) -> str:
-        """Name what this site's steps are corrected for; empty if for nothing."""
-        names = {DRIFT_KEY: "drift", NORM_KEY: "BatchNorm's statistics"}
-        return " and ".join(names[key] for key in self._keys) if self._steps.has_optimizer else ""
+    def plan_lines(self) -> Iterator[str]:
+        """Yield what this site's steps are corrected for, and what it sends to that end."""
+        if not self._steps.has_optimizer:
+            return
+        corrections = self._corrections
+        applies = {"drift": corrections.adds_offsets, "BatchNorm's statistics": corrections.norms}
+        if names := [name for name in applies if applies[name]]:
+            yield f"this site corrects {' and '.join(names)} for unlike data"
+        if corrections.sends_gradients:
+            yield f"this site sends its mean gradients with each update ({DRIFT_KEY})"
 
     def begin(self, start: Arrays, *, is_resumed: bool = False) -> None:
         """As ``Corrections.begin``."""
@@ -60,10 +76,11 @@ class SiteCorrections:
             self._start = start
             self._corrections.begin(start, is_resumed=is_resumed)
 
-    def follow_optimizer(self, *, is_new: bool) -> None:
+    def follow_optimizer(self, *, is_new: bool, trains: bool) -> None:
         """Check the optimizers before a schedule's training, and correct new ones from now on."""
         self._check_obstacle()
-        if not (self._steps.has_optimizer or self._steps.is_closed):
+        self._check_rate_finder()
+        if trains and not (self._steps.has_optimizer or self._steps.is_closed):
             self._warn_of_no_optimizer()
         elif is_new and self._start:
             self.begin(self._start, is_resumed=True)
@@ -74,6 +91,8 @@ class SiteCorrections:
 
     def check_update(self, update: Arrays) -> None:
         """Warn if parameters were trained without the corrections."""
+        if self._corrections.was_undone:
+            self._emit(WarningIssued("restate undone", UNDONE))
         if self._steps.is_closed or not (names := self._corrections.uncorrected(update)):
             return
         if not self._steps.has_optimizer:
@@ -104,6 +123,21 @@ class SiteCorrections:
                     f"{obstacle}: set it to auto, and this site trains without it."
                 )
         self._warn(obstacle, f"If that is so at all sites, set {self._plain_settings()}.")
+
+    def _check_rate_finder(self) -> None:
+        if not (DRIFT_KEY in self._keys and self._steps.has_optimizer and self._steps.rate_finder):
+            return
+        consequence = (
+            f"That can ruin the swarm's model: set {DRIFT_KEY}: auto at this site."
+            if self._corrections.adds_offsets
+            else f"So this site's drift is not corrected. If all sites use it, set {DRIFT_KEY}: "
+            "off in the next run, which halves the traffic."
+        )
+        message = (
+            f"{self._steps.rate_finder} finds its own learning rate, and corrected gradients "
+            f"mislead it. {consequence}"
+        )
+        self._emit(WarningIssued("own rate", message))
 
     def _warn_of_no_optimizer(self) -> None:
         advice = (

@@ -11,7 +11,7 @@ import numpy as np
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.stages import NORM_KEY, conflicting_setting
 from p2pfl_torrent.core.model.restated_norms import STATISTICS, NormValues, statistics_gap
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, is_changed
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.norm_layers import exchanged_norms
 from p2pfl_torrent.learning.state import Module
@@ -19,19 +19,50 @@ from p2pfl_torrent.learning.state import Module
 FAR = 0.3  # standard deviations in the median channel; chance gives a site of 30 samples about 0.2
 LASTING = 3  # rounds; a gap that is due to noise changes its sign sooner
 
+ADVICE_IF_FROZEN = (
+    f"{NORM_KEY}: restate mends that if the layer's weight and bias are trained. Keep a "
+    "pretrained layer that is frozen in evaluation mode."
+)
+ADVICE_IF_ONE_STEP = (
+    f"{NORM_KEY}: restate acts only from a round's second step on: take ten or more steps of the "
+    "optimizer in each round."
+)
+
 
 class StatisticsCheck:
     """Compares the statistics in this site's updates with those in the aggregates."""
 
     def __init__(self, config: PeerConfig, model: Module, spec: ModelSpec) -> None:
-        self._advice = _advice(config, model, spec)
-        self._layers = exchanged_norms(model, spec, STATISTICS) if self._advice else {}
+        self._advice_if_trained = _advice_if_trained(config)
+        # With overlap, each aggregate is a round older than the update.
+        self._layers = {} if config.federate.overlap else exchanged_norms(model, spec, STATISTICS)
+        # A moving average has both parameters frozen, and yet follows a restated layer.
+        self._restatable = [
+            prefix
+            for prefix in exchanged_norms(model, spec, NormValues._fields)
+            if (f"{prefix}weight" in spec.frozen) == (f"{prefix}bias" in spec.frozen)
+        ]
+        self._trained: deque[set[str]] = deque(maxlen=LASTING)  # layers, in each of the last rounds
+        self._steps: deque[int] = deque(maxlen=LASTING)
         self._own: dict[str, Array] = {}
         self._rounds: deque[tuple[Arrays, Arrays]] = deque(maxlen=LASTING)  # the swarm's, and own
 
-    def record_update(self, update: Arrays) -> None:
-        """Record the statistics that this site shares."""
+    def record_update(self, update: Arrays, start: Arrays, steps: int) -> None:
+        """Record the statistics that this site shares, and which layers it has trained.
+
+        Args:
+            steps: the corrected steps that have led from ``start`` to the update.
+        """
+        self._steps.append(steps)
         self._own = self._statistics_in(update)
+        self._trained.append(
+            {
+                prefix
+                for prefix in self._restatable
+                for name in (f"{prefix}weight", f"{prefix}bias")
+                if is_changed(update[name], start[name])
+            }
+        )
 
     def _statistics_in(self, arrays: Arrays) -> dict[str, Array]:
         names = (prefix + name for prefix in self._layers for name in STATISTICS)
@@ -42,16 +73,23 @@ class StatisticsCheck:
         if self._own:
             self._rounds.append((self._statistics_in(aggregate), self._own))
             self._own = {}
-        if len(self._rounds) < LASTING:
+        layers = list(filter(self._advice, self._layers))
+        if len(self._rounds) < LASTING or not layers:
             return
-        distance, prefix = max((self._lasting_distance(prefix), prefix) for prefix in self._layers)
+        distance, prefix = max((self._lasting_distance(prefix), prefix) for prefix in layers)
         if distance > FAR:
             message = (
                 f"This site's statistics in the BatchNorm layer {prefix.removesuffix('.')!r} are "
                 f"far from the swarm's, so the swarm's model may be "
-                f"poor on this site's data. {self._advice}"
+                f"poor on this site's data. {self._advice(prefix)}"
             )
             yield WarningIssued("unlike statistics", message)
+
+    def _advice(self, prefix: str) -> str:
+        """Return what to do about a layer's unlike statistics; empty if they need no check."""
+        if not any(prefix in layers for layers in self._trained):
+            return ADVICE_IF_FROZEN
+        return self._advice_if_trained or (ADVICE_IF_ONE_STEP if max(self._steps) == 1 else "")
 
     def _lasting_distance(self, prefix: str) -> float:
         """Return the median channel's distance. Only the gap that all last rounds had counts.
@@ -66,16 +104,7 @@ class StatisticsCheck:
         return float(np.median(np.hypot(*np.maximum(0, np.abs(lasting) - np.abs(movement)))))
 
 
-def _advice(config: PeerConfig, model: Module, spec: ModelSpec) -> str:
-    """Return what to do about unlike statistics; empty if they need no check."""
-    if config.federate.overlap:  # each aggregate is a round older than the update
-        return ""
-    layers = exchanged_norms(model, spec, NormValues._fields)
-    if all(spec.frozen & {f"{prefix}weight", f"{prefix}bias"} for prefix in layers):
-        return (
-            f"{NORM_KEY}: restate mends that if the layer's weight and bias are trained. Keep a "
-            "pretrained layer that is frozen in evaluation mode."
-        )
+def _advice_if_trained(config: PeerConfig) -> str:
     if config.chunk.norm_policy != "average":
         return ""
     conflict = conflicting_setting(config, NORM_KEY)

@@ -5,10 +5,11 @@ Each site's loss is linear, so its gradient is known, and what a step adds to it
 
 import pytest
 import torch
+from prodigyopt import Prodigy
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pfl_torrent import ConfigError, Peer
+from p2pfl_torrent import AsyncPeer, ConfigError, P2PFLError, Peer
 from p2pfl_torrent.cli import main
 from tests.peer.sites import SECURE, STOP, Sites, are_equal, merged
 from tests.peer.swarms import LAYERS, has_layers
@@ -29,12 +30,13 @@ class Study(Sites):
         super().__init__(folder, 3, ON, *settings)
         self.gradients = gradients
         self.without_optimizer = without_optimizer
+        self.kinds = [torch.optim.Adam] * 3
         self.optimizers = {}
         self.added = {}
         self.stops_in = None
 
     def options(self, site):
-        optimizer = self.optimizers[site.number] = torch.optim.Adam(site.model.parameters())
+        optimizer = self.optimizers[site.number] = self.kinds[site.number](site.model.parameters())
         return {} if site.number in self.without_optimizer else {"optimizer": optimizer}
 
     def step(self, site):
@@ -179,6 +181,46 @@ async def test_a_new_optimizer_in_each_round_gets_a_warning(tmp_path):
 
     await study.run(nn.Linear(64, 64), train, options=study.options)
     assert len(study.warned("changed weight without a step of the given optimizer")) == 3
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("value", "settings", "is_corrected", "is_sent"),
+    [("auto", EXACT, False, False), ("auto", SECURE, False, True), ("on", EXACT, True, True)],
+)
+async def test_an_optimizer_that_finds_its_own_rate(
+    tmp_path, value, settings, is_corrected, is_sent
+):
+    study = Study(tmp_path, settings, {"federate": {"drift_correction": value}})
+    study.kinds[1] = Prodigy
+    await study.start()
+
+    assert len(study.warned("Prodigy finds its own learning rate")) == 1
+    assert [bool(offset.any()) for offset in study.offsets(3)] == [True, is_corrected, True]
+    state = load_file(study.state_dir(0) / "checkpoints" / "round-3.safetensors")
+    assert (state[":gradient_shares"].max() == 4096) == is_sent
+
+
+@pytest.mark.thorough
+async def test_the_error_about_nan_names_the_setting(tmp_path):
+    study = Study(tmp_path, gradients=GRADIENTS * torch.nan)
+
+    async def program(site):
+        study.step(site)
+        with pytest.raises(P2PFLError, match=r"NaN.*drift_correction changes the gradients"):
+            await site.peer.exchange(10)
+        await site.peer.exchange(0)
+
+    await study.start(program=program)
+
+
+@pytest.mark.thorough
+async def test_files_without_the_setting_are_refused_with_the_line_to_restore(tmp_path):
+    await Study(tmp_path).start()
+    plain = {"federate.mode": "auto", "storage.state_dir": str(Study(tmp_path).state_dir(0))}
+    with pytest.raises(P2PFLError, match="the line `drift_correction: auto`"):
+        async with AsyncPeer(plain, nn.Linear(64, 64)):
+            pass
 
 
 def test_an_unfit_optimizer_is_refused_only_if_the_correction_is_demanded():
