@@ -40,9 +40,7 @@ class Digits(LightningModule):
 
 
 module = Digits()
-callback = LightningCallback(
-    address=address, federate__drift_correction="auto", chunk__norm_policy="auto"
-)
+callback = LightningCallback(address=address, chunk__norm_policy="auto")
 trainer = Trainer(
     max_epochs=EPOCHS,
     callbacks=[callback],

@@ -14,6 +14,7 @@ from torch import nn
 import p2pfl_torrent
 
 EPOCHS = 20
+# Drift is corrected because the peers have different classes: see docs/how-to/good-model.md.
 CONFIG = {"federate.drift_correction": "auto", "chunk.norm_policy": "auto"}
 
 

@@ -11,10 +11,10 @@ from statistics import fmean
 
 from benchmarks.learning.pooled.pooled_experiments import (
     ALONE,
+    CORRECTED_POOLED_STEPS,
     MAIN_TASKS,
     PLAIN,
     POOLED,
-    RECOMMENDED,
     SEEDS,
 )
 from benchmarks.learning.pooled.score_tables import VIEWS, read
@@ -28,7 +28,7 @@ SEED = SEEDS[0]
 BARS = (
     ("A site alone, on all sites' tests", ALONE, "on all tests", "#a8b1ba"),
     ("Plain averaging", PLAIN, "", "#a8b1ba"),
-    ("p2pfl_torrent with its corrections", RECOMMENDED, "", "#0969da"),
+    ("Drift and BatchNorm corrected", CORRECTED_POOLED_STEPS, "", "#0969da"),
     ("All data pooled in one place", POOLED, "", "#57606a"),
     ("A site alone, on its own tests only", ALONE, "", "#a8b1ba"),
 )
@@ -57,7 +57,7 @@ def svg() -> str:
 def _bars() -> Iterator[str]:
     runs = read(DOCS / "results" / "pooled" / "runs.jsonl")
     for row, (label, method, view, colour) in enumerate(BARS):
-        weight = "bold" if method == RECOMMENDED else "normal"
+        weight = "bold" if method == CORRECTED_POOLED_STEPS else "normal"
         yield f'<g transform="translate(0 {54 + 32 * row})" font-weight="{weight}">'
         yield f'<text x="20" y="17">{label}</text>'
         mean = fmean(VIEWS[view](runs[SEED, task, str(method)]) for task in MAIN_TASKS)

@@ -162,6 +162,8 @@ def _init(commands: Any) -> None:
     _add_consortium_options(command)
     add("--rounds", type=_whole_number(1), metavar="R",
         help="number of rounds (20)")  # fmt: skip
+    add("--drift-correction", action="store_true",
+        help="for sites with very different classes, as federate.drift_correction")  # fmt: skip
     add("--uplink", type=_megabits, metavar="MBIT",
         help="Mbit/s that this peer can send, as network.uplink")  # fmt: skip
     add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")

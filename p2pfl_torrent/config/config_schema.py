@@ -428,10 +428,11 @@ class FederateSection:
     )
     drift_correction: Literal["off", "on", "auto"] = shared_key(
         "off",
-        "`on` keeps each site from drifting towards its own data. It needs `optimizer=` and "
-        "two more copies of the trained weights on the device, and sends mean gradients, which "
-        "doubles the traffic. `auto` is `on` unless another setting conflicts; `off` suits sites "
-        "with similar data",
+        "choose `auto` if the sites have very different classes. It changes the gradients of your "
+        "`optimizer=`, so that no site drifts towards its own data. Sites send mean gradients, "
+        "which doubles the traffic. Keep it `off` if a column is constant but not 0 at some site, "
+        "if the sites scale their losses differently, or if your program adds its own noise. "
+        "`auto` is `on` unless another setting or the optimizer conflicts",
         "plain FedAvg; docs/how-to/good-model.md says what it gains",
     )
 

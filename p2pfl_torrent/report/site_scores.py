@@ -24,6 +24,10 @@ ALL_SITES = "all sites"
 SAME, OTHER, UNCHECKED = "same", "other", "unchecked"
 """How a run's test data compares with that of the first federated run with its seed."""
 
+FAR_BEHIND = {1: 0.1, -1: 0.5}
+"""The gap to the pooled score that gets advice, as a share of that score, by its ``direction``.
+Losses and errors are near 0, so they differ by larger shares."""
+
 POOLED_BY_SITE = (
     "For the pooled model's score at each site, give --pooled 'DIR/{part}': folders with all "
     "training data, and one site's test data each."
@@ -108,7 +112,7 @@ def describe_test_data(name: str, table: SiteTable) -> str:
 
 
 def site_findings(comparison: Comparison) -> Iterator[str]:
-    """Name the sites that lose by federating, and pooled data that is not the sites' data."""
+    """Name the sites that lose by federating, wrong pooled data, and a large gap to pooled."""
     tables = site_tables(comparison)
     scores = [name for name in tables if name != TRAINING_LOSS]
     complete = [variant for variant in comparison.variants if variant.runs[0].is_complete]
@@ -122,6 +126,37 @@ def site_findings(comparison: Comparison) -> Iterator[str]:
                 prefix = "" if other.label == FEDERATED else f"{other.label}: "
                 for name in scores:
                     yield printable(prefix + _losers(name, tables[name], alone.label, other.label))
+    for pooled in (variant for variant in complete if variant.runs[0].training == POOLED):
+        for other in (each for each in complete if each.runs[0].fleet == pooled.runs[0].fleet):
+            if other.runs[0].training == FEDERATED:
+                yield from _advise_on_drift({name: tables[name] for name in scores}, other, pooled)
+
+
+def _advise_on_drift(
+    tables: Mapping[str, SiteTable], federated: Variant, pooled: Variant
+) -> Iterator[str]:
+    """Yield one sentence if a federated score is far behind the pooled one."""
+    advice = (
+        "If the sites have very different classes, try federate.drift_correction: auto."
+        if federated.runs[0].settings.get("federate.drift_correction", "off") == "off"
+        else "Try a run with federate.drift_correction: off, since it harms some programs."
+    )
+    prefix = "" if federated.label == FEDERATED else f"{federated.label}: "
+    for name, table in tables.items():
+        row = table.get(ALL_SITES, {})
+        if (
+            not {federated.label, pooled.label} <= row.keys()
+            or row[pooled.label].test_data == OTHER
+        ):
+            continue
+        score = row[federated.label].spread.mean
+        goal = row[pooled.label].spread.mean
+        if (sign := direction(name)) and sign * (goal - score) > FAR_BEHIND[sign] * abs(goal):
+            yield printable(
+                f"{prefix}The federated {name} is far behind pooled training's ({number(score)} "
+                f"against {number(goal)}). {advice}"
+            )
+            return
 
 
 def _check_samples(alone: Variant, pooled: Variant) -> Iterator[str]:

@@ -102,7 +102,7 @@ def test_new_files_have_the_recommended_settings(options) -> None:
     assert main(["init", *options.split()]) == 0
     config = PeerConfig.load("swarm.yaml")
     assert (config.federate.total_round_num, config.federate.aggregator) == (20, "fedavg")
-    assert config.federate.drift_correction == config.chunk.norm_policy == "auto"
+    assert (config.federate.drift_correction, config.chunk.norm_policy) == ("off", "auto")
     assert not list(yielded_corrections(config))
     assert not list(unread_keys(config, FEDAVG))
     assert ("mode: auto" in Path("swarm.yaml").read_text()) == ("--mode" not in options)
@@ -122,6 +122,25 @@ def test_a_run_without_a_common_model_has_no_corrections(mode) -> None:
     assert main(["init", "--mode", mode]) == 0
     config = PeerConfig.load("swarm.yaml")
     assert (config.federate.drift_correction, config.chunk.norm_policy) == ("off", "average")
+
+
+@pytest.mark.parametrize("options", ["", "--sites 2", "--sites 3 --secure-sums"])
+def test_the_correction_of_drift_is_a_choice(options, capsys, monkeypatch) -> None:
+    assert main(["init", *options.split()]) == 0
+    assert "very different classes" in capsys.readouterr().out
+    assert "very different classes" in Path("swarm.yaml").read_text()
+
+    Path("chosen").mkdir()
+    monkeypatch.chdir("chosen")
+    assert main(["init", "--drift-correction", *options.split()]) == 0
+    assert "mean gradients" in capsys.readouterr().out
+    assert PeerConfig.load("swarm.yaml").federate.drift_correction == "auto"
+
+
+def test_the_correction_of_drift_is_refused_without_a_common_model(capsys) -> None:
+    assert main(["init", "--drift-correction", "--mode", "neighbour"]) != 0
+    assert "does not work with federate.mode: neighbour" in capsys.readouterr().err
+    assert not Path("swarm.yaml").exists()
 
 
 @pytest.mark.parametrize("line", ["\nchunk:\n", "  norm_policy: auto\n"])

@@ -62,3 +62,13 @@ def test_a_site_that_loses_is_named(name, federated, sentence):
 def test_the_training_loss_names_no_site_but_missing_pooled_data_is_noticed():
     [sentence] = site_findings(compared(name="training loss", samples=10))
     assert "num_samples=10, but the sites have 20" in sentence
+
+
+@pytest.mark.parametrize(("name", "score"), [("accuracy", 0.5), ("loss", 1.2)])
+@pytest.mark.parametrize(("setting", "advised"), [("off", "auto"), ("auto", "off")])
+def test_a_score_far_behind_pooled_points_to_the_correction_of_drift(name, score, setting, advised):
+    comparison = compared(COMMON, name=name, federated=(score, score))
+    comparison.variants[1].runs[0].settings["federate.drift_correction"] = setting
+    _, sentence = site_findings(comparison)
+    assert f"({score:.3f} against 0.700)" in sentence
+    assert f"federate.drift_correction: {advised}" in sentence

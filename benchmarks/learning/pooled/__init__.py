@@ -20,7 +20,11 @@ import torch
 
 from benchmarks.harness.results_output import create_parser, format_table, write
 from benchmarks.learning.pooled.fleet_run import train_on_fleet
-from benchmarks.learning.pooled.pooled_experiments import EXPERIMENTS, NESTEROV, RECOMMENDED
+from benchmarks.learning.pooled.pooled_experiments import (
+    CORRECTED_POOLED_STEPS,
+    EXPERIMENTS,
+    NESTEROV,
+)
 from benchmarks.learning.pooled.score_tables import Run, read, summarise
 from benchmarks.learning.pooled.site_tasks import load_task
 from benchmarks.learning.pooled.site_training import Method, train, tune
@@ -52,7 +56,7 @@ def measure(name: str, method: Method, seed: int, data: Path) -> Run:
     if method.kind == "alone":
         scores = [[task.score(model, test) for test in task.test] for model in models]
         run["everywhere"] = np.average(scores, axis=1, weights=samples).round(2).tolist()
-    if method in (NESTEROV, RECOMMENDED):
+    if method in (NESTEROV, CORRECTED_POOLED_STEPS):
         tuned = (tune(task, models[0], own, seed) for own in task.train)
         run["tuned"] = [*map(task.score, tuned, task.test)]
     return run

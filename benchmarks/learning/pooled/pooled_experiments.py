@@ -13,7 +13,7 @@ DEFAULT = Method()
 NESTEROV = Method(rounds=20, momentum=0.5)
 CORRECTED = Method(rounds=20, corrected=True)
 PLAIN = Method(rounds=20, pooled_steps=True)
-RECOMMENDED = replace(PLAIN, corrected=True)
+CORRECTED_POOLED_STEPS = replace(PLAIN, corrected=True)
 
 MAIN_TASKS = (
     *("resnet", "deep", "styles", "probe", "bank", "plays", "words"),
@@ -51,37 +51,39 @@ class Experiment:
 
 
 EXPERIMENTS = {
-    "corrections": Experiment([CORRECTED, PLAIN, RECOMMENDED], SEEDS, MAIN_TASKS, NESTEROV),
+    "corrections": Experiment(
+        [CORRECTED, PLAIN, CORRECTED_POOLED_STEPS], SEEDS, MAIN_TASKS, NESTEROV
+    ),
     "models": Experiment(
-        [CORRECTED, PLAIN, RECOMMENDED], SEEDS, OTHER_TASKS, NESTEROV, has_mean=False
+        [CORRECTED, PLAIN, CORRECTED_POOLED_STEPS], SEEDS, OTHER_TASKS, NESTEROV, has_mean=False
     ),
     "conditions": Experiment(
         [
-            RECOMMENDED,
-            replace(RECOMMENDED, feature="layers"),
-            replace(RECOMMENDED, feature="secure sums"),
-            *(replace(each, feature="kill") for each in (RECOMMENDED, PLAIN)),
-            *(replace(each, feature="leaves") for each in (RECOMMENDED, PLAIN)),
+            CORRECTED_POOLED_STEPS,
+            replace(CORRECTED_POOLED_STEPS, feature="layers"),
+            replace(CORRECTED_POOLED_STEPS, feature="secure sums"),
+            *(replace(each, feature="kill") for each in (CORRECTED_POOLED_STEPS, PLAIN)),
+            *(replace(each, feature="leaves") for each in (CORRECTED_POOLED_STEPS, PLAIN)),
         ],
         SEEDS[:1],
         ("unet", "lora", "pretrained-unequal"),
         PLAIN,
     ),
     "alone": Experiment(
-        [RECOMMENDED],
+        [CORRECTED_POOLED_STEPS],
         SEEDS[:1],
         MAIN_TASKS,
         ALONE,
-        views=[(ALONE, "on all tests"), (RECOMMENDED, "tuned")],
+        views=[(ALONE, "on all tests"), (CORRECTED_POOLED_STEPS, "tuned")],
     ),
     "smallest": Experiment(
         [],
         SEEDS,
         ("resnet", "bank", "plays", "words", "images-unequal"),
-        RECOMMENDED,
+        CORRECTED_POOLED_STEPS,
         views=[
             (method, f"smallest site's {part}")
-            for method in (POOLED, RECOMMENDED)
+            for method in (POOLED, CORRECTED_POOLED_STEPS)
             for part in ("training", "test")
         ],
         has_mean=False,
@@ -91,8 +93,8 @@ EXPERIMENTS = {
     ),
     "study": Experiment(
         [
-            replace(RECOMMENDED, feature="fleet"),
-            replace(RECOMMENDED, momentum=0.5, feature="fleet"),
+            replace(CORRECTED_POOLED_STEPS, feature="fleet"),
+            replace(CORRECTED_POOLED_STEPS, momentum=0.5, feature="fleet"),
             Method("alone"),
         ],
         SEEDS[:1],
@@ -101,10 +103,10 @@ EXPERIMENTS = {
         views=[(Method("alone"), "on all tests")],
     ),
     "remedies": Experiment(
-        [replace(RECOMMENDED, rounds=60), replace(RECOMMENDED, momentum=0.5)],
+        [replace(CORRECTED_POOLED_STEPS, rounds=60), replace(CORRECTED_POOLED_STEPS, momentum=0.5)],
         SEEDS[:1],
         ("whole-resnet",),
-        RECOMMENDED,
+        CORRECTED_POOLED_STEPS,
     ),
     "choose": Experiment(
         [

@@ -56,6 +56,14 @@ UNNAMED = (
     "Note: two studies with the same name, sites, model and settings are taken for one, and merge. "
     "Give each its own --name (swarm.name)."
 )
+DRIFT_IS_OFF = (
+    f"Note: if the sites have very different classes, set {DRIFT_KEY}: auto before the run, or "
+    "repeat init with --drift-correction. docs/how-to/good-model.md has its costs and limits."
+)
+DRIFT_IS_ON = (
+    "Note: the correction of drift sends each site's mean gradients, and harms some programs. "
+    "Check yours against docs/how-to/good-model.md."
+)
 
 DAY = 86400.0
 OTHER_DEFAULTS = {"federate.join_timeout": DAY}
@@ -66,6 +74,7 @@ ROUNDS = 20  # the recommendation of docs/how-to/good-model.md
 COMMENTED_KEYS = (
     "federate.min_members", "federate.aggregator", "bittorrent.timeout", "chunk.compression",
     "network.bootstrap", "storage.state_dir", "storage.run_dir", "task.partition", "task.device",
+    DRIFT_KEY,
 )  # fmt: skip
 """Keys that users often need next: written as comments. ``--all`` writes all others, too."""
 
@@ -105,7 +114,7 @@ def run(arguments: Namespace) -> int:
             continue
         if is_interactive and getattr(arguments, question.option) is None:
             config = _ask(config, question)
-    config = _with_corrections(config)
+    config = _with_corrections(config, corrects_drift=arguments.drift_correction)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
     keys = [question.key for question in QUESTIONS]
     keys += ["federate.mode", *(["network.uplink"] if arguments.mode == "reduce" else [])]
@@ -206,9 +215,13 @@ def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
     return config.with_values(**values)
 
 
-def _with_corrections(config: PeerConfig) -> PeerConfig:
-    """Add the corrections for unlike data that work with the other settings."""
-    keys = [key for key in (DRIFT_KEY, NORM_KEY) if not conflicting_setting(config, key)]
+def _with_corrections(config: PeerConfig, *, corrects_drift: bool) -> PeerConfig:
+    """Add the correction of BatchNorm if the settings allow it, and that of drift if asked."""
+    keys = [] if conflicting_setting(config, NORM_KEY) else [NORM_KEY]
+    if corrects_drift:
+        if conflict := conflicting_setting(config, DRIFT_KEY):
+            raise InitError(f"--drift-correction does not work with {conflict}: leave one out.")
+        keys.append(DRIFT_KEY)
     return combine_sources(config, dict.fromkeys(keys, "auto"))
 
 
@@ -245,10 +258,17 @@ def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
         first = f"Put your model and data into {program}."
     peers = ["--peers", str(config.federate.client_num), "--run-dir", "trial"]
     return [
-        *([UNNAMED] if config.swarm.name == PeerConfig().swarm.name else []),
+        *_notes(config),
         f"{first} Try it on this machine:",
         f"  p2pfl-torrent run {shlex.join([*peers, str(program), str(configuration)])}",
     ]
+
+
+def _notes(config: PeerConfig) -> Iterator[str]:
+    if config.swarm.name == PeerConfig().swarm.name:
+        yield UNNAMED
+    if not conflicting_setting(config, DRIFT_KEY):
+        yield DRIFT_IS_OFF if config.federate.drift_correction == "off" else DRIFT_IS_ON
 
 
 def _write_new(target: str, text: str) -> None:
