@@ -216,8 +216,9 @@ async def test_the_error_about_nan_names_the_setting(tmp_path):
 
 @pytest.mark.thorough
 async def test_files_without_the_setting_are_refused_with_the_line_to_restore(tmp_path):
-    await Study(tmp_path).start()
-    plain = {"federate.mode": "auto", "storage.state_dir": str(Study(tmp_path).state_dir(0))}
+    study = Study(tmp_path)
+    await study.start()
+    plain = {"federate.mode": "auto", "storage.state_dir": str(study.state_dir(0))}
     with pytest.raises(P2PFLError, match="the line `drift_correction: auto`"):
         async with AsyncPeer(plain, nn.Linear(64, 64)):
             pass
