@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -92,6 +92,7 @@ class _UnfinishedRound:
         published: when each owner's update was announced.
         last_owner: owner of the last chunk that arrived before ``closed``.
         late_bytes: bytes that arrived between ``announced`` and ``closed``.
+        owner_bytes: bytes of each owner's update that arrived before ``closed``.
         seconds_allowed: seconds until the deadline; None before it was set.
         arrivals: the received chunks with their times.
     """
@@ -102,8 +103,18 @@ class _UnfinishedRound:
     published: dict[str, float] = field(default_factory=dict)
     last_owner: str = ""
     late_bytes: int = 0
+    owner_bytes: Counter[str] = field(default_factory=Counter)
     seconds_allowed: float | None = None
     arrivals: list[tuple[float, events.ChunkReceived]] = field(default_factory=list)
+
+    def owner_rates(self, report: RoundReport, closed: float) -> dict[str, float]:
+        """Return ``PeerRound.owner_rates``."""
+        partial = (own.owner for own in report.owners if own.status == "partial")
+        return {
+            owner: self.owner_bytes[owner] / max(0.001, closed - self.published[owner])
+            for owner in (self.last_owner, *partial)
+            if owner in self.published
+        }
 
 
 class _PeerLogReader:
@@ -155,6 +166,7 @@ class _PeerLogReader:
         if unfinished.closed is None:
             unfinished.last_owner = event.owner
             unfinished.late_bytes += event.size
+            unfinished.owner_bytes[event.owner] += event.size
 
     def _take_exchange(
         self, t: float, event: events.ManifestSeen | events.DeadlineSet | events.RoundClosed
@@ -194,6 +206,7 @@ class _PeerLogReader:
             ),
             last_owner=unfinished.last_owner,
             late_rate=unfinished.late_bytes / max(0.001, closed - (unfinished.announced or called)),
+            owner_rates=unfinished.owner_rates(report, closed),
             seconds_allowed=unfinished.seconds_allowed,
         )
         if unfinished.arrivals and _is_better_to_plot(report, self._plotted_report):

@@ -66,6 +66,7 @@ class PeerRound:
         last_trainer: owner of that update.
         last_owner: owner of the last chunk that arrived; empty if none did.
         late_rate: bytes per second received after ``all_announced``.
+        owner_rates: bytes per second at which the last and the incomplete updates arrived.
         seconds_allowed: seconds until the deadline; None if not known.
     """
 
@@ -81,6 +82,7 @@ class PeerRound:
     late_rate: float = 0.0
     seconds_allowed: float | None = None
     last_trainer: str = ""
+    owner_rates: dict[str, float] = field(default_factory=dict)
 
     @property
     def phase_times(self) -> tuple[float, ...]:

@@ -61,8 +61,11 @@ class SlowLink:
         self.lost_seconds.append(extra_seconds)
         if any(was_cut_short(done) for done in waiting):
             self.cut_rounds.append(round)
-        rates = [done.late_rate for done in waiting if done.late_rate]
-        self.rates.setdefault(direction, []).extend(rates)
+        rates = [
+            done.owner_rates.get(self.peer) if direction == SENT else done.late_rate
+            for done in waiting
+        ]
+        self.rates.setdefault(direction, []).extend(filter(None, rates))
         self.needed_seconds.extend(filter(None, map(seconds_needed, waiting)))
         self.seconds_allowed = max(
             self.seconds_allowed, *(done.seconds_allowed or 0.0 for done in waiting)

@@ -11,10 +11,11 @@ from p2pfl_torrent.progress.frame import live_frame
 from p2pfl_torrent.report.highlights import findings, highlights
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.round_plots import plot_completeness
+from p2pfl_torrent.report.slow_links import SENT, slow_links
 from tests.progress.swarms import drawn, owners, report
 from tests.progress.test_event_narrator import joined
 from tests.report.test_baseline_runs import play
-from tests.report.written_runs import Written, write_demo
+from tests.report.written_runs import CHUNK, CHUNKS, Written, write_demo
 
 CUT = [
     report(1, model, is_exact=True, completeness=share, owners=owners("complete", "partial"))
@@ -64,3 +65,9 @@ def test_the_findings_name_a_slow_link_before_its_effects(tmp_path):
     main, _ = findings(load_run(write_demo(tmp_path, written)))
     assert main[3].startswith("peer-4's link was slow")
     assert main[4].startswith("peer-4 was not waited for")
+
+
+def test_the_rate_of_a_slow_sender_counts_only_its_own_update(tmp_path):
+    [link] = slow_links(load_run(write_demo(tmp_path, Written(partial=frozenset({(1, 4)})))))
+    arrived = CHUNK * CHUNKS / 2
+    assert arrived / 7 < max(link.rates[SENT]) < arrived / 2.9  # an exchange takes 3 to 7 s
