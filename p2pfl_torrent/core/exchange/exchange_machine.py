@@ -82,8 +82,9 @@ class ExchangeMachine:
     ) -> None:
         terms = genesis.terms
         terms = replace(terms, topology=topology or terms.topology, rounds=rounds or terms.rounds)
+        deadline = terms.rounds.exchange_timeout if terms.rounds.is_set("exchange_timeout") else 0.0
         picker = dataclasses.replace(
-            policy.picker, has_deadline=terms.rounds.has_countdown, **route.picker_settings
+            policy.picker, deadline_seconds=deadline, **route.picker_settings
         )
         policy = dataclasses.replace(policy, picker=picker)
         self.state = state = ExchangeState(local, terms, layout, policy, rng)

@@ -4,7 +4,7 @@ Each chunk has a score: its rarity, its priority, and a random tie-break. Priori
 x age within the update, where age is the rounds since the owner's chunk was last merged. By
 importance alone, the same chunks would be first in every round, and the others would drift apart.
 The tie-break makes peers with equal information choose different chunks, and one peer choose from
-all owners.
+all owners. For an update that is at risk of missing the deadline, it mostly follows the priority.
 
 For each holder, a heap contains the missing chunks that it has, the best score first. Most events
 only lower scores, for instance when another holder announces a chunk. Such an entry is corrected
@@ -25,6 +25,7 @@ from p2pfl_torrent.core.transfer.missing_chunks import MissingChunks
 from p2pfl_torrent.core.transfer.request_pipeline import ChunkKey, PickerPolicy
 
 PRESSURE_STEP = 0.125  # a smaller change does not justify rebuilding all heaps
+AT_RISK_PRIORITY = 0.8  # share of the priority in the tie-break of an update that is at risk
 
 CanBegin = Callable[[ChunkKey], bool]
 """Whether a chunk may be begun with the holder whose heap it is in."""
@@ -63,6 +64,7 @@ class ChunkOrder:
         self._policy = policy
         self._rng = rng
         self._scores: dict[UpdateId, _Scores] = {}
+        self._at_risk: set[UpdateId] = set()
         self._pressure = 0.0
         self._epoch = 0
 
@@ -101,6 +103,7 @@ class ChunkOrder:
     def remove_update(self, update: UpdateId) -> None:
         """Remove an update."""
         del self._scores[update]
+        self._at_risk.discard(update)
         self.rebuild_all()  # its chunks would otherwise stay in the heaps
 
     def set_pressure(self, share: float) -> None:
@@ -109,6 +112,12 @@ class ChunkOrder:
         extreme = share in (0.0, 1.0) and share != self._pressure
         if extreme or abs(share - self._pressure) >= PRESSURE_STEP:
             self._pressure = share
+            self.rebuild_all()
+
+    def set_risk(self, update: UpdateId, *, is_at_risk: bool) -> None:
+        """Choose whether priority decides among the equally rare chunks of an update."""
+        if is_at_risk != (update in self._at_risk):
+            self._at_risk ^= {update}
             self.rebuild_all()
 
     def rebuild_all(self) -> None:
@@ -181,12 +190,15 @@ class ChunkOrder:
 
     def _score(self, key: ChunkKey) -> float:
         """The score of a chunk; the highest is requested first. This is the selection policy."""
-        scores, chunk = self._scores[key[0]], key[1]
+        update, chunk = key
+        scores = self._scores[update]
         tie_break = scores.tie_break[chunk]
         if self._policy.selection == "random":
             return tie_break
+        if update in self._at_risk:
+            tie_break += AT_RISK_PRIORITY * (scores.priority[chunk] - tie_break)
         p = 1.0 if self._policy.selection == "importance" else self._pressure
-        rarity = 1.0 / max(1, self._missing.updates[key[0]].holders[chunk])
+        rarity = 1.0 / max(1, self._missing.updates[update].holders[chunk])
         return (
             p * scores.priority[chunk]
             + (1.0 - p) * rarity

@@ -52,8 +52,6 @@ from p2pfl_torrent.core.transfer.standing_requests import PieceRange
 
 __all__ = ["BlockRequest", "Picker", "PickerPolicy", "VerifiedPiece"]
 
-UNMEASURED_PRESSURE = 0.25  # priority outweighs the tie-break, but not a chunk's second holder
-
 
 @dataclass(slots=True)
 class _Holder:
@@ -94,7 +92,6 @@ class Picker:
         self._order = ChunkOrder(self._missing, policy, rng)
         self._deferred: dict[ChunkKey, _Deferral] = {}  # in the order in which they end
         self._rate_summary: RateSummary | None = None
-        self.set_deadline_pressure(0.0)
 
     # --- updates and holders -----------------------------------------------------------------
 
@@ -119,6 +116,7 @@ class Picker:
         self._largest_chunk = max(self._largest_chunk, largest)
         self._missing.add_update(manifest, verified or {}, complete, wanted)
         self._order.add_update(manifest, ages)
+        self._assess_risks([manifest.update])
 
     def has_update(self, update: UpdateId) -> bool:
         """Whether an update is being downloaded."""
@@ -226,13 +224,31 @@ class Picker:
         """Set the predicted share of the updates that will miss the deadline, from 0 to 1.
 
         At 0 the rarest chunks are requested first, at 1 those with the highest priority.
-
-        No miss can be predicted before a rate is measured, and by then much of a small update is
-        requested. So with a deadline, priority decides among equally rare chunks until then.
         """
-        if self._policy.has_deadline and not self._policy.in_order and not self.measured_rate():
-            share = max(share, UNMEASURED_PRESSURE)
         self._order.set_pressure(share)
+        self._assess_risks(self._missing.updates)
+
+    def _assess_risks(self, updates: Iterable[UpdateId]) -> None:
+        if not self._policy.deadline_seconds or self._policy.in_order:
+            return
+        for update in updates:
+            known = self._missing.updates[update]
+            if not known.done_or_unwanted.complete:
+                self._order.set_risk(update, is_at_risk=self._is_at_risk(known.manifest))
+
+    def _is_at_risk(self, manifest: Manifest) -> bool:
+        """Whether a neighbour may be too slow to send its update once within the deadline.
+
+        That is assumed until its rate is measured, since by then much of a small update is
+        requested.
+        """
+        owner = self._holders.get(manifest.owner)
+        if owner is None:
+            return False  # its neighbours decide which chunks spread
+        if owner.pipeline.rate is None:
+            return True
+        uplink = owner.pipeline.rate * len(self._holders)  # if it has as many neighbours
+        return uplink * self._policy.deadline_seconds < manifest.header.payload_bytes
 
     def record_round_trip(self, peer: PeerId, round_trip: float) -> None:
         """Record the round trip of a ping, in seconds."""

@@ -35,7 +35,7 @@ class PickerPolicy:
             comparison.
         in_order: whether, of an update's chunks with equal scores, the first is requested first,
             instead of a random one.
-        has_deadline: whether a round may end before all chunks have arrived.
+        deadline_seconds: time after which an exchange ends without its missing chunks; 0 for none.
         active_requests: limit on the open requests to one holder.
         pending_chunks: limit on the chunks that are being downloaded at the same time.
         endgame_holders: limit on the holders that are sent requests for the same block. As many
@@ -70,7 +70,7 @@ class PickerPolicy:
     selection: str = "rarest_first"
     weight_by_age: bool = True
     in_order: bool = False
-    has_deadline: bool = False
+    deadline_seconds: float = 0.0
     active_requests: int = 10
     pending_chunks: int = 20
     endgame_holders: int = 2

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from p2pfl_torrent.core.peers import PeerId
@@ -110,19 +108,20 @@ def test_the_first_chunks_are_random() -> None:
     assert all("3" in taken for taken in second)
 
 
-def first_requests(**options: Any) -> set[str]:
-    """The chunks that 50 pickers request first, of three equally rare ones and a common one."""
-    scenes = [
-        picker("1112", importance="1829", seed=seed, active_requests=1, **options)
-        for seed in range(50)
-    ]
-    return {scene.take("p0", 1) for scene in scenes}
-
-
-def test_with_a_deadline_importance_decides_among_the_rarest_before_a_rate_is_known() -> None:
-    assert first_requests(has_deadline=True, tie_break_weight=0.05) == {"1"}
-
-
-def test_peers_that_expect_to_get_everything_request_different_chunks() -> None:
-    assert first_requests() == {"0", "1", "2"}
-    assert first_requests(has_deadline=True, rates=(1e6,)) == {"0", "1", "2"}
+@pytest.mark.parametrize(
+    ("deadline", "rate", "first"),
+    [(10.0, None, "1"), (0.001, 1e4, "1"), (10.0, 1e6, "012"), (0.0, None, "012")],
+    ids=["not measured", "too slow", "fast enough", "no deadline"],
+)
+def test_importance_decides_among_the_rarest_chunks_if_their_owner_may_be_too_slow(
+    deadline: float, rate: float | None, first: str
+) -> None:
+    chosen = set()
+    for seed in range(50):
+        scene = picker(
+            "0001", importance="1829", seed=seed, active_requests=1, deadline_seconds=deadline
+        )
+        scene.holder("owner0", "****", rate=rate)
+        scene.picker.set_deadline_pressure(0.0)
+        chosen.add(scene.take("owner0", 1))
+    assert chosen == set(first)
