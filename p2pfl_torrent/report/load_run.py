@@ -189,7 +189,9 @@ class _PeerLogReader:
             return
         unfinished = self._unfinished.pop(number, _UnfinishedRound())
         called = t - report.seconds
-        closed = t - report.aggregate_seconds if unfinished.closed is None else unfinished.closed
+        closed = unfinished.closed
+        if closed is None:
+            closed = t - report.aggregate_seconds - report.download_seconds
         peer.rounds[number] = PeerRound(
             training_started=None if unfinished.began is None else min(unfinished.began, called),
             exchange_started=called,

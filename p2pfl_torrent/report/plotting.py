@@ -29,10 +29,16 @@ WAITING = "#e9dfc4"
 RANKS = ("#0d3a61", "#2b659a", "#5a8fc0", "#8fb6d9", "#c0d7ea", "#e4eef6")
 """Colours for importance, the most important first."""
 
-PHASES = (("training", THIRD), ("waiting", WAITING), ("exchange", MERGED), ("averaging", OWN))
+PHASES = (
+    ("training", THIRD),
+    ("waiting", WAITING),
+    ("exchange", MERGED),
+    ("model download", RANKS[0]),
+    ("averaging", OWN),
+)
 """The parts of a round, as in ``PeerRound.phase_times``, with their colours."""
 
-SOLO_PHASES = (("training", THIRD), ("", OWN), ("", OWN), ("end of the round", OWN))
+SOLO_PHASES = (("training", THIRD), ("", OWN), ("", OWN), ("", OWN), ("end of the round", OWN))
 """The same for peers that train alone. Parts without a name are left out of the legend."""
 
 DARK = {

@@ -218,12 +218,14 @@ def _describe_usual_round(run: RunSummary, total: PhaseSeconds) -> str:
     length = f"A round took {duration(sum(total))} on average"
     if run.trains_alone:
         return f"{length}."
-    _, waiting, exchange, _ = (part / (sum(total) or 1.0) for part in total)
+    _, waiting, exchange, download, _ = (part / (sum(total) or 1.0) for part in total)
     trainer = "a group's slowest trainer" if run.has_groups else "the slowest trainer"
     usual = (
         f"{length}: {waiting:.0%} of it waiting for "
         f"{trainer}, and {exchange:.0%} for the exchange after that."
     )
+    if download >= 0.01:
+        usual += f" Downloads of other peers' models took {download:.0%}."
     usual += _describe_slowest_trainer(run)
     if any("federate.overlap" in peer.settings for peer in run.peers.values()):
         usual += " The peers trained the next round meanwhile."

@@ -58,7 +58,7 @@ class PeerRound:
     Attributes:
         training_started: start of its training; None if not known.
         exchange_started: start of its exchange.
-        averaging_started: start of its averaging.
+        averaging_started: start of its averaging, or of a model's download before that.
         ended: when the aggregate was in the model.
         is_alone: whether no other's update was merged.
         all_announced: when all received updates had been announced, and the exchange had begun.
@@ -86,10 +86,13 @@ class PeerRound:
 
     @property
     def phase_times(self) -> tuple[float, ...]:
-        """The starts of training, waiting for other trainers, exchange and averaging; the end."""
-        called, closed = self.exchange_started, self.averaging_started
+        """The starts of training, waiting, exchange, a model's download and averaging; the end."""
+        called = self.exchange_started
+        closed = self.averaging_started
         began = called if self.training_started is None else self.training_started
-        return began, called, min(closed, max(called, self.all_published)), closed, self.ended
+        published = min(closed, max(called, self.all_published))
+        downloaded = min(self.ended, closed + self.report.download_seconds)
+        return began, called, published, closed, downloaded, self.ended
 
     @property
     def incomplete_owners(self) -> list[OwnerReport]:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 MAX_ROWS = 40  # most peers to draw; those with problems have priority
 MAX_LABELS = 12  # most faults with a label
-MAX_PHASES = 4800  # most phases to draw one by one, in all rows together
+MAX_PHASES = 6000  # most phases to draw one by one, in all rows together
 COLUMNS = 100  # if there are more phases, each row shows their shares in so many columns
 ROW_HEIGHT = 0.62  # height of a row, as a share of the distance between two rows
 
@@ -64,7 +64,7 @@ def plot_timeline(run: RunSummary) -> Plot | None:
         axes.set_xlabel("seconds since the first peer joined")
         handles, _ = axes.get_legend_handles_labels()
         add_legend(
-            above or axes, 3 if narrow else 5, handles=handles, handletextpad=0.5 if narrow else 0.8
+            above or axes, 3 if narrow else 6, handles=handles, handletextpad=0.5 if narrow else 0.8
         )
 
     left_out = len(run.peers) - len(peers)

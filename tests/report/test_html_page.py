@@ -149,7 +149,7 @@ def test_the_report_of_the_mode_reduce_is_about_averages(tmp_path: Path) -> None
 
 def test_waiting_for_a_slow_trainer_is_not_counted_as_exchange(tmp_path: Path) -> None:
     run = load_run(write_demo(tmp_path, Written(hurried=frozenset({(1, 2)}))))
-    _, _, published, closed, _ = run.peers["peer-1"].rounds[1].phase_times
+    _, _, published, closed, *_ = run.peers["peer-1"].rounds[1].phase_times
     assert closed - published == pytest.approx(0.2, abs=0.01)
 
 
