@@ -44,8 +44,8 @@ class EventNarrator:
         self._has_begun = False
         self._held: dict[int, list[str]] = {}  # lines of a round, until the previous one is over
         self._shown_scores: dict[int, set[str]] = {}  # the lines of each round
-        self._first_to_warn: dict[events.WarningIssued, str] = {}
-        self._also_warned: dict[events.WarningIssued, list[str]] = {}  # peers yet to be named
+        self._first_warnings: dict[str, str] = {}  # the message of each topic
+        self._also_warned: dict[str, list[str]] = {}  # by topic, the peers yet to be named
         self._dead: set[str] = set()
         self._relay_of: dict[tuple[str, str], str] = {}  # of each peer's edge to each neighbour
         self._last_described_round = 0  # the last round whose result was described
@@ -98,7 +98,7 @@ class EventNarrator:
                 key = (event.round, event.why)
             case events.WaitingToLeave():
                 text = f"{label} {text}"
-                key = tuple(sorted(event.members))
+                key = (event.go_on_file,)
             case events.ImportanceSwitched():
                 key = (text,)
             case events.WaitingForMembers():
@@ -134,18 +134,19 @@ class EventNarrator:
         return lines
 
     def _warn(self, label: str, warning: events.WarningIssued, text: str) -> list[str]:
-        """Describe a new warning. Peers that repeat it are named when the round is over."""
-        if self._first_to_warn.setdefault(warning, label) == label:
+        """Describe a topic's first warning. Further peers are named when the round is over."""
+        if warning.topic not in self._first_warnings:
+            self._first_warnings[warning.topic] = warning.message
             return [f"{label}: {text}"]
-        self._also_warned.setdefault(warning, []).append(label)
+        self._also_warned.setdefault(warning.topic, []).append(label)
         return []
 
     def _describe_repeated_warnings(self) -> list[str]:
         lines = []
-        for warning, labels in self._also_warned.items():
+        for topic, labels in self._also_warned.items():
             names = some_of([label for label in self._run.peers if label in labels])
-            start = shorten(warning.message, MAX_REPEATED, placeholder=" ...")
-            lines.append(f"{names} also warned: {start}")
+            start = shorten(self._first_warnings[topic], MAX_REPEATED, placeholder=" ...")
+            lines.append(f'{names} had a warning like "{start}"')
         self._also_warned.clear()
         return lines
 

@@ -86,6 +86,8 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.EdgeChanged():
             reason = event.reason and f": {event.reason}"
             return f"is no longer connected to {name_of(event.neighbour)}{reason}"
+        case events.StateProgress(done=0):
+            return f"begins to download the current model, {size(event.total)}"
         case events.StateProgress():
             speed = rate(event.done / event.seconds) if event.seconds else "-"
             return (

@@ -84,9 +84,13 @@ def _completeness(reports: Sequence[RoundReport]) -> str:
 
 
 def _attendance(reports: Sequence[RoundReport]) -> str:
-    """Return how many members' updates were merged at the peer that had the most, as ``5/6``."""
+    """Return how many members' updates were merged, as ``5/6``; ``3-5/6`` if peers differ."""
     most = max(reports, key=lambda report: len(report.counted))
-    return f"{len(most.counted)}/{most.expected}" if most.expected else "-"
+    if not most.expected:
+        return "-"
+    fewest = min(len(r.counted) for r in reports if r.expected and r.group == most.group)
+    start = f"{fewest}-" if fewest < len(most.counted) else ""
+    return f"{start}{len(most.counted)}/{most.expected}"
 
 
 def model_hashes(reports: Sequence[RoundReport]) -> Text:

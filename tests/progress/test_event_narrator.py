@@ -188,11 +188,12 @@ def test_a_warning_is_shown_once_and_the_other_peers_are_named_after_the_round()
     assert apply_to_all(swarm, WarningIssued("slow", "A is slow.")) == [
         "peer-1: warning: A is slow."
     ]
-    assert swarm.handle_event("peer-2", WarningIssued("slow", "B is slow.")) == [
-        "peer-2: warning: B is slow."
+    assert swarm.handle_event("peer-2", WarningIssued("slow", "B is slow.")) == []
+    assert swarm.handle_event("peer-2", WarningIssued("gone", "B is gone.")) == [
+        "peer-2: warning: B is gone."
     ]
     others, _ = apply_to_all(swarm, RoundFinished(report(1)))
-    assert others == "peer-2 and peer-3 also warned: A is slow."
+    assert others == 'peer-2 and peer-3 had a warning like "A is slow."'
 
 
 def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None:
@@ -200,4 +201,6 @@ def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None
     apply_to_all(swarm, RoundFinished(report(1)))
     assert len(apply_to_all(swarm, WaitingToLeave((IDS[0],), 5.0))) == 1
     assert len(apply_to_all(swarm, WarningIssued("final model", "It lacks A."))) == 1
-    assert apply_to_all(swarm, Left("finished")) == ["peer-2 and peer-3 also warned: It lacks A."]
+    assert apply_to_all(swarm, Left("finished")) == [
+        'peer-2 and peer-3 had a warning like "It lacks A."'
+    ]

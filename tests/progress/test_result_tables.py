@@ -54,3 +54,9 @@ def test_the_comparison_ends_with_the_means_and_the_accuracy_on_all_data() -> No
     lines = drawn(result_tables.comparison_table(peers, 0.97), 80)
     assert lines[-2].split() == ["mean", "0.700", "0.900", "0.950"]
     assert lines[-1].split() == ["all", "data", "in", "one", "place", "0.970"]
+
+
+def test_the_table_of_rounds_shows_a_range_if_the_peers_have_merged_different_updates() -> None:
+    statuses = ("complete", "missing")
+    reports = [report(1, owners=owners("complete", each), expected=2) for each in statuses]
+    assert "1-2/2" in drawn(result_tables.rounds_table([(1, reports)]), 100)[1]
