@@ -15,6 +15,7 @@ from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
+from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
@@ -80,7 +81,7 @@ class ExchangeSchedule(ABC):
     Attributes:
         reports: the reports of all rounds so far.
         step_count: the trainer's steps, with those that it has skipped.
-        is_over: whether the swarm's last round is over, so that training should stop.
+        ending: why this site's rounds have ended; None while they go on.
     """
 
     def __init__(self, peer: Peer | DistributedPeer | PeerConfig, num_samples: int | None) -> None:
@@ -103,7 +104,12 @@ class ExchangeSchedule(ABC):
         self._result_warnings: list[str] = []
         self.reports: list[RoundReport] = []
         self.step_count = 0
-        self.is_over = False
+        self.ending: Ending | None = None
+
+    @property
+    def is_over(self) -> bool:
+        """Whether this site's rounds have ended in any way, so that training should stop."""
+        return self.ending is not None
 
     @property
     def peer(self) -> Peer | DistributedPeer:
@@ -129,7 +135,8 @@ class ExchangeSchedule(ABC):
         """
         self._training = training
         self.step_count = training.step
-        self.is_over = self._has_own_training = self._is_ahead = False
+        self.ending = None
+        self._has_own_training = self._is_ahead = False
         self._check_trainer()
         self._plan = self._make_plan()
         if self._joins:
@@ -369,7 +376,7 @@ class ExchangeSchedule(ABC):
         round = self._next_drawn_round()
         total = self._training.total
         is_repeated = round == self._round and not is_first
-        self.is_over = round is None
+        self.ending = Ending.FINISHED if round is None else None
         self._round = round or 0
         self._evaluated = {}
         if round is None:
@@ -415,7 +422,7 @@ class ExchangeSchedule(ABC):
         return not self.is_over and self.step_count + 1 >= self._round_end
 
     def step(self, loss: Callable[[], float | None]) -> bool:
-        """Count one step. Returns True if the swarm's last round is over, so training should stop.
+        """Count one step. Returns ``is_over``.
 
         Args:
             loss: called at the end of a round, for its report.
@@ -452,8 +459,9 @@ class ExchangeSchedule(ABC):
         self.reports.append(report := self.peer.exchange(self._count_samples(), metrics))
         is_shared, federate = self.config.bittorrent.enable, self.config.federate
         is_solo = is_shared and (report.solo or (report.alone and report.members == 1))
-        if is_solo and report.next_round == report.round and self._link.give_up_round():
-            self.is_over = True
+        if is_solo and report.next_round == report.round:
+            self.ending = self._link.give_up_round()
+        if self.is_over:
             self._has_own_training = False
             self._warn_of_result(describe_stranding(report.round, federate.total_round_num))
             return

@@ -11,6 +11,7 @@ from typing import Any
 import trio
 
 from p2pfl_torrent.config import ConfigSource, SiteNames
+from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
@@ -128,7 +129,7 @@ class PeerParts:
         member = self.inner.member
         if report.next_round > report.round:
             self._unfinished.clear()
-        elif member.is_deserted and member.has_schedule:
+        elif member.ending is not None and member.has_schedule:
             self._unfinished.save(self.inner.round, self.model.copy())
 
     def resume_unfinished(self) -> None:
@@ -172,12 +173,12 @@ class PeerParts:
         """Whether this round starts from the weights that the model had before joining."""
         return round == self._round_after_checkpoint
 
-    def give_up_round(self) -> bool:
-        """Load the last aggregate if the others have left for good; return whether they have."""
-        if is_deserted := self.inner.member.is_deserted:
+    def give_up_round(self) -> Ending | None:
+        """Load the last aggregate if the rounds end for lack of members, and return that ending."""
+        if (ending := self.inner.member.ending) is not None:
             self.model.corrections.close()
             self.model.reset(self.inner.start_weights())
-        return is_deserted
+        return ending
 
     def _can_continue(self) -> bool:
         """Whether the training can go on from a checkpoint of the current round."""

@@ -10,6 +10,7 @@ from typing import Any, TypeVar, cast
 import trio
 
 from p2pfl_torrent.core.errors import PeerStoppedError
+from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
@@ -100,9 +101,9 @@ class ScheduleLink:
         """As ``PeerParts.follows_checkpoint``."""
         return self._ask("attach", lambda parts: parts.follows_checkpoint(round), bool)
 
-    def give_up_round(self) -> bool:
+    def give_up_round(self) -> Ending | None:
         """As ``PeerParts.give_up_round``."""
-        return self._ask("exchange", PeerParts.give_up_round, bool)
+        return self._ask("exchange", PeerParts.give_up_round, Ending | None)
 
     def resume_unfinished(self) -> None:
         """As ``PeerParts.resume_unfinished``."""

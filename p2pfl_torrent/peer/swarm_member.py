@@ -16,6 +16,7 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.lifecycle.ending import CANCELLED, Ending
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL, FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.own_activity import DISMISSED, FAILING, STUCK
@@ -102,6 +103,7 @@ class SwarmMember:
     Attributes:
         was_finished: whether this peer had finished all rounds before it was started.
         has_schedule: whether a schedule drives the rounds, which ends them rather than train alone.
+        ending: why the last exchange has ended the rounds and left one open; otherwise None.
         final_weights: the swarm's weights after ``leave``; None if nothing is exchanged.
     """
 
@@ -230,9 +232,8 @@ class SwarmMember:
         self._joining = trio.CancelScope()
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
-        self.is_deserted = False  # whether the last exchange lacked members that will not come
         self.has_schedule = False
-        self._is_stranded = False  # whether the last exchange was abandoned for lack of members
+        self.ending: Ending | None = None
         self._had_final_model = False  # in its own state directory, when it was started
         self._resumed_round = 0  # a round that this peer had begun before it was started again
         self._has_joined = self._is_exchanging = False
@@ -416,7 +417,7 @@ class SwarmMember:
 
     def has_next_round(self) -> bool:
         """Whether there is a round to train. If the privacy budget is used up, warn of that."""
-        if self.round > self.life.total or self._is_stranded:
+        if self.round > self.life.total or self.ending in CANCELLED:
             return False
         if self._accountant.allows_update(self.round):
             return True
@@ -451,16 +452,17 @@ class SwarmMember:
                 result = await self._user_rounds.run(arrays, num_samples, metrics, started_at)
         finally:
             self._is_exchanging = False
-        self.is_deserted = self._is_stranded = scope.cancelled_caught
-        if self._is_stranded:
+        if scope.cancelled_caught:
             if not self.has_schedule:
                 warning = describe_stranding(self.life.round, self.life.total)
                 self._local.feed.emit(WarningIssued(f"{FINAL_MODEL}: stranded", warning))
             return self.rounds.abandoned_result(metrics, started_at)
+        is_open = result.report.solo and result.report.next_round == result.report.round
+        is_deserted = is_open and self.has_schedule and self._departures.are_final()
+        self.ending = Ending.DESERTED if is_deserted else None
         with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
             await self.keeper.confirm()
             await self._outliers.review(result)
-        self.is_deserted = result.report.solo and self._departures.are_final()
         return replace(result, report=self._review(replace(result.report, num_samples=num_samples)))
 
     @contextmanager
@@ -470,7 +472,7 @@ class SwarmMember:
 
         async def watch() -> None:
             with watching:
-                await until_stranded(self.life, needs_request=not self.has_schedule)
+                self.ending = await until_stranded(self.life, needs_request=not self.has_schedule)
                 scope.cancel()
 
         self.life.pace.set_ends_if_alone(self.has_schedule)
@@ -538,7 +540,7 @@ class SwarmMember:
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
         self.value_sums.places.leave()
-        if self._is_stranded:  # it may only be cut off, so the others should wait for it
+        if self.ending in CANCELLED:  # it may only be cut off, so the others should wait for it
             self._farewell = Farewell.STOPPED
             return await self.leave()
         self.life.pace.set_ends_if_alone(False)  # nothing would end such a wait from here on

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 
 PAUSE = 0.25  # seconds between two checks while too few members are left
 IDLE_PAUSE = 2.0  # and otherwise
 
 
-async def until_stranded(life: Lifecycle, *, needs_request: bool) -> None:
-    """Return when the exchange that is under way should be abandoned, with its round left open.
+async def until_stranded(life: Lifecycle, *, needs_request: bool) -> Ending:
+    """Wait until the current exchange should be cancelled with its round open, and return why.
 
     The peer may only be cut off, so it must record no round that the others know nothing of.
 
@@ -23,10 +24,15 @@ async def until_stranded(life: Lifecycle, *, needs_request: bool) -> None:
         if runtime.now() >= (until := life.too_few_until):
             continue
         if pace.is_wait_ended:
-            return
+            return Ending.GIVEN_UP
         if needs_request or life.membership.joining():
             continue
         has_final_leaver = bool(life.membership.left_for_good())
         if runtime.now() >= pace.strands_at(until, has_final_leaver=has_final_leaver):
             pace.go_on(None)
-            return
+            return Ending.STRANDED if _can_enough_return(life) else Ending.GIVEN_UP
+
+
+def _can_enough_return(life: Lifecycle) -> bool:
+    members = {*life.machine.live, *life.membership.away(), *life.membership.stuck()}
+    return len(members) >= life.round_terms.min_members
