@@ -16,6 +16,7 @@ from typing import Any
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
+from p2pfl_torrent.core.resumption import Weights, decide_resumption
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
@@ -97,7 +98,6 @@ class ExchangeSchedule(ABC):
         self._has_doubted = False
         self._round = self._round_begin = self._round_end = 0
         self._first_step = 0  # the checkpoint's, in the current plan
-        self._is_ahead = False  # whether the checkpoint is far ahead of the swarm
         self._evaluated: dict[str, float] = {}
         self._has_finished_before = False
         self._has_own_training = False  # whether the model had any when the round began
@@ -136,7 +136,8 @@ class ExchangeSchedule(ABC):
         self._training = training
         self.step_count = training.step
         self.ending = None
-        self._has_own_training = self._is_ahead = False
+        self._has_own_training = False
+        self._round = 0
         self._check_trainer()
         self._plan = self._make_plan()
         if self._joins:
@@ -172,18 +173,40 @@ class ExchangeSchedule(ABC):
         start = self.peer.statistics()
         self._first_step = self._checkpoint_step(start.round)
         self._skip(self._first_step - self.step_count)
-        self._begin_round(is_first=True)
-        self._restore_start()
+        self._begin_round()
+        if self.is_over:
+            self._undo_loading()
+        else:
+            self._resume_round()
         if start.round > self._plan.rounds:
             self._check_added_steps()
-        if self.is_over:
-            return
-        self._link.save_plans(self._history)
-        has_update = self._has_own_training or self._is_checkpoint_published()
-        if self._is_due(self._round) and (has_update or self._round == self._plan.rounds):
-            self._end_round(lambda: None)
         if not self.is_over:
             self._print_plan()
+
+    def _resume_round(self) -> None:
+        """Carry out what ``decide_resumption`` returns for the current round."""
+        step = self._first_step
+        round = self._round
+        resumption = decide_resumption(
+            self._plan, step, round, self._link.kept_training(), is_restart=self._stored is not None
+        )
+        if resumption.is_ahead or self._training.total < self.planned_steps:
+            self._check_late_start(round)
+        self._has_own_training = resumption.weights is not Weights.START
+        if resumption.weights is Weights.START:
+            self._undo_loading()
+        elif resumption.weights is Weights.STORED:
+            self._link.resume_unfinished()
+        if resumption.loses_training:
+            warn_user(
+                f"This site continues from the weights with which round {round} starts, so "
+                f"it lacks the training of steps {self._plan.end_of(round - 1) + 1} to "
+                f"{step}. To train the whole round, keep the site's storage.state_dir, and "
+                "start from a checkpoint that was saved between two rounds."
+            )
+        self._link.save_plans(self._history)
+        if resumption.exchanges:
+            self._end_round(lambda: None)
 
     @property
     def _history(self) -> PlanHistory:
@@ -194,15 +217,6 @@ class ExchangeSchedule(ABC):
     def _checkpoint_step(self, round: int) -> int:
         """Return the checkpoint's step in the current plan, if the swarm is in this round."""
         return self._history.place(self._training.step, round)
-
-    def _is_due(self, round: int) -> bool:
-        """Whether this site was stopped after the round's last step, and before its average."""
-        return self._stored is not None and self.step_count == self._plan.end_of(round)
-
-    def _is_checkpoint_published(self) -> bool:
-        """Whether the checkpoint was saved while its round was exchanged in the background."""
-        is_at_end = self._first_step == self._plan.end_of(self._round)
-        return self.config.federate.overlap and is_at_end and self._link.has_published()
 
     def _check_added_steps(self) -> None:
         """Warn if a finished run is resumed with more steps, but with no more rounds."""
@@ -335,25 +349,6 @@ class ExchangeSchedule(ABC):
         # Not every trainer tells its callbacks of an error.
         atexit.register(self._at_exit, os.getpid(), ProgramEnd())
 
-    def _restore_start(self) -> None:
-        """Keep a checkpoint from within the current round, or warn that its training is lost."""
-        step = self._first_step
-        round = self._plan.round_of(step)
-        is_trained = not self.is_over and round >= self._round
-        if is_trained and self._is_due(self._round):
-            self._link.resume_unfinished()
-        if is_trained and self._link.has_checkpoint(round):
-            self._has_own_training = True
-            return
-        self._undo_loading()
-        if is_trained and not self._is_checkpoint_published() and not self._is_ahead:
-            warn_user(
-                f"This site continues from the weights with which round {self._round} starts, so "
-                f"it lacks the training of steps {self._plan.end_of(self._round - 1) + 1} to "
-                f"{step}. To train the whole round, keep the site's storage.state_dir, and "
-                "start from a checkpoint that was saved between two rounds."
-            )
-
     def _undo_loading(self) -> None:
         """Undo what was loaded into the model since the peer joined."""
         is_new = self._round == 1 and not self._training.step
@@ -371,11 +366,11 @@ class ExchangeSchedule(ABC):
             self.reports.append(self.peer.exchange(0))
         return round
 
-    def _begin_round(self, *, is_first: bool = False) -> None:
+    def _begin_round(self) -> None:
         """Skip the steps of rounds that were missed, and decide at which step this round ends."""
         round = self._next_drawn_round()
         total = self._training.total
-        is_repeated = round == self._round and not is_first
+        is_repeated = round == self._round
         self.ending = Ending.FINISHED if round is None else None
         self._round = round or 0
         self._evaluated = {}
@@ -388,11 +383,6 @@ class ExchangeSchedule(ABC):
             self._skip(max(0, self._missed_steps(round)))
             end = planned_end
         elif not is_repeated:
-            # With federate.overlap, a restart can be one round behind its checkpoint.
-            is_near = self.step_count < self._plan.end_of(round + 1) or self._is_due(round)
-            if is_first and not (plans_all and is_near):
-                self._is_ahead = True
-                self._check_late_start(round)
             later_steps = self.planned_steps - planned_end
             end = min(end, total - later_steps)
         end = min(end, total)

@@ -12,7 +12,8 @@ import trio
 
 from p2pfl_torrent.config import ConfigSource, SiteNames
 from p2pfl_torrent.core.lifecycle.ending import Ending
-from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.resumption import KeptTraining
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.gradient_stats import GradientStats
@@ -132,15 +133,29 @@ class PeerParts:
         elif member.ending is not None and member.has_schedule:
             self._unfinished.save(self.inner.round, self.model.copy())
 
+    def kept_training(self) -> KeptTraining:
+        """Return where this site still has its training of the current round."""
+        if self.model.is_changed():
+            is_in_model = self._has_kept_checkpoint or self._can_continue()
+        else:  # a checkpoint from after the round was left open has only its start weights
+            is_in_model = self._has_kept_checkpoint and not self._has_unfinished(self.inner.round)
+        return KeptTraining(
+            is_in_model=is_in_model,
+            is_stored=self._load_unfinished() is not None,
+            is_underway=self.inner.config.federate.overlap and self.has_published(),
+        )
+
+    def _has_unfinished(self, round: int) -> bool:
+        return self._unfinished is not None and self._unfinished.has_round(round)
+
+    def _load_unfinished(self) -> Arrays | None:
+        if self._unfinished is None or not self._can_continue():
+            return None
+        return self._unfinished.load(self.inner.round)
+
     def resume_unfinished(self) -> None:
-        """Load this round's stored training, if the user's checkpoint has only its start."""
-        unfinished = self._unfinished
-        round = self.inner.round
-        if unfinished is None or not unfinished.has_round(round) or self.model.is_changed():
-            return
-        trained = unfinished.load(round) if self._can_continue() else None
-        self._has_kept_checkpoint = trained is not None
-        if trained is not None:
+        """Load this round's stored training into the model."""
+        if (trained := self._load_unfinished()) is not None:
             self.model.resume(trained, self.inner.start_weights())
 
     def _close_if_over(self) -> None:
@@ -158,12 +173,6 @@ class PeerParts:
         if (final := self.inner.final_weights) is not None:  # a temporary state directory is gone
             return self.model.restore(final.weights)
         return self.model.restore(self.inner.start_weights())
-
-    def has_checkpoint(self, round: int) -> bool:
-        """Whether the model holds a checkpoint of this round from which the training can go on."""
-        if round != self.inner.round:
-            return False
-        return self._has_kept_checkpoint or (self._can_continue() and self.model.is_changed())
 
     def has_published(self) -> bool:
         """Whether the current round already has this site's update, as it may after a restart."""

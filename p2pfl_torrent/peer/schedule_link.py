@@ -11,6 +11,7 @@ import trio
 
 from p2pfl_torrent.core.errors import PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
+from p2pfl_torrent.core.resumption import KeptTraining
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
@@ -89,13 +90,9 @@ class ScheduleLink:
             "attach", lambda parts: parts.follow_optimizer(is_new=is_new, trains=trains), None
         )
 
-    def has_checkpoint(self, round: int) -> bool:
-        """As ``PeerParts.has_checkpoint``."""
-        return self._ask("attach", lambda parts: parts.has_checkpoint(round), bool)
-
-    def has_published(self) -> bool:
-        """As ``PeerParts.has_published``."""
-        return self._ask("attach", PeerParts.has_published, bool)
+    def kept_training(self) -> KeptTraining:
+        """As ``PeerParts.kept_training``."""
+        return self._ask("attach", PeerParts.kept_training, KeptTraining)
 
     def follows_checkpoint(self, round: int) -> bool:
         """As ``PeerParts.follows_checkpoint``."""

@@ -1,0 +1,71 @@
+"""Decides how a site continues from its program's checkpoint: see docs/how-to/restarts.md."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+
+from p2pfl_torrent.core.step_plan import StepPlan
+
+
+@dataclass(frozen=True, slots=True)
+class KeptTraining:
+    """Where a site still has its training of the swarm's current round.
+
+    Attributes:
+        is_in_model: the model holds a checkpoint that was trained from the round's start weights.
+        is_stored: the state directory has it, because the round was left open.
+        is_underway: with overlap, the round's exchange had begun in the background.
+    """
+
+    is_in_model: bool = False
+    is_stored: bool = False
+    is_underway: bool = False
+
+
+class Weights(Enum):
+    """The weights with which a site continues."""
+
+    START = "those from which the round starts"
+    CHECKPOINT = "those of the program's checkpoint"
+    STORED = "the training in the state directory"
+
+
+@dataclass(frozen=True, slots=True)
+class Resumption:
+    """What a site does before its first step.
+
+    Attributes:
+        exchanges: it ends the round at once.
+        loses_training: the checkpoint counts steps whose training the site no longer has.
+        is_ahead: the checkpoint counts so many steps that a whole later round is left without any.
+    """
+
+    weights: Weights
+    exchanges: bool = False
+    loses_training: bool = False
+    is_ahead: bool = False
+
+
+def decide_resumption(
+    plan: StepPlan, step: int, round: int, kept: KeptTraining, *, is_restart: bool
+) -> Resumption:
+    """Return how a site continues from a checkpoint of ``step``, if the swarm is in ``round``.
+
+    Args:
+        is_restart: whether the state directory has the plan of an earlier start.
+    """
+    end = plan.end_of(round)
+    if step <= plan.end_of(round - 1):
+        return Resumption(Weights.START)
+    is_due = is_restart and step == end
+    is_ahead = step >= plan.end_of(round + 1) and not is_due
+    if kept.is_in_model and step <= end:
+        return Resumption(Weights.CHECKPOINT, exchanges=is_due, is_ahead=is_ahead)
+    if kept.is_stored and is_due:
+        return Resumption(Weights.STORED, exchanges=True)
+    if kept.is_underway and step == end:
+        return Resumption(Weights.START, exchanges=is_due, is_ahead=is_ahead)
+    if is_ahead:
+        return Resumption(Weights.START, is_ahead=True)
+    return Resumption(Weights.START, exchanges=is_due and round == plan.rounds, loses_training=True)
