@@ -10,16 +10,23 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.strategies import DeepSpeedStrategy
 
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.forked_reports import ForkedReports
 from p2pfl_torrent.integrations.lightning_progress import LightningProgress
 from p2pfl_torrent.integrations.sample_counts import SampleCount, count_samples
-from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.trainer_schedule import RESUME, TrainerSchedule
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+
+RAISE_MAX_TIME = (
+    "Lightning's max_time is used up, and its checkpoints count the time of all starts together. "
+    "Raise max_time (or the Timer's duration), and resume from the last checkpoint."
+)
 
 
 class LightningCallback(Callback):
@@ -88,6 +95,8 @@ class LightningCallback(Callback):
         total = min(epochs * epoch, _batches_in(trainer, steps))
         is_by_epochs = 0 < epoch < math.inf and total == epochs * epoch
         done = self._batches_done(trainer, is_by_epochs=is_by_epochs)
+        if trainer.ckpt_path and trainer.should_stop and done < total and _is_out_of_time(trainer):
+            raise ConfigError(f"This trainer can take no step. {RAISE_MAX_TIME}")
         skipped = self._loaded_skips if trainer.ckpt_path else 0
         progress = self._progress = LightningProgress(trainer, skipped)
         training = Training(
@@ -164,6 +173,19 @@ class LightningCallback(Callback):
         ):
             _stop(trainer)
 
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Note where the trainer stops, if rounds are left."""
+        is_early = trainer.should_stop and self._schedule.ending is not Ending.FINISHED
+        if is_early and self._progress is not None:
+            self._progress.record_stop()
+
+    def on_save_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
+        """Let a trainer that has stopped within an epoch resume with the rest of it."""
+        if self._progress is not None:
+            self._progress.keep_epoch_open(checkpoint)
+
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Note the metrics so far, to tell those of the validation from them."""
         self._metrics_before = dict(trainer.callback_metrics) if self._is_training else {}
@@ -187,7 +209,11 @@ class LightningCallback(Callback):
         if not self._is_training:  # the checkpoint had no step left to train
             self.on_train_start(trainer, pl_module)
         self._is_training = False
-        self._schedule.end(is_stopped=trainer.received_sigterm or _is_out_of_time(trainer))
+        is_out_of_time = _is_out_of_time(trainer)
+        self._schedule.end(
+            is_stopped=trainer.received_sigterm or is_out_of_time,
+            how_to_resume=RAISE_MAX_TIME if is_out_of_time else RESUME,
+        )
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the reports for the program, if the strategy has forked or spawned this process."""

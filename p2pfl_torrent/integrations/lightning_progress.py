@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from functools import partial
+from typing import Any
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities.types import LRSchedulerConfig
@@ -26,6 +27,7 @@ class LightningProgress:
         self.skipped = skipped
         self._trainer = trainer
         self._taken_over: dict[int, int] = {}  # each scheduler's frequency, by its id
+        self._open_epoch: dict[str, Any] | None = None  # the counters of epochs at a stop
         self._take_over_schedulers()
 
     def count_batch(self, done: int) -> None:
@@ -57,6 +59,22 @@ class LightningProgress:
                 self._advance(config, self._epochs(done), self._epochs(done + batches))
             else:  # the module steps it at the end of the loader's epochs
                 self._advance(config, 0, epochs)
+
+    def record_stop(self) -> None:
+        """Remember an epoch that a stop has cut short. Call this in ``on_train_epoch_end``."""
+        loop = self._trainer.fit_loop
+        if not loop.epoch_loop._num_ready_batches_reached():
+            self._open_epoch = loop.epoch_progress.state_dict()
+            for counters in self._open_epoch.values():
+                counters["processed"] -= 1
+
+    def keep_epoch_open(self, checkpoint: dict[str, Any]) -> None:
+        """Make a checkpoint resume within that epoch.
+
+        Lightning would begin the next one, and so run out of batches before the last round.
+        """
+        if self._open_epoch is not None and "loops" in checkpoint:
+            checkpoint["loops"]["fit_loop"]["epoch_progress"] = self._open_epoch
 
     def _take_over_schedulers(self) -> None:
         trainer, epoch = self._trainer, self._trainer.num_training_batches

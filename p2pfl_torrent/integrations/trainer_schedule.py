@@ -24,6 +24,8 @@ from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
+RESUME = "Resume it from its last checkpoint."
+
 
 class TrainerSchedule(ExchangeSchedule):
     """The schedule of a callback.
@@ -196,17 +198,18 @@ class TrainerSchedule(ExchangeSchedule):
 
     # --- the end -----------------------------------------------------------------------------
 
-    def end(self, *, is_stopped: bool = False) -> None:
+    def end(self, *, is_stopped: bool = False, how_to_resume: str = RESUME) -> None:
         """Make sure that the model is the swarm's or warn; leave if this schedule has joined.
 
         Args:
             is_stopped: whether a signal or a time limit has ended the trainer.
+            how_to_resume: the advice after such a stop.
         """
         try:
             self.release_report()
             is_away = self._link.set_away(is_away=is_stopped and not self.is_over)
             if not self.is_over:
-                self._warn_of_early_end(is_away=is_away)
+                self._warn_of_early_end(how_to_resume, is_away=is_away)
             elif not is_away and self.peer.restore_weights():
                 self._warn_of_result(
                     "The trainer changed the model after the last round, for instance by weight "
@@ -221,10 +224,10 @@ class TrainerSchedule(ExchangeSchedule):
         finally:
             self.close()
 
-    def _warn_of_early_end(self, *, is_away: bool) -> None:
+    def _warn_of_early_end(self, how_to_resume: str, *, is_away: bool) -> None:
         advice = STOP_TOGETHER
         if is_away:
-            advice = "Resume it from its last checkpoint."
+            advice = how_to_resume
         elif self.step_count >= self._training.total:
             advice = "Repeated rounds have used its steps: start it again, with more steps."
         self._warn_of_result(
