@@ -26,6 +26,13 @@ if checkpoint.exists():
     step = int(state.pop("step"))
     model.load_state_dict(state)
 
+
+def save(step):
+    unfinished = checkpoint.with_suffix(".part")
+    save_file({**model.state_dict(), "step": torch.tensor(step)}, unfinished)
+    unfinished.replace(checkpoint)
+
+
 site = p2pfl_torrent.attach(
     model,
     address,
@@ -36,6 +43,7 @@ site = p2pfl_torrent.attach(
     steps_done=step,
     storage__state_dir=f"state-{number}",
 )
+step = site.steps_done  # the swarm may be in another round than the checkpoint
 while step < STEPS:
     optimizer.param_groups[0]["lr"] = 0.5 * (1 - step / STEPS)
     batch = torch.randint(len(x), (32,))
@@ -45,7 +53,6 @@ while step < STEPS:
     optimizer.step()
     step = site.step(loss)  # in place of step += 1
     if step % 10 == 0:
-        unfinished = checkpoint.with_suffix(".part")
-        save_file({**model.state_dict(), "step": torch.tensor(step)}, unfinished)
-        unfinished.replace(checkpoint)
+        save(step)
         print(f"step {step}: loss {loss:.2f}")
+save(step)  # after a restart, attach may have finished the last round

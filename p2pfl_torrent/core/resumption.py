@@ -36,7 +36,8 @@ class Resumption:
     """What a site does before its first step.
 
     Attributes:
-        exchanges: it ends the round at once.
+        exchanges: it ends the round at once. If the checkpoint has steps of the next round too,
+            the site then decides again.
         loses_training: the checkpoint counts steps whose training the site no longer has.
         is_ahead: the checkpoint counts so many steps that a whole later round is left without any.
     """
@@ -59,11 +60,14 @@ def decide_resumption(
     if step <= plan.end_of(round - 1):
         return Resumption(Weights.START)
     is_due = is_restart and step == end
-    is_ahead = step >= plan.end_of(round + 1) and not is_due
+    next_end = plan.end_of(round + 1)
+    if is_restart and kept.is_stored and end <= step <= next_end:
+        return Resumption(Weights.STORED, exchanges=True)
+    if is_restart and kept.is_underway and end < step == next_end:
+        return Resumption(Weights.START, exchanges=True)
+    is_ahead = step >= next_end and not is_due
     if kept.is_in_model and step <= end:
         return Resumption(Weights.CHECKPOINT, exchanges=is_due, is_ahead=is_ahead)
-    if kept.is_stored and is_due:
-        return Resumption(Weights.STORED, exchanges=True)
     if kept.is_underway and step == end:
         return Resumption(Weights.START, exchanges=is_due, is_ahead=is_ahead)
     if is_ahead:

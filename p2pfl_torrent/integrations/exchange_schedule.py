@@ -28,10 +28,15 @@ from p2pfl_torrent.learning.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
-from p2pfl_torrent.peer.outputs.departures import describe_stranding
+from p2pfl_torrent.peer.outputs.departures import describe_open_round
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.wording import counted
+
+SAVE_AGAIN = (
+    "the last round has ended without a further step, so the checkpoint lacks its average: save "
+    "the model after the training"
+)
 
 _joined: dict[ExchangeSchedule, tuple[int, threading.Thread]] = {}
 """The schedules that run a peer of their own, each with its trainer's process and thread."""
@@ -171,7 +176,7 @@ class ExchangeSchedule(ABC):
     def _resume(self) -> None:
         """Continue from the checkpoint if there is one, in the swarm's current round."""
         start = self.peer.statistics()
-        self._first_step = self._checkpoint_step(start.round)
+        self._first_step = self._step_to_resume(start.round)
         self._skip(self._first_step - self.step_count)
         self._begin_round()
         if self.is_over:
@@ -207,6 +212,10 @@ class ExchangeSchedule(ABC):
         self._link.save_plans(self._history)
         if resumption.exchanges:
             self._end_round(lambda: None)
+            if self.ending is Ending.FINISHED:
+                self._link.print(SAVE_AGAIN)
+            elif not self.is_over and round < self._round <= self._plan.round_of(step):
+                self._resume_round()
 
     @property
     def _history(self) -> PlanHistory:
@@ -217,6 +226,10 @@ class ExchangeSchedule(ABC):
     def _checkpoint_step(self, round: int) -> int:
         """Return the checkpoint's step in the current plan, if the swarm is in this round."""
         return self._history.place(self._training.step, round)
+
+    def _step_to_resume(self, round: int) -> int:
+        """As ``_checkpoint_step``, but called once, at every rank, when the peer has joined."""
+        return self._checkpoint_step(round)
 
     def _check_added_steps(self) -> None:
         """Warn if a finished run is resumed with more steps, but with no more rounds."""
@@ -361,9 +374,16 @@ class ExchangeSchedule(ABC):
             )
 
     def _next_drawn_round(self) -> int | None:
-        """Return the next round in which this site trains, and sit out those before it."""
+        """Return the next round in which this site trains, and sit out those before it.
+
+        If there is none, it sets ``ending``.
+        """
         while (round := next(self._rounds, None)) is not None and not self.peer.is_drawn:
-            self.reports.append(self.peer.exchange(0))
+            self._exchange(0, {})
+            if self.is_over:
+                return None
+        if round is None:
+            self.ending = Ending.FINISHED
         return round
 
     def _begin_round(self) -> None:
@@ -371,7 +391,6 @@ class ExchangeSchedule(ABC):
         round = self._next_drawn_round()
         total = self._training.total
         is_repeated = round == self._round
-        self.ending = Ending.FINISHED if round is None else None
         self._round = round or 0
         self._evaluated = {}
         if round is None:
@@ -446,19 +465,31 @@ class ExchangeSchedule(ABC):
     def _end_round(self, loss: Callable[[], float | None]) -> None:
         value = loss()
         metrics = self._evaluated | ({} if value is None else {"loss": value})
-        self.reports.append(report := self.peer.exchange(self._count_samples(), metrics))
-        is_shared, federate = self.config.bittorrent.enable, self.config.federate
-        is_solo = is_shared and (report.solo or (report.alone and report.members == 1))
-        if is_solo and report.next_round == report.round:
-            self.ending = self._link.give_up_round()
-        if self.is_over:
-            self._has_own_training = False
-            self._warn_of_result(describe_stranding(report.round, federate.total_round_num))
+        is_solo = self._is_solo(self._exchange(self._count_samples(), metrics))
+        if not self.is_over:
+            self._begin_round()
+        if self.ending is None:
+            has_overlap = self.config.bittorrent.enable and self.config.federate.overlap
+            self._has_own_training = is_solo or has_overlap
             return
-        self._begin_round()
-        self._has_own_training = is_solo or (is_shared and federate.overlap and not self.is_over)
-        if is_solo and self.is_over:  # the peer has warned of this round
+        self._has_own_training = is_solo and self.ending is Ending.FINISHED
+        if self._has_own_training:  # the peer has warned of this round
             self._result_warnings.append("Too few sites were left to average the last round.")
+
+    def _exchange(self, samples: int, metrics: Mapping[str, float]) -> RoundReport:
+        """Exchange the model, and set ``ending`` if the round stays open for lack of members."""
+        report = self.peer.exchange(samples, metrics)
+        self.reports.append(report)
+        if self._is_solo(report) and report.next_round == report.round:
+            self.ending = self._link.give_up_round()
+        if self.ending is not None:
+            self._warn_of_result(describe_open_round(self.ending, report.round, self._plan.rounds))
+        return report
+
+    def _is_solo(self, report: RoundReport) -> bool:
+        if not self.config.bittorrent.enable:
+            return False
+        return report.solo or (report.alone and report.members == 1)
 
     def evaluated(self, metrics: Mapping[str, Any]) -> None:
         """Keep the shared metrics of a validation, if it was of the swarm's model."""

@@ -9,6 +9,7 @@ from typing import Any
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.logged_losses import LoggedLosses
@@ -149,6 +150,8 @@ class HuggingFaceCallback(TrainerCallback):
             if schedule.is_interrupted:  # the job has seconds left to save the round's training
                 control.should_evaluate = False
                 control.should_save = True
+            elif schedule.ending is Ending.STRANDED and args.save_strategy == "steps":
+                control.should_save = True  # an older checkpoint would have an older optimizer
         elif (
             schedule.is_between_rounds and control.should_training_stop and self._is_stopping(args)
         ):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
+from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
@@ -13,7 +14,7 @@ from p2pfl_torrent.integrations.round_counts import check_plan
 from p2pfl_torrent.integrations.validation_check import ValidationCheck
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
-from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
+from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER, LoopEnded
 from p2pfl_torrent.peer.outputs.error_output import uncaught_error
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
@@ -38,6 +39,7 @@ class LoopSchedule(ExchangeSchedule):
         peer: a peer that has joined, or the plan of one to run until the last round.
         steps_per_round, total_steps, num_samples: as ``attach``.
         knows_rounds: whether the program itself has said when to average.
+        has_checkpoints: whether the program has passed ``steps_done``.
 
     Raises:
         ConfigError: the loop does not fit the swarm's rounds.
@@ -51,6 +53,7 @@ class LoopSchedule(ExchangeSchedule):
         num_samples: int,
         *,
         knows_rounds: bool,
+        has_checkpoints: bool,
     ) -> None:
         rounds = peer.config.federate.total_round_num
         total = total_steps or rounds * (steps_per_round or 1)
@@ -59,6 +62,7 @@ class LoopSchedule(ExchangeSchedule):
         self._plan = StepPlan(total, rounds, steps_per_round, num_samples)
         check_plan(self._plan, "loop", "raise total_steps")
         self._has_left = self._has_undone = False
+        self._can_resume = has_checkpoints and bool(self.config.storage.state_dir)
         self._calls = 0  # of `step`
         self._is_unaware = not knows_rounds and total > rounds
         self._validation: ValidationCheck | None = None
@@ -77,16 +81,36 @@ class LoopSchedule(ExchangeSchedule):
         """Whether this schedule has not left the swarm."""
         return self.has_peer and not self._has_left
 
+    @property
+    def awaits_restart(self) -> bool:
+        """Whether the loop is stranded, and its checkpoint must stay fit to continue the run."""
+        return self.ending is Ending.STRANDED and self._can_resume
+
+    @property
+    def _has_missed_its_steps(self) -> bool:
+        """Whether the loop should have gone back from its checkpoint's step, and took no step."""
+        return not self._calls and self._first_step < self._training.step
+
     def _make_plan(self) -> StepPlan:
         return self._plan
 
-    def _checkpoint_step(self, round: int) -> int:
-        """A loop that too few members have ended early has counted on to its last step."""
-        step = super()._checkpoint_step(round)
-        is_same_plan = self._stored is not None and self._stored.current == self._plan
-        if is_same_plan and step >= self._plan.total and round < self._plan.rounds:
-            return self._plan.end_of(round - 1)
-        return step
+    def _step_to_resume(self, round: int) -> int:
+        """Go back to the round's start if the loop has counted on to its end without the swarm."""
+        plan = self._plan
+        step = self._checkpoint_step(round)
+        is_same_plan = self._stored is not None and self._stored.current == plan
+        if not (is_same_plan and step >= plan.total and round < plan.rounds):
+            return step
+        if self._link.has_unfinished(plan.rounds):  # with overlap, the loop has really got so far
+            return step
+        start = plan.end_of(round - 1)
+        warn_user(
+            f"The checkpoint is ahead of the swarm: it counts {step} of {plan.total} steps, but "
+            f"round {round} of {plan.rounds} is still open. This site continues after step "
+            f"{start}. Set the loop's counter and its scheduler to site.steps_done, or start it "
+            f"again from a checkpoint of step {start} or earlier, or without one."
+        )
+        return start
 
     def _check_changed_total(self) -> None:
         """Warn if it is unknown whether the loop has more epochs now, or more steps in each."""
@@ -109,10 +133,15 @@ class LoopSchedule(ExchangeSchedule):
                 f"swarm is only in round {round}: count this run's steps from 0, or start with the "
                 "storage.state_dir of the run that the checkpoint is from."
             )
+        advice = "To continue a run after all sites have stopped, give each a storage.state_dir."
+        if self._stored is not None:
+            advice = (
+                "To train all steps, start it again from a checkpoint of step "
+                f"{self._plan.end_of(round)} or earlier, or without one."
+            )
         warn_user(
             f"The loop begins after step {self.step_count}, but the swarm is only in round "
-            f"{round}, so this site's rounds are shorter until the swarm has caught up. To "
-            "continue a run after all sites have stopped, give each a storage.state_dir."
+            f"{round}, so this site's rounds are shorter until the swarm has caught up. {advice}"
         )
 
     def begin(self, training: Training) -> None:
@@ -128,6 +157,9 @@ class LoopSchedule(ExchangeSchedule):
 
     def step(self, loss: Callable[[], float | None]) -> bool:
         self._calls += 1
+        if self.awaits_restart:
+            self.peer.restore_weights()
+            raise PeerStoppedError(self._describe_stop())
         if self.is_over:
             is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
             if is_undone and self._first_step + self._calls > self.planned_steps:
@@ -143,6 +175,20 @@ class LoopSchedule(ExchangeSchedule):
         super().step(loss)
         self._leave_if_over()
         return self.is_over
+
+    def _describe_stop(self) -> str:
+        round = self.reports[-1].round
+        message = (
+            f"This site has stopped after step {self.step_count} of {self.planned_steps}, because "
+            f"other sites have stayed away in round {round} of {self._plan.rounds}. To resume, "
+            "start all sites again with their checkpoints."
+        )
+        if round == 1:
+            return f"{message} No round has an average yet."
+        return (
+            f"{message} To use the average of round {round - 1} instead, run `p2pfl-torrent export "
+            f'"{self.config.storage.state_dir}" model.safetensors`.'
+        )
 
     def _leave_if_over(self) -> None:
         if self.is_over:
@@ -161,7 +207,8 @@ class LoopSchedule(ExchangeSchedule):
         try:
             if self.has_peer and not self.is_over:
                 self._warn_of_early_end()
-                if isinstance(sys.exc_info()[1], StopIteration | None):
+                is_orderly = isinstance(sys.exc_info()[1], StopIteration | None)
+                if is_orderly and not self._has_missed_its_steps:
                     self._leave()
         finally:
             self.close()
@@ -172,7 +219,8 @@ class LoopSchedule(ExchangeSchedule):
         super().close(cause)
 
     def _close_at_exit(self, cause: BaseException) -> None:
-        self.close(cause)
+        is_mistaken = isinstance(cause, LoopEnded) and self._has_missed_its_steps
+        self.close(SystemExit() if is_mistaken else cause)  # so that the others wait for it
         if uncaught_error() is None:  # an error tells the user enough
             self._warn_of_early_end()
 
@@ -181,8 +229,11 @@ class LoopSchedule(ExchangeSchedule):
             f"Start it again to continue. {STOP_TOGETHER} If the loop is complete, correct "
             "total_steps, and call site.step() after each step."
         )
-        if not self._calls and self._first_step < self._training.step:
-            advice = f"Start it again, and let the loop begin after step {self._first_step}."
+        if self._has_missed_its_steps:
+            advice = (
+                "Its checkpoint is ahead of the swarm. Start it again without that checkpoint, or "
+                f"let the loop begin after step {self._first_step}."
+            )
         elif self.reports and self.reports[-1].solo and self.config.bittorrent.enable:
             advice = "Too few sites were left to average with: start all sites again."
         self._warn_of_result(

@@ -20,6 +20,13 @@ from p2pfl_torrent.peer.inputs import metric_values
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 
 
+class _Omitted(int):
+    """A default that can be told from the same number as an argument."""
+
+
+_NO_CHECKPOINTS = _Omitted(0)
+
+
 def attach(
     model: Module | Peer | DistributedPeer,
     address: str | Sequence[str] | None = None,
@@ -27,7 +34,7 @@ def attach(
     num_samples: int,
     total_steps: int | None = None,
     steps_per_round: int | None = None,
-    steps_done: int = 0,
+    steps_done: int = _NO_CHECKPOINTS,
     **options: Any,
 ) -> Site:
     """Join a swarm now, and return a `Site` that exchanges the model from your own loop::
@@ -55,7 +62,8 @@ def attach(
         steps_per_round: the steps between two averages; with ``total_steps``, it gives the number
             of rounds. By default, ``total_steps`` is divided evenly among the rounds; without
             ``total_steps``, each step is a round.
-        steps_done: the steps that the loaded checkpoint has done.
+        steps_done: the steps that the loaded checkpoint has done. A loop that can resume passes it
+            at every start, also as 0: see ``Site.step``.
         options: further arguments of `join`, such as ``peers``, ``rounds`` and ``config``.
 
     Raises:
@@ -65,6 +73,7 @@ def attach(
     if isinstance(model, Module) and options.get("show_progress", True):
         print_errors_briefly()
     num_samples = _count("num_samples", num_samples, least=0)
+    has_checkpoints = steps_done is not _NO_CHECKPOINTS
     steps_done = _count("steps_done", steps_done, least=0)
     if steps_per_round is not None:
         steps_per_round = _count("steps_per_round", steps_per_round, least=1)
@@ -83,7 +92,12 @@ def attach(
     rounds = options.get("rounds") or options.get("federate__total_round_num")
     knows_rounds = bool(steps_per_round or rounds) or peer is model
     schedule = LoopSchedule(
-        peer, steps_per_round, total_steps, num_samples, knows_rounds=knows_rounds
+        peer,
+        steps_per_round,
+        total_steps,
+        num_samples,
+        knows_rounds=knows_rounds,
+        has_checkpoints=has_checkpoints,
     )
     training = Training(
         peer.model,
@@ -118,7 +132,7 @@ class Site:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the last round is over, so that the loop can end."""
+        """Whether the loop can end: the last round is over, or too few sites are left."""
         return self._schedule.is_over
 
     @property
@@ -150,6 +164,9 @@ class Site:
         Call it after each step, before you validate or save. In the last round, it loads the final
         model and leaves the swarm. Each later call loads that model again, until ``close``.
 
+        If other sites stay away and too few remain, this site is *stranded*: the call loads the
+        last average, and sets ``is_finished``.
+
         Args:
             loss: a number or a tensor. A round's report has the mean over its steps, at rank 0.
 
@@ -158,9 +175,12 @@ class Site:
             or if the run has stopped early. Set your loop's counter to it if you can.
 
         Raises:
+            PeerStoppedError: an earlier call was stranded, and the loop has ``steps_done`` and a
+                state directory. That call has returned the true step, so its checkpoint can resume.
             P2PFLError: as ``Peer.exchange``.
         """
-        schedule, count = self._schedule, self._steps_done + 1
+        schedule = self._schedule
+        count = self._steps_done + 1
         if not self._is_closed:
             if not schedule.has_peer:
                 raise PeerStoppedError(
@@ -169,7 +189,8 @@ class Site:
                 )
             self._add_loss(loss)
             is_over = schedule.step(self._loss.take_own_mean)
-            count = max(count, schedule.planned_steps if is_over else schedule.step_count)
+            skips_rest = is_over and not schedule.awaits_restart
+            count = max(count, schedule.planned_steps if skips_rest else schedule.step_count)
         self._steps_done = count
         return count
 
@@ -205,4 +226,4 @@ def _count(name: str, value: object, *, least: int) -> int:
     count = as_int(value)
     if count is None or count < least:
         raise ConfigError(f"{name} is {quoted(value)}: pass a whole number, {least} or more.")
-    return count
+    return int(count)

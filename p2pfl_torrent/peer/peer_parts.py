@@ -78,8 +78,8 @@ class PeerParts:
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
         self._checks_moving_average = show_progress and config.bittorrent.enable
         self._unfinished: UnfinishedTraining | None = None
-        if state_dir := config.storage.state_dir:
-            self._unfinished = UnfinishedTraining(Path(state_dir), self.model.spec)
+        self._controls: Arrays = {}  # of the update that is being exchanged
+        self._resumed_controls: Arrays = {}  # from before a restart, for the next update
 
     def load_start(self) -> None:
         """Load the round's start weights, unless the training goes on from a checkpoint."""
@@ -87,8 +87,11 @@ class PeerParts:
         start = inner.start_weights()
         if inner.start_note:
             self.output.print(inner.start_note)
-        if self._unfinished is not None and not inner.member.has_same_start:
-            self._unfinished.clear()
+        if state_dir := inner.config.storage.state_dir:
+            update = inner.member.layout.spec
+            self._unfinished = UnfinishedTraining(Path(state_dir), self.model.spec, update)
+            if not inner.member.is_round_resumed:
+                self._unfinished.clear()
         saved_in = self.checkpoint_round(inner.round)
         if saved_in == inner.round:
             self._has_kept_checkpoint = self._can_continue() or self.model.has_weights(start)
@@ -99,7 +102,9 @@ class PeerParts:
 
     def read_update(self, samples: int) -> dict[str, Array]:
         """Return the tensors to exchange, and check them if they will be shared."""
-        arrays = self.model.arrays()
+        arrays = {**self.model.arrays(), **self._resumed_controls}
+        self._resumed_controls = {}
+        self._controls = self._controls_in(arrays)
         if samples and self.inner.is_drawn:
             self.model.check_update(arrays)
             if not self.has_published():
@@ -108,6 +113,10 @@ class PeerParts:
                 self._checks_moving_average = False
                 self.model.check_moving_average()
         return arrays
+
+    def _controls_in(self, arrays: Arrays) -> Arrays:
+        names = () if self._unfinished is None else self._unfinished.controls
+        return {name: array for name, array in arrays.items() if name in names}
 
     def apply_result(
         self,
@@ -128,35 +137,45 @@ class PeerParts:
         if self._unfinished is None:
             return
         member = self.inner.member
-        if report.next_round > report.round:
+        if member.ending is not None and member.has_schedule:
+            weights = member.weights_to_resume(self.model.copy())
+            self._unfinished.save(member.round, {**weights, **self._controls})
+        elif report.next_round > report.round and not self._unfinished.has_round(member.round):
             self._unfinished.clear()
-        elif member.ending is not None and member.has_schedule:
-            self._unfinished.save(self.inner.round, self.model.copy())
+        self._controls = {}
 
     def kept_training(self) -> KeptTraining:
         """Return where this site still has its training of the current round."""
+        round = self.inner.round
         if self.model.is_changed():
             is_in_model = self._has_kept_checkpoint or self._can_continue()
         else:  # a checkpoint from after the round was left open has only its start weights
-            is_in_model = self._has_kept_checkpoint and not self._has_unfinished(self.inner.round)
+            is_left_open = self._unfinished is not None and self._unfinished.has_round(round)
+            is_in_model = self._has_kept_checkpoint and not is_left_open
+        has_begun = self.has_published() or self.has_unfinished(round + 1)
         return KeptTraining(
             is_in_model=is_in_model,
-            is_stored=self._load_unfinished() is not None,
-            is_underway=self.inner.config.federate.overlap and self.has_published(),
+            is_stored=self.has_unfinished(round),
+            is_underway=self.inner.config.federate.overlap and has_begun,
         )
 
-    def _has_unfinished(self, round: int) -> bool:
-        return self._unfinished is not None and self._unfinished.has_round(round)
+    def has_unfinished(self, round: int) -> bool:
+        """Whether the state directory has this site's training of a round, ready to exchange."""
+        return self._load_unfinished(round) is not None
 
-    def _load_unfinished(self) -> Arrays | None:
-        if self._unfinished is None or not self._can_continue():
+    def _load_unfinished(self, round: int) -> Arrays | None:
+        if self._unfinished is None:
             return None
-        return self._unfinished.load(self.inner.round)
+        trained = self._unfinished.load(round)
+        if trained is None and round == self.inner.round and self._can_continue():
+            return self._unfinished.load_old_format(round)
+        return trained
 
     def resume_unfinished(self) -> None:
-        """Load this round's stored training into the model."""
-        if (trained := self._load_unfinished()) is not None:
+        """Load this round's stored training into the model, for an exchange without a step."""
+        if (trained := self._load_unfinished(self.inner.round)) is not None:
             self.model.resume(trained, self.inner.start_weights())
+            self._resumed_controls = self._controls_in(trained)
 
     def _close_if_over(self) -> None:
         """End the corrections after the last round, so that the site can tune the model."""

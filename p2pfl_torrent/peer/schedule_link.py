@@ -94,6 +94,10 @@ class ScheduleLink:
         """As ``PeerParts.kept_training``."""
         return self._ask("attach", PeerParts.kept_training, KeptTraining)
 
+    def has_unfinished(self, round: int) -> bool:
+        """As ``PeerParts.has_unfinished``."""
+        return self._ask("attach", lambda parts: parts.has_unfinished(round), bool)
+
     def follows_checkpoint(self, round: int) -> bool:
         """As ``PeerParts.follows_checkpoint``."""
         return self._ask("attach", lambda parts: parts.follows_checkpoint(round), bool)

@@ -28,7 +28,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import FETCH_SHARE, Context
-from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds
+from p2pfl_torrent.core.round.overlapped_rounds import OverlappedRounds, choose_rounds
 from p2pfl_torrent.core.round.plan import make_plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
@@ -65,7 +65,7 @@ from p2pfl_torrent.peer.local.stored_record import start_record, start_record_do
 from p2pfl_torrent.peer.local.stored_sums import start_value_sums
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.outputs.departures import Departures, describe_stranding, farewell_after
+from p2pfl_torrent.peer.outputs.departures import Departures, describe_open_round, farewell_after
 from p2pfl_torrent.peer.outputs.participation import participation
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
@@ -409,11 +409,22 @@ class SwarmMember:
         return self._user_rounds.round
 
     @property
+    def is_round_resumed(self) -> bool:
+        """Whether this peer had begun this round, from the same aggregate, before a restart."""
+        return self.round == self._resumed_round
+
+    @property
     def has_same_start(self) -> bool:
         """Whether the user has trained this round from the same weights before a restart."""
         # With overlap, the training began before the previous round's aggregate was known.
         was_early = self._local.config.federate.overlap and self.round > 1
-        return self.round == self._resumed_round and not was_early
+        return self.is_round_resumed and not was_early
+
+    def weights_to_resume(self, trained: Arrays) -> Arrays:
+        """Return the weights with which a restart repeats an exchange that was left open."""
+        if isinstance(self._user_rounds, OverlappedRounds):
+            return self._user_rounds.on_last_aggregate(trained)
+        return trained
 
     def has_next_round(self) -> bool:
         """Whether there is a round to train. If the privacy budget is used up, warn of that."""
@@ -454,7 +465,7 @@ class SwarmMember:
             self._is_exchanging = False
         if scope.cancelled_caught:
             if not self.has_schedule:
-                warning = describe_stranding(self.life.round, self.life.total)
+                warning = describe_open_round(Ending.GIVEN_UP, self.life.round, self.life.total)
                 self._local.feed.emit(WarningIssued(f"{FINAL_MODEL}: stranded", warning))
             return self.rounds.abandoned_result(metrics, started_at)
         is_open = result.report.solo and result.report.next_round == result.report.round

@@ -71,6 +71,7 @@ def delete_swarm(state_dir: Path) -> None:
         "statistics/checkpoints/*",
         "changes/checkpoints/*",
         "remainder/checkpoints/*",
+        "open-round/checkpoints/*",
         "sums/*",
         "record.log",
         "members.json",

@@ -26,6 +26,9 @@ TABLE = {
     "before the average": (20, 2, IN_MODEL, Resumption(Weights.CHECKPOINT, exchanges=True)),
     "stranded in the first round": (10, 1, STORED, SENDS_STORED),
     "stranded in the last round": (40, 4, STORED, SENDS_STORED),
+    "stranded, and changed before the save": (20, 2, KeptTraining(True, True), SENDS_STORED),
+    "stranded, and saved before the next call": (21, 2, STORED, SENDS_STORED),
+    "stranded with overlap, a round later": (30, 2, UNDERWAY, ENDS_EXCHANGE),
     "published with overlap": (20, 2, UNDERWAY, ENDS_EXCHANGE),
     "the round's training is lost": (20, 2, NOTHING, LOSES_TRAINING),
     "the last round's training is lost": (

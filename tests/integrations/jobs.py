@@ -34,6 +34,7 @@ class Tally(lightning.LightningModule):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.zeros(3))
         self.on_step = on_step
+        self.decay_steps = 0
         self.validated: list[float] = []
 
     def forward(self, x: object = None, return_loss: bool = True) -> dict[str, torch.Tensor]:
@@ -50,8 +51,12 @@ class Tally(lightning.LightningModule):
     def validation_step(self, batch: object) -> None:
         self.log("eval_loss", self()["loss"], batch_size=1)
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), lr=1.0)
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.SGD(self.parameters(), lr=1.0)
+        if not self.decay_steps:
+            return optimizer
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, self.decay_steps)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
 @dataclass
@@ -61,6 +66,8 @@ class Job:
     Attributes:
         options: for `attach` or the callback.
         saves: the steps between two checkpoints.
+        decays: whether a scheduler lowers the rate from 1 to 0 in a straight line.
+        max_seconds: Lightning's time limit.
         during: by step, what happens to the job in it.
     """
 
@@ -71,10 +78,13 @@ class Job:
     batches: int = 4
     saves: int = 1
     validates: bool = False
+    decays: bool = False
+    max_seconds: float = 86_400
     during: dict[int, Callable[[Job], object]] = field(default_factory=dict)
 
     def run(self) -> Job:
         self.model = Tally(self._on_step)
+        self.model.decay_steps = self.decays * self.epochs * self.batches
         self._data = [{"x": 0}] * self.batches
         self._is_ending = False
         handler = signal.getsignal(signal.SIGTERM)
@@ -111,29 +121,34 @@ class Job:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
         file = self.folder / "loop.safetensors"
         step = first_epoch = first_batch = 0
+        rate = torch.tensor(1.0)
         if file.exists():
             saved = load_file(file)
             step, first_epoch, first_batch = saved.pop("place").tolist()
+            rate = saved.pop("rate")
             self.model.load_state_dict(saved)
         self.site = attach(
-            self.model, total_steps=self.epochs * self.batches, steps_per_round=self.batches,
-            steps_done=step, **self.options,
+            self.model, total_steps=self.epochs * self.batches, steps_done=step,
+            **{"steps_per_round": self.batches} | self.options,
         )  # fmt: skip
         self._steps_done = lambda: self.site.steps_done
         with contextlib.closing(self.site):
             for done in range(first_epoch * self.batches + first_batch, self.epochs * self.batches):
                 self._on_step()
-                self.model.weight.data[0] += 1
+                self.model.weight.data[0] += rate
+                if self.decays:
+                    rate -= 1 / self.model.decay_steps
                 if (step := self.site.step()) % self.saves == 0:
                     place = torch.tensor([step, *divmod(done + 1, self.batches)])
-                    save_file({**self.model.state_dict(), "place": place}, file)
+                    save_file({**self.model.state_dict(), "place": place, "rate": rate}, file)
                 if self._is_ending:
                     break
 
     def _run_huggingface(self) -> None:
         arguments = transformers.TrainingArguments(
             str(self.folder), num_train_epochs=self.epochs, per_device_train_batch_size=1,
-            optim="sgd", learning_rate=1.0, lr_scheduler_type="constant", max_grad_norm=0,
+            optim="sgd", learning_rate=1.0, max_grad_norm=0,
+            lr_scheduler_type="linear" if self.decays else "constant",
             save_steps=self.saves, use_cpu=True, disable_tqdm=True, report_to=[],
             enable_jit_checkpoint=True, eval_strategy="epoch" if self.validates else "no",
         )  # fmt: skip
@@ -149,7 +164,7 @@ class Job:
 
     def _run_lightning(self) -> None:
         self.site = LightningCallback(**self.options)
-        self._timer = lightning.callbacks.Timer({"days": 1})
+        self._timer = lightning.callbacks.Timer({"seconds": self.max_seconds})
         steps = None if self.saves == self.batches else self.saves
         saver = lightning.callbacks.ModelCheckpoint(self.folder, every_n_train_steps=steps)
         self._trainer = lightning.Trainer(

@@ -6,17 +6,18 @@ A job has three epochs of four steps, and each epoch is a round.
 import json
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 
 import pytest
 
-from p2pfl_torrent import ConfigError, PeerConfig, join
+from p2pfl_torrent import ConfigError, PeerConfig, PeerStoppedError, join
 from p2pfl_torrent.core.exchange import waiting
 from p2pfl_torrent.peer import interruption
 from p2pfl_torrent.peer.outputs import error_output
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, QUIET
-from tests.integrations.test_too_few import wait_for_leaver
+from tests.integrations.test_too_few import strand_at_once, wait_for_leaver
 from tests.peer.consortium import config_of, init
 from tests.peer.swarms import TEST_TIMEOUT
 
@@ -217,6 +218,34 @@ def test_hugging_face_keeps_its_scores_after_a_stop_in_the_last_step_of_a_round(
     ]
 
 
+def run_with_partners(job, others, keys, round=None, step=None, *, is_for_good=False):
+    """Run the job of site a, whose partners leave in a round while it takes a step of that."""
+    in_round = threading.Barrier(1 + len(others), timeout=TEST_TIMEOUT)
+
+    def partner(name):
+        config = config_of(name, keys)
+        with suppress(jobs.Crash), join(jobs.Tally(), config=config, **QUIET) as peer:
+            for current in peer.rounds():
+                if current == round:
+                    in_round.wait()
+                    if is_for_good:
+                        break
+                    raise jobs.Crash
+                peer.exchange(1)
+
+    def let_partners_leave(job):
+        events = job.site.peer.events()
+        in_round.wait()
+        wait_for_leaver(events)
+
+    job.options |= {"config": config_of("a", keys), "num_samples": 1, **QUIET}
+    job.during = {step: let_partners_leave}
+    with ThreadPoolExecutor() as pool:
+        partners = [pool.submit(partner, name) for name in others]
+        job.run()
+    assert not any(each.exception() for each in partners)
+
+
 @pytest.mark.parametrize(
     ("kind", "last", "options"),
     [("loop", 3, ""), ("huggingface", 2, ""), ("lightning", 2, "--secure-sums")],
@@ -227,29 +256,43 @@ def test_a_job_that_is_left_alone_loses_no_training(kind, last, options, tmp_pat
     others = ["b", "c"] if options else ["b"]
     init("a", *others, options=options)
     keys = {"federate.total_round_num": 3, "federate.drift_correction": "off"}
-    in_round = threading.Barrier(1 + len(others), timeout=TEST_TIMEOUT)
+    job = Job(kind, tmp_path, {}, saves=4)
+    sites = 1 + len(others)
+    run_with_partners(job, others, keys, last, 4 * last, is_for_good=True)
+    assert sites * job.model.weight[0].item() == pytest.approx(4 * (last - 1), abs=0.01)
+    assert list(tmp_path.glob("state-a/open-round/*/*"))
+    run_with_partners(job, others, keys)
+    assert sites * job.model.weight[0].item() == pytest.approx(12, abs=0.01)
+    assert not list(tmp_path.glob("state-a/open-round/*/*"))
 
-    def partner(name, leaves_in):
-        with join(jobs.Tally(), config=config_of(name, keys), **QUIET) as peer:
-            for round in peer.rounds():
-                if round == leaves_in:
-                    in_round.wait()
-                    break
-                peer.exchange(1)
 
-    def let_partner_leave(job):
-        events = job.site.peer.events()
-        in_round.wait()
-        wait_for_leaver(events)
+@all_kinds
+def test_a_job_that_is_stranded_again_and_again_loses_no_training(kind, tmp_path, monkeypatch):
+    """Round 1 ends within an epoch, round 4 with an epoch, and round 6 is the last."""
+    monkeypatch.chdir(tmp_path)
+    strand_at_once(monkeypatch)
+    init("a", "b")
+    keys = {"federate.total_round_num": 6, "federate.drift_correction": "off"}
+    job = Job(kind, tmp_path, {"steps_per_round": 2}, saves=4, decays=True)
 
-    def run_both(leaves_in, during):
-        own = {"config": config_of("a", keys), "num_samples": 1, **QUIET}
-        with ThreadPoolExecutor() as pool:
-            partners = [pool.submit(partner, name, leaves_in) for name in others]
-            job = Job(kind, tmp_path, own, saves=4, during=during).run()
-        assert not any(each.exception() for each in partners)
-        return job.model.weight[0].item() * (1 + len(others))
+    def undisturbed(rounds):
+        return pytest.approx(sum(1 - step / 12 for step in range(2 * rounds)) / 2, abs=1e-5)
 
-    assert run_both(last, {4 * last: let_partner_leave}) == pytest.approx(4 * (last - 1), abs=0.01)
-    assert run_both(None, {}) == pytest.approx(12, abs=0.01)
-    assert not list(tmp_path.glob("state-a/unfinished/*/*"))
+    for round in (1, 4, 6):
+        raises = kind == "loop" and round < 6
+        with pytest.raises(PeerStoppedError, match="To resume") if raises else nullcontext():
+            run_with_partners(job, ["b"], keys, round, 2 * round)
+        assert job.model.weight[0].item() == undisturbed(round - 1)
+    run_with_partners(job, ["b"], keys)
+    assert job.model.weight[0].item() == undisturbed(6)
+
+
+@pytest.mark.parametrize("validates", [False, True])
+def test_lightning_says_that_its_time_is_used_up_and_resumes_with_more(validates, own, tmp_path):
+    job = partial(Job, "lightning", tmp_path, ALONE | own, saves=4, validates=validates)
+    with recorded_warnings() as messages:
+        job(during={6: Job.run_out_of_time}).run()
+    assert any("Raise max_time" in each for each in messages)
+    with pytest.raises(ConfigError, match=r"can take no step.* Raise max_time"):
+        job(max_seconds=1e-6).run()
+    assert trained(job()) == ([2, 3], 12)

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent import ManifestSeen, MemberChanged, SumError, WaitingForMembers, attach, join
-from p2pfl_torrent.core.exchange import waiting
+from p2pfl_torrent.core.exchange import pace, waiting
+from p2pfl_torrent.core.lifecycle import stranding
 from p2pfl_torrent.peer.local import stored_absences
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import QUIET, Counter
@@ -47,6 +48,12 @@ def loop(name, keys=None, stops=lambda round, events: False, steps_done=0):
 def at_once(*programs):
     with ThreadPoolExecutor(len(programs)) as pool:
         return list(pool.map(lambda program: program(), programs))
+
+
+def strand_at_once(monkeypatch):
+    """Skip the absence time-out of a site with too few others. Joining keeps its time-out."""
+    monkeypatch.setattr(pace, "strands_at", lambda *_, **__: 0.0)
+    monkeypatch.setattr(stranding, "IDLE_PAUSE", stranding.PAUSE)
 
 
 def wait_for_leaver(events):

@@ -24,6 +24,7 @@ FOR_GOOD = ("early end", "gone")
 MOMENTUM = 0.5  # the default of nesterov
 RETURN_SECONDS = 60.0  # after a fault, within which the others have met the site again
 PATIENCE = "federate.absence_timeout"
+SHORT_PATIENCE = {PATIENCE: 30, "federate.wait_timeout": 30}
 LONG_ROUND = 60.0  # seconds; after a longer round, peers wait for each other with nothing set
 
 
@@ -61,7 +62,7 @@ class Case:
         rate: the bytes per second of the slowest possible link.
         longest_job: the most seconds that a call in a worker thread takes.
         program: a loop over "rounds", a loop with "attach", or a "trainer" with the callbacks'
-            schedule.
+            schedule. A loop with "own count" has attach too, but reads nothing from its site.
         go_on_after: the seconds after which users follow the advice to create ``go-on``, if ever.
     """
 
@@ -76,7 +77,7 @@ class Case:
     rate: float = 1e6
     longest_job: float = 0.003
     seed: int = 0
-    program: Literal["rounds", "attach", "trainer"] = "rounds"
+    program: Literal["rounds", "attach", "own count", "trainer"] = "rounds"
     go_on_after: float | None = None
 
     @property
@@ -161,7 +162,20 @@ def draw_case(seed: int) -> Case:
     if "federate.overlap" not in settings and rng.random() < 0.25:
         settings["federate.aggregator"] = "nesterov"
     settings["federate.drift_correction"] = rng.choice(["auto", "off"])
-    return _draw_absence(rng, case)
+    with_absence = _draw_absence(rng, case)
+    needs_all = (count == 2 or (count == 3 and case.is_secure)) and case.is_patient
+    return _draw_stranding(rng, case) if needs_all and rng.random() < 0.3 else with_absence
+
+
+def _draw_stranding(rng: random.Random, case: Case) -> Case:
+    """Keep a site that the others need away for longer than they wait."""
+    return replace(
+        case,
+        faults=(replace(case.faults[0], seconds=_spread(rng, 60, 120)),),
+        uses_init=True,  # an open swarm waits for newcomers instead
+        settings=case.settings | SHORT_PATIENCE,
+        program=rng.choice(["attach", "own count", "trainer"]),
+    )
 
 
 def _draw_absence(rng: random.Random, case: Case) -> Case:

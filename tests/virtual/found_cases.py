@@ -39,6 +39,12 @@ FOUND = {
         faults=(Fault("outage", 1, 1, "training", 0.112, 3.8),),
         settings={"federate.aggregator": "nesterov", "federate.drift_correction": "auto"},
     ),
+    "with overlap, a trainer has all its steps while round 1 is open": Case(
+        (2.1, 2.7), uses_init=False, program="trainer", calls_sum=True, longest_job=0.2, seed=2187,
+        faults=(Fault("kill", 1, 1, "transfer", 0.036, 4.9),
+                Fault("gone", 1, 1, "waiting", 0.092, 0)),
+        settings={"federate.overlap": True, PATIENCE: 600}, go_on_after=20,
+    ),
     **{
         f"with overlap, {program} restarts after it has published": Case(
             (5.6, 6.3, 3.6), 3, uses_init=False, program=program, longest_job=0.2, seed=2160,

@@ -143,9 +143,9 @@ def load_program(case: Case) -> Callable[[Site], Program]:
     """Return the class of a case's program, and import torch only if that needs it."""
     if case.program == "rounds":
         return ArrayProgram
-    from tests.virtual.torch_programs import AttachedLoop, Trainer
+    from tests.virtual.torch_programs import AttachedLoop, CountingLoop, Trainer
 
-    return AttachedLoop if case.program == "attach" else Trainer
+    return {"attach": AttachedLoop, "own count": CountingLoop, "trainer": Trainer}[case.program]
 
 
 def write_files(*options: str) -> None:

@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import PATIENCE, Case, Fault, draw_case
+from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault, draw_case
 from tests.virtual.found_cases import FOUND
 from tests.virtual.runner import open_runner
 
 pytestmark = pytest.mark.slow
+OVERLAP = {"federate.overlap": True}
 SECURE = {"federate.secure_sums": True}
 
 
@@ -83,6 +84,24 @@ def test_a_round_that_does_not_wait_is_reported(run):
 def test_a_site_counts_in_the_first_and_the_last_round_that_it_left(kind, trainings, passes):
     faults = tuple(Fault(kind, 0, round, "training", 1.5, 12) for round in (1, 2))
     passes(Case(trainings, faults=faults))
+
+
+@pytest.mark.parametrize(
+    ("trainings", "round", "delay", "settings"),
+    [
+        pytest.param((20, 2), 2, 1, {}, id="before publishing"),
+        pytest.param((2, 20), 3, 15, {}, id="after publishing, in the last round"),
+        pytest.param((20, 20), 2, 3, OVERLAP, id="overlap, before publishing"),
+        pytest.param((2, 20), 2, 15, OVERLAP, id="overlap, a round ahead"),
+        pytest.param((2, 20, 2), 1, 15, SECURE, id="secure sums"),
+    ],
+)
+def test_a_stranded_loop_with_its_own_count_resumes(trainings, round, delay, settings, passes):
+    faults = (Fault("kill", 1, round, "training", delay, 70),)
+    case = Case(trainings, 3, faults, settings=settings | SHORT_PATIENCE, program="own count")
+    log = "\n".join(passes(case).log)
+    assert "The run is not finished" in log
+    assert "lacks the training" not in log
 
 
 def test_long_rounds_wait_for_a_site_with_nothing_set(passes):

@@ -14,14 +14,15 @@ from contextvars import ContextVar
 import torch
 import trio
 
-from p2pfl_torrent import P2PFLWarning, Peer, WarningIssued, attach
+from p2pfl_torrent import P2PFLWarning, Peer, PeerStoppedError, WarningIssued, attach
+from p2pfl_torrent import Site as AttachedSite
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.peer import peer_parts, program_sensor
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from tests.virtual import threads
 from tests.virtual.ledger import Weights, samples_of
-from tests.virtual.sites import STEPS, ProgramError, Site
+from tests.virtual.sites import START_ALL, STEPS, ProgramError, Site
 
 _SITE: ContextVar[Site] = ContextVar("site")
 
@@ -69,11 +70,11 @@ class TorchProgram(ABC):
     def _weights(self) -> Weights:
         return {name: each.detach().numpy().copy() for name, each in self._model.items()}
 
-    def _train(self, peer: Peer, count_step: Callable[[], object]) -> None:
+    def _train(self, peer: Peer | None, count_step: Callable[[], object]) -> None:
         """Take a step, count it unless the loop ends early, and save a checkpoint."""
         site = self._site
-        site.round = round = site.peer.round
-        if site.case.calls_sum and round != self._summed_round:
+        site.round = round = min(site.peer.round, site.case.rounds)
+        if peer is not None and site.case.calls_sum and round != self._summed_round:
             self._summed_round = round
             threads.call(site.enter, "summing")
             total = peer.sum({"value": round << site.number}, name="value")
@@ -96,8 +97,8 @@ class TorchProgram(ABC):
 
 
 class AttachedLoop(TorchProgram):
-    def _main(self) -> None:
-        attached = attach(
+    def _attach(self) -> AttachedSite:
+        return attach(
             self._model,
             num_samples=samples_of(self._site.number),
             total_steps=self._total,
@@ -107,6 +108,9 @@ class AttachedLoop(TorchProgram):
             **self._options,
         )
 
+    def _main(self) -> None:
+        attached = self._attach()
+
         def count_step() -> None:
             self._step = attached.step()
 
@@ -114,6 +118,21 @@ class AttachedLoop(TorchProgram):
             self._step = attached.steps_done
             while self._step < self._total and not (attached.is_finished or self._site.is_gone):
                 self._train(attached.peer, count_step)
+            threads.call(self._site.enter, "leaving")
+
+
+class CountingLoop(AttachedLoop):
+    """Takes all its steps, whatever ``step`` returns, so only an error keeps it from saving."""
+
+    def _main(self) -> None:
+        attached = self._attach()
+        with closing(attached):
+            try:
+                while self._step < self._total:
+                    self._train(None if attached.is_finished else attached.peer, attached.step)
+            except PeerStoppedError as error:
+                if START_ALL not in str(error):
+                    raise
             threads.call(self._site.enter, "leaving")
 
 

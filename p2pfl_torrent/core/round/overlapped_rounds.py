@@ -54,6 +54,7 @@ class OverlappedRounds:
         self._on_report = on_report
         self._background: _Background | None = None
         self._training = 0  # the round in training while the previous one is exchanged
+        self._trained_from: Arrays | None = None  # for the last call; None without a background
 
     @property
     def round(self) -> int:
@@ -78,6 +79,7 @@ class OverlappedRounds:
                 repeated.
         """
         with self._rounds.exclusive_call(num_samples):
+            self._trained_from = None if self._background is None else self._background.start
             previous = await self._previous_result()
             if previous is not None and self._rounds.round > self._rounds.life.total:
                 self._background = None  # all others have finished, and would not merge an update
@@ -102,6 +104,14 @@ class OverlappedRounds:
                 return await self._rounds.close(metrics)
             return replace(solo, weights=solo.weights or new_weights)
 
+    def on_last_aggregate(self, trained: Arrays) -> Arrays:
+        """Add the progress of a call that has left its round open to the last aggregate."""
+        if self._trained_from is None:
+            return trained
+        spec = self._rounds.context.plan.model
+        aggregate = self._rounds.start_weights()
+        return apply_delayed_average(spec, aggregate, self._trained_from, trained)
+
     async def drain(self) -> None:
         """Wait for the exchange in the background, if there is one, and report its result."""
         if (previous := await self._previous_result()) is not None:
@@ -110,6 +120,7 @@ class OverlappedRounds:
     def _start_in_background(self, start: Arrays, metrics: Mapping[str, float]) -> None:
         self._background = _Background(start, metrics)
         self._training = self._rounds.round + 1
+        self._trained_from = None
         self._background.wait = self._start_task(partial(self._close, self._background))
 
     async def _close(self, background: _Background) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import trio
 
 from p2pfl_torrent.core.errors import ConfigError, UpdateError
+from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
 from p2pfl_torrent.core.peers import PeerId, is_hidden
@@ -44,15 +45,18 @@ def farewell_after(error: BaseException) -> Farewell:
     return Farewell.STOPPED if is_stop else Farewell.ERROR
 
 
-def describe_stranding(round: int, total: int) -> str:
+def describe_open_round(ending: Ending, round: int, total: int) -> str:
     """Say that this site ends its rounds, because too few members are left in this one."""
     model = f"the model of round {round - 1}, which may lack their updates"
-    return (
-        "Other sites have ended their training or stay away, so this site ends its rounds. It "
-        f"leaves round {round} of {total} open, and holds "
-        f"{model if round > 1 else 'the start weights'}. {STOP_TOGETHER} To go on, start all "
-        "sites again."
+    effect = (
+        f"this site ends its rounds. It leaves round {round} of {total} open, and holds "
+        f"{model if round > 1 else 'the start weights'}."
     )
+    advice = "To go on, start all sites again."
+    if ending is Ending.STRANDED:
+        return f"The run is not finished: other sites have stayed away, so {effect} {advice}"
+    cause = "Other sites have ended their training or stay away"
+    return f"{cause}, so {effect} {STOP_TOGETHER} {advice}"
 
 
 def describe_farewell(life: Lifecycle) -> str:
