@@ -56,6 +56,7 @@ from p2pfl_torrent.protocols.admission_protocol import (
 )
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID as MEMBERS
 from p2pfl_torrent.store import replace_file
+from p2pfl_torrent.system.files import read_file
 
 TICK = 1.0  # seconds between two checks for invitations that have ended
 RENEWAL_SECONDS = 60.0  # seconds between two checks of the file with this peer's invitation
@@ -121,7 +122,7 @@ class AdmissionController:
             )
         if self._path.exists():
             try:
-                self.machine.receive_revocations(self._path.read_bytes())
+                self.machine.receive_revocations(read_file(self._path))
             except (OSError, RemoteProtocolError):
                 pass  # damaged, or of other authorities: the next member sends them again
         self.machine.present_credential(self._local, load_credential(config, self._local))

@@ -9,6 +9,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.system.files import read_file
 
 _decode = msgspec.json.Decoder(prepared(dict[str, list[str]])).decode
 
@@ -19,7 +20,7 @@ def load_addresses(state_dir: Path) -> dict[str, list[str]]:
     Losing them does no harm, because ``network.bootstrap`` leads to the swarm as well.
     """
     try:
-        return _decode(_path(state_dir).read_bytes())
+        return _decode(read_file(_path(state_dir)))
     except (OSError, *MALFORMED):
         return {}
 
@@ -32,7 +33,7 @@ def save_addresses(state_dir: Path, addresses: Mapping[str, Sequence[str]]) -> N
     """
     path, data = _path(state_dir), msgspec.json.encode(addresses, order="deterministic")
     try:
-        if path.read_bytes() == data:
+        if read_file(path) == data:
             return
     except OSError:
         pass  # there is none yet

@@ -9,6 +9,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.system.files import read_file
 
 
 class _DealtRound(msgspec.Struct):
@@ -24,7 +25,7 @@ def load_dealt_round(state_dir: Path, swarm: bytes) -> int:
     """
     path = _path(state_dir)
     try:
-        stored = msgspec.json.decode(path.read_bytes(), type=prepared(_DealtRound))
+        stored = msgspec.json.decode(read_file(path), type=prepared(_DealtRound))
     except FileNotFoundError:
         return 0
     except (OSError, *MALFORMED) as error:

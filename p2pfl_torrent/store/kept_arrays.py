@@ -11,7 +11,7 @@ from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import Checkpoints, checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.store_errors import StoreError
-from p2pfl_torrent.system.files import remove
+from p2pfl_torrent.system.files import read_file, remove
 
 
 class StoredArrays:
@@ -82,6 +82,6 @@ def _hash_path(path: Path) -> Path:
 
 def _stored_hash(path: Path) -> bytes | None:
     try:
-        return _hash_path(path).read_bytes()
+        return read_file(_hash_path(path))
     except FileNotFoundError:
         return None

@@ -20,7 +20,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import storage_error
-from p2pfl_torrent.system.files import open_descriptor, read_at, remove, replace, resize
+from p2pfl_torrent.system.files import open_descriptor, read_at, read_file, remove, replace, resize
 
 Ranges = Sequence[tuple[int, int]]
 """(start, stop) of each range of bytes."""
@@ -61,7 +61,7 @@ class PartialDownload:
     def _recorded_missing(self) -> Ranges:
         if self._record is not None and os.fstat(self._file.fileno()).st_size == self.size:
             with suppress(OSError, *MALFORMED):
-                found = msgspec.json.decode(self._record.read_bytes(), type=prepared(_Record))
+                found = msgspec.json.decode(read_file(self._record), type=prepared(_Record))
                 ends = [0, *(end for ends in found.missing for end in ends), self.size]
                 if (found.version, found.model_hash, ends) == (1, self._model_hash, sorted(ends)):
                     return [(start, stop) for start, stop in found.missing if start < stop]
@@ -135,7 +135,7 @@ def unfinished_download(directory: Path, size: int) -> tuple[bytes, int] | None:
     """Return the hash and the number of missing bytes of the download, if it has this size."""
     path = download_path(directory)
     with suppress(OSError, ValueError, *MALFORMED):
-        found = msgspec.json.decode(path.with_suffix(".json").read_bytes(), type=prepared(_Record))
+        found = msgspec.json.decode(read_file(path.with_suffix(".json")), type=prepared(_Record))
         model_hash = bytes.fromhex(found.model_hash)
         if path.stat().st_size == size and len(model_hash) == 32:
             return model_hash, sum(stop - start for start, stop in found.missing)

@@ -10,6 +10,7 @@ from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.system.files import read_file
 
 
 def load_account(state_dir: Path) -> PrivacyAccount:
@@ -20,7 +21,7 @@ def load_account(state_dir: Path) -> PrivacyAccount:
     """
     path = _path(state_dir)
     try:
-        return msgspec.json.decode(path.read_bytes(), type=prepared(PrivacyAccount))
+        return msgspec.json.decode(read_file(path), type=prepared(PrivacyAccount))
     except FileNotFoundError:
         return PrivacyAccount(0, 0.0)
     except (OSError, *MALFORMED) as error:

@@ -11,7 +11,7 @@ from p2pfl_torrent.core.genesis import Genesis, decode_genesis
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.database import DATABASE_NAME, QUARANTINED_NAME, has_database
 from p2pfl_torrent.store.store_errors import StoreError
-from p2pfl_torrent.system.files import remove
+from p2pfl_torrent.system.files import read_file, remove
 
 
 def load_genesis(state_dir: Path) -> Genesis | None:
@@ -22,7 +22,7 @@ def load_genesis(state_dir: Path) -> Genesis | None:
     """
     path = _path(state_dir)
     try:
-        return decode_genesis(path.read_bytes())
+        return decode_genesis(read_file(path))
     except FileNotFoundError:
         return None
     except (OSError, RemoteProtocolError) as error:
@@ -39,7 +39,7 @@ def save_genesis(state_dir: Path, genesis: Genesis) -> None:
         StoreError: the disk is full or fails.
     """
     path, data = _path(state_dir), genesis.encode()
-    if not path.exists() or path.read_bytes() != data:
+    if not path.exists() or read_file(path) != data:
         replace_file(path, [data])
 
 

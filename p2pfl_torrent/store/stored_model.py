@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -10,6 +11,7 @@ from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.system.files import read_file
 
 
 class StoredModel(msgspec.Struct, frozen=True):
@@ -26,9 +28,12 @@ class StoredModel(msgspec.Struct, frozen=True):
 
 def save_spec(state_dir: Path, spec: ModelSpec) -> None:
     """Save the spec of the checkpoints, unless the file has it; StoreError if that fails."""
-    path, data = _path(state_dir), msgspec.json.encode(StoredModel(1, spec.tensors, spec.aliases))
-    if not path.exists() or path.read_bytes() != data:
-        replace_file(path, [data])
+    path = _path(state_dir)
+    data = msgspec.json.encode(StoredModel(1, spec.tensors, spec.aliases))
+    with suppress(OSError):
+        if read_file(path) == data:
+            return
+    replace_file(path, [data])
 
 
 def load_spec(state_dir: Path) -> ModelSpec | None:
@@ -39,7 +44,7 @@ def load_spec(state_dir: Path) -> ModelSpec | None:
     """
     path = _path(state_dir)
     try:
-        stored = msgspec.json.decode(path.read_bytes(), type=prepared(StoredModel))
+        stored = msgspec.json.decode(read_file(path), type=prepared(StoredModel))
     except FileNotFoundError:
         return None
     except (OSError, *MALFORMED) as error:

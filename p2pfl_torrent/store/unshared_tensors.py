@@ -14,6 +14,7 @@ from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import read_checkpoint
 from p2pfl_torrent.store.store_errors import StoreError
 from p2pfl_torrent.store.stored_model import spec_of_file
+from p2pfl_torrent.system.files import read_file
 
 CONSTANTS = "adapter-constants.safetensors"
 
@@ -72,7 +73,7 @@ def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> Non
 def _save_if_changed(path: Path, data: bytes) -> None:
     """Write a file unless it has these bytes, so that a restart needs no room on the disk."""
     with suppress(OSError):
-        if path.read_bytes() == data:
+        if read_file(path) == data:
             return
     replace_file(path, [data])
 
@@ -85,7 +86,7 @@ def load_unshared(state_dir: Path) -> Unshared | None:
     """
     path = _path(state_dir)
     try:
-        unshared: Unshared = msgspec.json.decode(path.read_bytes(), type=prepared(Unshared))
+        unshared: Unshared = msgspec.json.decode(read_file(path), type=prepared(Unshared))
         return unshared
     except FileNotFoundError:
         return None

@@ -22,7 +22,7 @@ from p2pfl_torrent.store.database import QUARANTINED_NAME, Database
 from p2pfl_torrent.store.mapped import write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.store.update_files import UpdateFiles
-from p2pfl_torrent.system.files import open_descriptor, remove, sync_directory, sync_file
+from p2pfl_torrent.system.files import open_descriptor, read_file, remove, sync_directory, sync_file
 
 CHUNKS_PER_TRANSACTION = 64  # complete chunks that are written to the database at once
 PUBLISHED = "published.manifest"  # file with the manifest that this peer published last
@@ -131,7 +131,7 @@ class Store:
     def _load_published(self, decode: Decode) -> None:
         """Load the update that was published last, even if the database has lost it."""
         try:
-            manifest = decode((self._dir / PUBLISHED).read_bytes())
+            manifest = decode(read_file(self._dir / PUBLISHED))
         except (OSError, RemoteProtocolError):  # none, or a partial write before publishing
             return
         self.published = manifest.update

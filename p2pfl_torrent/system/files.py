@@ -46,6 +46,7 @@ MAX_WRITE = 1 << 30
 """Bytes in one write: macOS refuses 2 GiB or more."""
 
 _USUAL_TEMPORARY, _LARGE_TEMPORARY = "/tmp", "/var/tmp"
+MAX_READ_BYTES = 256 << 20  # far more than any file that is read whole; weights are mapped
 _MOUNTS = Path("/proc/self/mounts")
 _DELETED = "deleted-"  # begins the name of a file that Windows deletes when it is closed
 
@@ -71,8 +72,13 @@ def open_file(path: AnyPath, mode: str = "r") -> FileIO:
 
 
 def read_file(path: AnyPath) -> bytes:
-    """Return the content of a file that another process may replace at any moment."""
+    """Return the content of a file that another process may replace at any moment.
+
+    A file of more than ``MAX_READ_BYTES`` counts as unreadable, so that it cannot fill the memory.
+    """
     with open_file(path) as file:
+        if os.fstat(file.fileno()).st_size > MAX_READ_BYTES:
+            raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), os.fspath(path))
         return file.readall()
 
 

@@ -32,6 +32,7 @@ from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.model.training_phase import TrainingPhaseDetector
 from p2pfl_torrent.core.round.context import LastDelivered
 from p2pfl_torrent.store import replace_file
+from p2pfl_torrent.system.files import read_file
 
 
 class GradientSource(Protocol):
@@ -153,7 +154,7 @@ class GradientHistory:
     def load(self) -> dict[int, list[GradientMoments]]:
         """Load the moments of each chunk by round; empty if there are none, or they are damaged."""
         try:
-            kept = msgspec.msgpack.decode(self._path.read_bytes(), type=prepared(_SavedHistory))
+            kept = msgspec.msgpack.decode(read_file(self._path), type=prepared(_SavedHistory))
         except (OSError, *MALFORMED):  # without them, the ranks are only a little worse
             return {}
         rounds = kept.rounds.values()
