@@ -30,6 +30,11 @@ UNTRAINED = (
     "round {}: the model has not changed since the round began, so this site contributes nothing. "
     "Check that your loop trains in every round, and the same model object that the peer was given."
 )
+NEVER_TRAINED = (
+    "This site has not changed the model in any round. Its updates have counted, but the model has "
+    "learned nothing from its data. Check that its loader has batches: with drop_last, a small "
+    "data set has none. A site that should not train passes num_samples=0."
+)
 
 
 class ProgressOutput:
@@ -51,6 +56,7 @@ class ProgressOutput:
         )
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
+        self._has_trained = False
         if is_on:
             repeat_at_exit(inner.feed.warnings.about_result)
 
@@ -94,10 +100,19 @@ class ProgressOutput:
                     thread.join()
 
     def check_training(self, is_untrained: Callable[[], bool]) -> None:
-        """Print a line the first time that this peer shares an update without training in it."""
-        if self._events is not None and not self._has_reported_idling and is_untrained():
+        """Print a line for the first update without training, and a last line if none has any."""
+        if self._events is None:
+            return
+        last_line = self._inner.feed.warnings.about_result
+        if not is_untrained():
+            self._has_trained = True
+            if NEVER_TRAINED in last_line:
+                last_line.remove(NEVER_TRAINED)
+        elif not self._has_reported_idling:
             self._has_reported_idling = True
             self.print(UNTRAINED.format(self._inner.round))
+        elif not self._has_trained and NEVER_TRAINED not in last_line:
+            last_line.append(NEVER_TRAINED)  # one such update alone may come from a restart
 
     def show_round(self, report: RoundReport, *, is_complete: bool = False) -> None:
         """Print the line of a round now; its event may reach the feed only later."""

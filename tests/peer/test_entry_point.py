@@ -137,13 +137,26 @@ def test_a_lone_peer_is_told_why_its_round_is_repeated():
 
 
 @pytest.mark.parametrize(("step", "samples", "notes"), [(0, 1, 1), (1, 1, 0), (0, 0, 0)])
-def test_a_model_that_was_not_trained_is_pointed_out_once(step, samples, notes, capsys):
+def test_a_model_that_was_not_trained_is_pointed_out_once(step, samples, notes, capsys, monkeypatch):
+    monkeypatch.setattr("p2pfl_torrent.peer.progress_output.repeat_at_exit", lambda lines: None)
     model = nn.Linear(2, 2)
     with join(model, config=ALONE, rounds=2) as peer:
         for _ in peer.rounds():
             model.bias.data += step
             peer.exchange(samples)
     assert capsys.readouterr().err.count("has not changed since") == notes
+
+
+@pytest.mark.parametrize("steps", [(0, 0, 0), (0, 0, 1), (1, 0, 0)])
+def test_the_last_line_says_that_a_site_has_never_trained(steps, monkeypatch):
+    last_lines = []
+    monkeypatch.setattr("p2pfl_torrent.peer.progress_output.repeat_at_exit", last_lines.append)
+    model = nn.Linear(2, 2)
+    with join(model, config=ALONE, rounds=3) as peer:
+        for round in peer.rounds():
+            model.bias.data += steps[round - 1]
+            peer.exchange(1)
+    assert " ".join(last_lines[0]).count("learned nothing") == (not any(steps))
 
 
 def test_a_key_of_another_user_gets_advice(monkeypatch):
