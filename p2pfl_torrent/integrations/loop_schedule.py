@@ -19,8 +19,8 @@ from p2pfl_torrent.peer.outputs.error_output import uncaught_error
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 UNDONE = (
-    "The swarm's last round is over, so site.step() undoes further training. To save that time, "
-    "leave the loop when site.is_finished. To tune the model at this site, call site.close() first."
+    "{}, so site.step() undoes further training. To save that time, leave the loop when "
+    "site.is_finished. To tune the model at this site, call site.close() first."
 )
 TOO_MANY_STEPS = (
     "The swarm's last round is over after {} calls of site.step(), but the loop goes on, and each "
@@ -166,7 +166,10 @@ class LoopSchedule(ExchangeSchedule):
                 self._warn_of_result(TOO_MANY_STEPS.format(self.planned_steps))
             elif is_undone and not self._has_undone:
                 self._has_undone = True
-                warn_user(UNDONE)
+                cause = "Too few sites are left"
+                if self.ending is Ending.FINISHED:
+                    cause = "The swarm's last round is over"
+                warn_user(UNDONE.format(cause))
             return True
         check = self._validation
         if check is not None and (warning := check.check_step(ends_round=self.is_last_step)):
