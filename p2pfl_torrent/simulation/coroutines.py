@@ -26,17 +26,29 @@ async def suspend(register: Callable[[Wake], object]) -> Any:
     return await _suspend(register)
 
 
-def run_task(coroutine: Coroutine[Any, Any, object]) -> None:
-    """Run a coroutine until it is suspended. The code that wakes it then runs it further."""
+def run_task(coroutine: Coroutine[Any, Any, object]) -> Callable[[], None]:
+    """Run a coroutine until it is suspended. The code that wakes it then runs it further.
+
+    Returns:
+        A function after whose call the coroutine is never woken again.
+    """
+    is_cancelled = False
 
     def wake(value: Any) -> None:
+        if is_cancelled:
+            return
         try:
             register = coroutine.send(value)
         except StopIteration:
             return
         cast(Callable[[Wake], object], register)(wake)
 
+    def cancel() -> None:
+        nonlocal is_cancelled
+        is_cancelled = True
+
     wake(None)
+    return cancel
 
 
 def start_task(function: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:

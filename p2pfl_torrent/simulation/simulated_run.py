@@ -82,6 +82,7 @@ class Case:
         chunks: their number in the model, up to ``CHUNKS``.
         spares_peers: as for ``FaultInjector``.
         go_on_after: as for ``WaitWatch``; None if users never end a wait.
+        ends_if_alone: as for ``VirtualPeer``. The first peers are then the allowlist.
     """
 
     scenario: str
@@ -101,6 +102,7 @@ class Case:
     chunks: int = CHUNKS
     spares_peers: bool = True
     go_on_after: float | None = None
+    ends_if_alone: bool = False
 
     def __post_init__(self) -> None:
         has_options = self.mode != DEFAULT_MODE or self.secure_sums or self.group_size
@@ -161,7 +163,8 @@ class Case:
         if self.absence_timeout is not None:
             usual["federate.absence_timeout"] = self.absence_timeout
         settings = self.settings()
-        if settings.get("federate.secure_sums"):
+        if settings.get("federate.secure_sums") or self.ends_if_alone:
+            usual["security.admission"] = "allowlist"
             usual["security.allow"] = list(map(_peer_name, range(self.peers)))
         return configure({**usual, **settings})
 
@@ -185,7 +188,8 @@ class Case:
         rng = random.Random(f"faults {self.scenario} {self.seed}")
         duration = self.rounds * scenario.round_seconds
         drawn = draw_faults(scenario.faults, self.peers, self.rounds, duration, rng)
-        excluded = NOT_WITH_SECURE_SUMS if self.settings().get("federate.secure_sums") else ()
+        is_closed = self.settings().get("federate.secure_sums") or self.ends_if_alone
+        excluded = NOT_WITH_SECURE_SUMS if is_closed else ()
         return tuple(fault for fault in drawn if fault.kind not in excluded)
 
 
@@ -288,7 +292,9 @@ class SimulatedRun:
             self.network.feed(peer, UplinkMeasured(round(measured)))
         speed = self._speed(process.number)
         allowlist = tuple(map(PeerId, self._config.security.allow))
-        sums = SimulatedSums(process, self.network, allowlist, self.sums) if allowlist else None
+        sums = None
+        if self._config.federate.secure_sums:
+            sums = SimulatedSums(process, self.network, allowlist, self.sums)
         VirtualPeer(
             process,
             self.network,
@@ -301,6 +307,7 @@ class SimulatedRun:
             sums=None if sums is None else sums.rounds,
             study=self.study,
             patience=patience_of(self._config),
+            ends_if_alone=self.case.ends_if_alone,
         ).run()
 
     def _speed(self, number: int) -> float:

@@ -61,6 +61,7 @@ class VirtualPeer(TrainingPeer):
         leaves: whether the program ends after the last round.
         sums: masks its updates; None without secure sums.
         study: what its program does beside the rounds.
+        ends_if_alone: whether the program ends its rounds rather than train alone, as `attach`.
     """
 
     _network: FaultyNetwork
@@ -79,6 +80,7 @@ class VirtualPeer(TrainingPeer):
         sums: SecureRounds | None,
         study: Study,
         patience: Patience,
+        ends_if_alone: bool,
     ) -> None:
         self._process = process
         self._checker = checker
@@ -88,6 +90,8 @@ class VirtualPeer(TrainingPeer):
         self._leaves = leaves
         self._called_at = 0.0  # when the program last called ``exchange``
         super().__init__(process, network, process.membership, start, process.rng, sums, patience)
+        self._ends_if_alone = ends_if_alone
+        self._stop_watching: Callable[[], None] = lambda: None
         if self.disk.absences is not None and not self.life.round_terms.has_deadline:
             self.life.pace.absences.restore(self.disk.absences, self.now())
         self._study = SimulatedStudy(study, process, network, self._rounds.context)
@@ -121,6 +125,7 @@ class VirtualPeer(TrainingPeer):
                 self._process.has_waited_in_vain = True
         self._process.has_waited_in_vain = False
         await self._train_all_rounds()
+        life.pace.set_ends_if_alone(False)
         self._enter("leaving")
         with life.activity.call(Task.LEAVING):
             await FinalHandover(life).run(is_restart=was_finished)
@@ -142,10 +147,10 @@ class VirtualPeer(TrainingPeer):
         self.life.pace.go_on(members)
         self.feed(ev.Tick())
         if self.life.pace.is_wait_ended:
-            run_task(self._leave_if_stranded())
+            run_task(self._leave_if_stranded(needs_request=True))
 
-    async def _leave_if_stranded(self) -> None:
-        await until_stranded(self.life, needs_request=True)
+    async def _leave_if_stranded(self, *, needs_request: bool) -> None:
+        await until_stranded(self.life, needs_request=needs_request)
         if not self._process.has_left:
             self._checker.excuse(self._process)
             self.life.set_farewell(Farewell.STOPPED)
@@ -181,6 +186,7 @@ class VirtualPeer(TrainingPeer):
         await self._study.reach(round, stage)
 
     def _exchanged(self, report: RoundReport) -> None:
+        self._stop_watching()
         self._process.has_waited_in_vain = report.solo and report.next_round == report.round
 
     def _model_given(self, model: Arrays) -> None:
@@ -198,6 +204,9 @@ class VirtualPeer(TrainingPeer):
         self._checker.model_trained(self._process, trained)
         self._called_at = self.now()
         self._enter("exchanging")
+        self.life.pace.set_ends_if_alone(self._ends_if_alone)
+        if self.life.pace.can_strand:
+            self._stop_watching = run_task(self._leave_if_stranded(needs_request=False))
         return trained, 10 + self._process.number
 
     def _trained(self, model: Arrays, round: int) -> dict[str, Array]:

@@ -45,6 +45,8 @@ def draw_case(seed):
         spares_peers=False,
         go_on_after=rng.choice([None, None, None, 20, 100]),
     )
+    if peers <= 3 and not has_deadline and random.Random(f"alone {seed}").random() < 0.3:
+        case = replace(case, ends_if_alone=True)
     if rng.random() < 0.15:
         at = round(rng.uniform(0.5, case.rounds) * case.conditions().round_seconds, 2)
         departure = Fault(at, rng.choice(FOR_GOOD), rng.randrange(10) / 10, 0)

@@ -57,6 +57,21 @@ def test_a_round_stays_open_for_the_only_partner_while_that_is_stuck():
     assert sites.rounds_with(LARGE) == [1, 2]
 
 
+@pytest.mark.parametrize("round", [1, 3])
+def test_a_stranded_site_leaves_its_round_open_until_both_are_started_again(round):
+    sites = Consortium(2, absence_timeout=20 * MINUTE, ends_if_alone=True)
+    sites.reach(round, 2 * MINUTE)
+    sites.lose(LARGE)
+    sites.wait(19 * MINUTE)
+    assert not sites[SMALL].has_left
+    sites.wait(2 * MINUTE)
+    assert (sites[SMALL].has_left, sites[SMALL].round) == (True, round)
+    sites.bring_back(SMALL)
+    sites.bring_back(LARGE)
+    assert len(set(sites.finish().values())) == 1
+    assert sites.rounds_with(LARGE) == [1, 2, 3]
+
+
 def test_a_finished_site_reports_why_it_stays_and_leaves_on_request():
     sites = Consortium(rounds=1, training=5, changes={"bittorrent.linger": HOUR})
     sites.finish()

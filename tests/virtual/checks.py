@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from p2pfl_torrent.core import user_events as events
-from tests.virtual.cases import FOR_GOOD, PAUSES, Case
+from tests.virtual.cases import FOR_GOOD, PAUSES, SHORT_PATIENCE, Case
 from tests.virtual.ledger import TENSORS, Ledger
 from tests.virtual.sites import Site
 
@@ -68,6 +68,8 @@ def _why_dependent(case: Case, sites: Sequence[Site]) -> str:
 
 def _spoilt_rounds(case: Case, sites: Sequence[Site]) -> set[int]:
     """Return the rounds that a restart may cost: a site never draws secrets twice in a round."""
+    if SHORT_PATIENCE.items() <= case.settings.items():  # stranded sites restart without a fault
+        return {round for site in sites for round in site.lost_secrets}
     restarts = {r for site in sites for fault, r in site.suffered if fault.kind not in PAUSES}
     return restarts if case.is_secure else set()
 

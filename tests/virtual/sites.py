@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import traceback
 from collections.abc import Callable, Collection, Set
@@ -58,6 +59,7 @@ class Site:
         final: the model with which the program has first ended in order.
         sums: the round and the result of each call of ``sum``.
         suffered: the faults so far, each with the round in which it began.
+        lost_secrets: the rounds in which it was started again after it had begun masking.
         is_gone: whether a fault has ended the site for good, or is about to.
         has_gone_on: whether its user has ever created ``go-on``.
         errors: what the library has raised.
@@ -96,6 +98,7 @@ class Site:
         self.suffered: list[tuple[Fault, int]] = []
         self.is_gone = False
         self.has_gone_on = False
+        self.lost_secrets: set[int] = set()
         self.errors: list[str] = []
         self._waits = waits
         self._make_program = make_program
@@ -143,6 +146,9 @@ class Site:
         """Start the program in a new process."""
         self.is_gone = False
         self.printed = []
+        dealt = self.state_dir / "secure-sums.json"
+        if dealt.exists() and json.loads(dealt.read_text())["round"] == self.round:
+            self.lost_secrets.add(self.round)
         self._waits.terminals[self.id] = Terminal(self._live, self._go_on)
         self._program = self._make_program(self)
         self._process = Process(self.machine.ip, self.case.longest_job)

@@ -99,7 +99,9 @@ def test_a_site_counts_in_the_first_and_the_last_round_that_it_left(kind, traini
 def test_a_stranded_loop_with_its_own_count_resumes(trainings, round, delay, settings, passes):
     faults = (Fault("kill", 1, round, "training", delay, 70),)
     case = Case(trainings, 3, faults, settings=settings | SHORT_PATIENCE, program="own count")
-    log = "\n".join(passes(case).log)
+    outcome = passes(case)
+    assert not outcome.exemptions
+    log = "\n".join(outcome.log)
     assert "The run is not finished" in log
     assert "lacks the training" not in log
 
