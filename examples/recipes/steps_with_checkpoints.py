@@ -28,6 +28,7 @@ if checkpoint.exists():
 
 
 def save(step):
+    """Replace the checkpoint at once, so that a kill cannot damage it."""
     unfinished = checkpoint.with_suffix(".part")
     save_file({**model.state_dict(), "step": torch.tensor(step)}, unfinished)
     unfinished.replace(checkpoint)

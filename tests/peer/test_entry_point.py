@@ -137,7 +137,9 @@ def test_a_lone_peer_is_told_why_its_round_is_repeated():
 
 
 @pytest.mark.parametrize(("step", "samples", "notes"), [(0, 1, 1), (1, 1, 0), (0, 0, 0)])
-def test_a_model_that_was_not_trained_is_pointed_out_once(step, samples, notes, capsys, monkeypatch):
+def test_a_model_that_was_not_trained_is_pointed_out_once(
+    step, samples, notes, capsys, monkeypatch
+):
     monkeypatch.setattr("p2pfl_torrent.peer.progress_output.repeat_at_exit", lambda lines: None)
     model = nn.Linear(2, 2)
     with join(model, config=ALONE, rounds=2) as peer:
