@@ -63,7 +63,8 @@ class LightningProgress:
     def record_stop(self) -> None:
         """Remember an epoch that a stop has cut short. Call this in ``on_train_epoch_end``."""
         loop = self._trainer.fit_loop
-        if not loop.epoch_loop._num_ready_batches_reached():
+        batches = loop.epoch_loop.batch_progress
+        if batches.current.ready < self._trainer.num_training_batches and not batches.is_last_batch:
             self._open_epoch = loop.epoch_progress.state_dict()
             for counters in self._open_epoch.values():
                 counters["processed"] -= 1
