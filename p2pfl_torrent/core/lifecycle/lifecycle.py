@@ -60,6 +60,7 @@ class Lifecycle:
         base_hash: hash of the weights that the round starts from.
         is_waiting: whether this peer waits for members to return in the middle of the run.
         closed_at: when the last exchange ended, before its updates were averaged.
+        catch_up_seconds: spent in this round on a download of later weights that has failed.
         derivations: of the models of the last rounds that were merged here, by round.
         last_members: the live members when the current round began.
         most_members: the most that this peer had in the rounds before it waited for members.
@@ -98,6 +99,7 @@ class Lifecycle:
         self.base_hash = bytes.fromhex(genesis.initial_hash)
         self.is_waiting = False
         self.closed_at = 0.0
+        self.catch_up_seconds = 0.0
         self.derivations: dict[int, Derivation] = {}
         self.last_members: Collection[PeerId] = ()
         self.most_members = 0
@@ -154,6 +156,7 @@ class Lifecycle:
         """
         self.round, self.base_hash = round, base_hash
         self._is_published, self._final = False, None
+        self.catch_up_seconds = 0.0
         self.last_members = self.machine.live
         self.membership.result = (self.total, base_hash) if round > self.total else None
         self._advance(PhaseEvent.ROUND_BEGINS if round <= self.total else PhaseEvent.TRAINING_ENDS)
@@ -525,6 +528,7 @@ class Lifecycle:
                 was_away = self.activity.was_away_since(opened_at)
                 self.readiness.report(CaughtUp(self.round, missed, taken.behind, was_away))
                 return taken
+            self.catch_up_seconds = self.runtime.now() - self.closed_at
             # No member has weights of a later round. What has arrived can still be averaged.
             self.runtime.feed(ev.CloseMissedRound())
             outcome = await self.runtime.outcome()

@@ -160,9 +160,7 @@ class ModelCheck:
         clock = self._life.machine.state.clock
         if not self._life.round_terms.has_deadline or clock is None or clock.deadline is None:
             return math.inf
-        if self._early:
-            return clock.deadline
-        return max(clock.deadline, self._runtime.now() + PATIENCE)
+        return clock.deadline if self._early else clock.deadline + PATIENCE
 
     def _votes(self) -> tuple[Votes, Votes]:
         """Return the votes of the owners of updates, and of members that only sign averages.

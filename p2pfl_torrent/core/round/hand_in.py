@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import math
 
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, quorum_round
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED, quorum_round
 from p2pfl_torrent.core.exchange.waiting import TRAININGS
-from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.lifecycle import CATCH_UP_PATIENCE, Lifecycle
 
 MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung
 
@@ -83,6 +83,10 @@ class HandIn:
         return (not staleness or missed > staleness) and not may_have_hung
 
     async def _others_round(self) -> int:
+        """Ask the members for their round. A few silent ones must not make this peer later."""
         runtime = self._life.runtime
-        claims = await runtime.ask_claims(runtime.others(), ASK_PATIENCE)
+        others = runtime.others()
+        claims = await runtime.ask_claims(others, CATCH_UP_PATIENCE)
+        if 2 * len(claims) < min(len(others), MAX_ASKED):
+            claims = await runtime.ask_claims(others, ASK_PATIENCE)
         return quorum_round(claims, self._life.round_terms.quorum)

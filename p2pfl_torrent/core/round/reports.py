@@ -62,6 +62,7 @@ class RoundReporter:
         machine, refused = self._machine, {chunk.owner for chunk in merged.result.refused}
         owners = owner_reports(close, self._plan.layout, refused, merged.baseless, merged.rebased)
         now, closed_at = self._life.runtime.now(), self._life.closed_at
+        download_seconds = merged.download_seconds + self._life.catch_up_seconds
         received = machine.downloader.bytes_received
         return RoundReport(
             round=close.round,
@@ -75,8 +76,8 @@ class RoundReporter:
             bytes_uploaded=machine.uploader.bytes_uploaded - self._uploaded_before,
             seconds=now - self._began,
             exchange_seconds=closed_at - self._began,
-            aggregate_seconds=max(0.0, now - closed_at - merged.download_seconds),
-            download_seconds=merged.download_seconds,
+            aggregate_seconds=max(0.0, now - closed_at - download_seconds),
+            download_seconds=download_seconds,
             model_hash=merged.model_hash.hex(),
             agreement=self._agreement(),
             extended=close.extended,
