@@ -8,6 +8,7 @@ import sys
 from p2pfl_torrent.simulation.exemptions import describe_exemptions
 from tests.virtual.cases import draw_case
 from tests.virtual.checks import INVARIANTS
+from tests.virtual.deadline_cases import ONE_MODEL, draw_deadline_case
 from tests.virtual.runner import open_runner
 
 
@@ -17,14 +18,16 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--seeds", type=int, default=1, help="how many to run (default: 1)")
     parser.add_argument("--log", action="store_true", help="print each case and all its events")
+    parser.add_argument("--deadlines", action="store_true", help="draw slow links and a deadline")
     options = parser.parse_args()
     if options.seeds < 1:
         parser.error("--seeds must be 1 or more")
     failed, drawn, missed = [], 0, 0
     exemptions = []
+    draw = draw_deadline_case if options.deadlines else draw_case
     with open_runner() as run:
         for seed in range(options.seed, options.seed + options.seeds):
-            outcome = run(case := draw_case(seed))
+            outcome = run(case := draw(seed))
             exemptions.append(outcome.exemptions)
             if options.log:
                 print(case, *outcome.log, sep="\n")
@@ -40,10 +43,13 @@ def main() -> int:
             drawn, missed = drawn + len(case.faults), missed + len(outcome.missed)
             if outcome.problems:
                 failed.append(seed)
-    print(*describe_exemptions(INVARIANTS, exemptions), sep="\n")
+    print(
+        *describe_exemptions([ONE_MODEL] if options.deadlines else INVARIANTS, exemptions), sep="\n"
+    )
     print(f"{drawn - missed} of {drawn} faults were injected. Failed seeds: {failed or 'none'}")
     if failed and not options.log:
-        print(f"To see the events: {parser.prog} --seed {failed[0]} --log")
+        kind = " --deadlines" if options.deadlines else ""
+        print(f"To see the events: {parser.prog}{kind} --seed {failed[0]} --log")
     return 1 if failed else 0
 
 

@@ -48,6 +48,16 @@ class Fault:
 
 
 @dataclass(frozen=True)
+class SlowLink:
+    """A site's bytes per second from its round ``first`` to ``last``, or else for good."""
+
+    site: int
+    rate: float
+    first: int
+    last: int | None
+
+
+@dataclass(frozen=True)
 class Case:
     """A run of several sites.
 
@@ -60,6 +70,7 @@ class Case:
         calls_sum: whether the program calls ``sum`` before each training.
         values: in each of the model's tensors.
         rate: the bytes per second of the slowest possible link.
+        slow_links: if there are any, ``DeadlineSwarm`` runs the case.
         longest_job: the most seconds that a call in a worker thread takes.
         program: a loop over "rounds", a loop with "attach", or a "trainer" with the callbacks'
             schedule. A loop with "own count" has attach too, but reads nothing from its site.
@@ -75,6 +86,7 @@ class Case:
     calls_sum: bool = False
     values: int = 512
     rate: float = 1e6
+    slow_links: tuple[SlowLink, ...] = ()
     longest_job: float = 0.003
     seed: int = 0
     program: Literal["rounds", "attach", "own count", "trainer"] = "rounds"

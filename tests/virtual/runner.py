@@ -81,13 +81,15 @@ def _run_and_exit(case: Case) -> NoReturn:
     import trio
 
     from tests.virtual import world
+    from tests.virtual.deadline_swarm import DeadlineSwarm
     from tests.virtual.swarm import Swarm
 
     async def run() -> None:
         world.begin(case.seed)
         async with trio.open_nursery() as nursery:
             try:
-                _answer(await Swarm(case, nursery).run())
+                swarm = DeadlineSwarm(case) if case.slow_links else Swarm(case, nursery)
+                _answer(await swarm.run())
                 os._exit(0)
             finally:
                 traceback.print_exc()

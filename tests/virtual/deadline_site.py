@@ -1,0 +1,117 @@
+"""A site whose link is slow in some rounds, and which records each call of ``exchange``."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import trio
+
+from p2pfl_torrent import RoundReport
+from p2pfl_torrent.config import combine_sources
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.user_events import DeadlineSet
+from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.peer_identity import identity_of
+from p2pfl_torrent.peer.peer_runner import run_peer
+from tests.virtual.cases import Case
+from tests.virtual.ledger import TENSORS, Ledger, Weights, samples_of
+from tests.virtual.network import Machine
+from tests.virtual.timeline import PROCESS, Process
+from tests.virtual.world import network, timeline
+
+PORT = 4001
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """A call of ``exchange``.
+
+    Attributes:
+        trained_round: the round whose values the site had changed before it.
+        model: the weights that it has returned.
+    """
+
+    trained_round: int
+    began_at: float
+    ended_at: float
+    report: RoundReport
+    model: Weights
+
+
+class DeadlineSite:
+    """Trains the ledger's values from zero, so that every codec shows which of them have counted.
+
+    Attributes:
+        history: the peer's events, with their times.
+        fast_since: when its link has stopped being slow; infinite while it is.
+    """
+
+    peer: ArrayPeer
+    id: str
+
+    def __init__(self, number: int, case: Case, ledger: Ledger) -> None:
+        self.number = number
+        self.name = f"s{number}"
+        self.history: list[tuple[float, object]] = []
+        self.exchanges: list[Exchange] = []
+        self.fast_since = 0.0
+        self._case = case
+        self._ledger = ledger
+        self._machine = network.add(Machine(f"198.18.{number}.1", case.rate, 0.02))
+
+    async def run(self, bootstrap: list[str], task_status: trio.TaskStatus[str]) -> None:
+        """Take part in the whole run. The task has started when the site's address is known."""
+        case = self._case
+        PROCESS.set(Process(self._machine.ip))
+        keys = {
+            "federate.mode": "auto",
+            "federate.client_num": len(case.trainings),
+            "federate.total_round_num": case.rounds,
+            "network.listen": f"/ip4/0.0.0.0/tcp/{PORT}",
+            "network.bootstrap": bootstrap,
+            "storage.state_dir": self.name,
+        }
+        spec = ModelSpec(tuple(TensorSpec(name, "F32", (case.values,)) for name in TENSORS))
+        zeros = {name: np.zeros(case.values, np.float32) for name in TENSORS}
+        self.id = identity_of(Path(self.name))
+        self.peer = ArrayPeer(combine_sources(keys, case.settings), spec, zeros)
+        self.peer.feed.subscribe().put = lambda event, t: self.history.append((timeline.now, event))
+        task_status.started(f"/ip4/{self._machine.ip}/tcp/{PORT}/p2p/{self.id}")
+        async with run_peer(self.peer):
+            self.layout = self.peer.member.layout
+            await self._train()
+
+    def deadline_of(self, round: int) -> float:
+        """Return a round's deadline, with its extension; infinite if it had none."""
+        events = ((when, each) for when, each in self.history if isinstance(each, DeadlineSet))
+        deadlines = (when + each.in_seconds for when, each in events if each.round == round)
+        return max(deadlines, default=math.inf)
+
+    async def _train(self) -> None:
+        weights = self.peer.start_weights()
+        for round in self.peer.rounds():
+            self._set_rate(round)
+            weights = self._ledger.train(weights, self.number, round)
+            await trio.sleep(self._case.trainings[self.number])
+            began_at = timeline.now
+            result = await self.peer.exchange(weights, samples_of(self.number), {})
+            self.peer.finished(result.report)
+            if result.report.solo:  # the others have taken it for dead, and finished the run
+                return
+            weights = {name: np.array((result.weights or weights)[name]) for name in TENSORS}
+            self.exchanges.append(Exchange(round, began_at, timeline.now, result.report, weights))
+
+    def _set_rate(self, round: int) -> None:
+        machine = self._machine
+        for link in self._case.slow_links:
+            if link.site == self.number and link.first <= round <= (link.last or round):
+                machine.rate = link.rate
+                self.fast_since = math.inf
+                return
+        machine.rate = self._case.rate
+        # What is queued already still travels at the old rate.
+        drained_at = max(timeline.now, machine.uplink_free_at, machine.downlink_free_at)
+        self.fast_since = min(self.fast_since, drained_at)

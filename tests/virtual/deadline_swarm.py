@@ -1,0 +1,146 @@
+"""Runs a case with slow links, and checks what a deadline promises."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+
+import numpy as np
+import trio
+
+from p2pfl_torrent import RoundFinished, WarningIssued
+from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
+from p2pfl_torrent.core.user_events import ChunkReceived
+from tests.virtual.cases import Case, Outcome
+from tests.virtual.deadline_cases import ONE_MODEL, ROUNDS_TO_REUNITE
+from tests.virtual.deadline_site import DeadlineSite, Exchange
+from tests.virtual.ledger import TENSORS, Ledger
+from tests.virtual.world import network, timeline
+
+GRACE = 3.0  # seconds after the deadline
+LONGEST_RUN = 900.0  # seconds
+LEAST_SHARE = 1e-3  # of a training; any less is a codec's rounding
+
+
+class DeadlineSwarm:
+    """The sites of a case, with their files in the working directory."""
+
+    def __init__(self, case: Case) -> None:
+        count = len(case.trainings)
+        self._case = case
+        self._ledger = Ledger(count, case.rounds, case.values, case.momentum)
+        self._sites = [DeadlineSite(number, case, self._ledger) for number in range(count)]
+        self._exemptions: dict[str, str] = {}
+
+    async def run(self) -> Outcome:
+        """Run until all sites have left."""
+        addresses: list[str] = []
+        with trio.move_on_after(LONGEST_RUN) as limit:
+            async with trio.open_nursery() as nursery:
+                for site in self._sites:
+                    addresses.append(await nursery.start(site.run, addresses[:1]))
+                    await trio.sleep(0.2)
+        problems = ["the run has not ended"] if limit.cancelled_caught else list(self._problems())
+        return Outcome(
+            problems=problems,
+            missed=[],
+            log=self._log(),
+            seconds=timeline.now,
+            cpu_seconds=time.process_time(),
+            trace=network.trace.hexdigest()[:16],
+            exemptions=self._exemptions,
+        )
+
+    def _problems(self) -> Iterator[str]:
+        yield from self._check_one_model()
+        for site in self._sites:
+            for _, event in site.history:
+                if isinstance(event, WarningIssued) and event.topic == OTHER_RESULT:
+                    yield f"{site.name} reports a fault: {event.message}"
+            for call in site.exchanges:
+                for problem in (*_check_return(site, call), *self._check_counted(site, call)):
+                    yield f"{site.name} in round {call.report.round}: {problem}"
+
+    def _check_one_model(self) -> Iterator[str]:
+        """From the third round that has begun with fast links on, all sites have one model."""
+        fast_since = max(site.fast_since for site in self._sites)
+        calls = defaultdict(list)
+        for site in self._sites:
+            for call in site.exchanges:
+                calls[call.report.next_round - 1].append(call)
+        fast = [n for n in sorted(calls) if min(call.began_at for call in calls[n]) > fast_since]
+        if len(fast) < ROUNDS_TO_REUNITE:
+            self._exemptions[ONE_MODEL] = "a link was slow until the last rounds"
+        for round in fast[ROUNDS_TO_REUNITE - 1 :]:
+            models = {b"".join(map(bytes, call.model.values())) for call in calls[round]}
+            if len(models) > 1:
+                yield f"round {round} has ended with {len(models)} models"
+
+    def _check_counted(self, site: DeadlineSite, call: Exchange) -> Iterator[str]:
+        """The model has all chunks that came in time, and those that the report lists."""
+        by_id = {each.id: each for each in self._sites}
+        for entry in call.report.owners:
+            owner = by_id[entry.owner]
+            round = entry.trained_round
+            trained = [
+                each.trained_round for each in owner.exchanges if each.trained_round <= round
+            ]
+            counted = self._chunks_with(site, call, owner.number, trained[-1])
+            reported = entry.chunks if entry.merged else 0
+            # An older training may also have come with the weights that the merge began from.
+            is_new = trained[-1] == call.report.round
+            if len(counted) < reported or (is_new and len(counted) > reported):
+                yield f"{len(counted)} chunks of {owner.name} have counted, {reported} are reported"
+            if entry.status == "dropped":
+                continue
+            if lost := _timely_chunks(site, call, owner.id, round) - counted:
+                yield f"{len(lost)} timely chunks of {owner.name} were discarded"
+
+    def _chunks_with(self, site: DeadlineSite, call: Exchange, owner: int, round: int) -> set[int]:
+        """Return the chunks in which a call's model has some of a training."""
+        zeros = {name: np.zeros(self._case.values) for name in TENSORS}
+        change = self._ledger.train(zeros, owner, round)
+        found = set()
+        for chunk in site.layout.chunks:
+            trained = np.concatenate(site.layout.slices(change, chunk.index))
+            merged = np.concatenate(site.layout.slices(call.model, chunk.index))
+            if merged @ trained > LEAST_SHARE * (trained @ trained):
+                found.add(chunk.index)
+        return found
+
+    def _log(self) -> list[str]:
+        text = "\n".join(
+            f"{when:8.3f} {site.name} {_describe(event)}"
+            for site in self._sites
+            for when, event in site.history
+        )
+        for site in self._sites:
+            text = text.replace(site.id, site.name)
+        return sorted(text.splitlines())
+
+
+def _check_return(site: DeadlineSite, call: Exchange) -> Iterator[str]:
+    """A call returns soon after its deadline, apart from the downloads that it reports."""
+    due = max(call.began_at, site.deadline_of(call.report.round))
+    if (overrun := call.ended_at - call.report.download_seconds - due) > GRACE:
+        yield f"exchange has returned {overrun:.1f} s after its deadline"
+
+
+def _timely_chunks(site: DeadlineSite, call: Exchange, owner: str, round: int) -> set[int]:
+    closed_at = min(
+        call.began_at + call.report.exchange_seconds, site.deadline_of(call.report.round)
+    )
+    timely = (e for when, e in site.history if isinstance(e, ChunkReceived) and when < closed_at)
+    return {event.chunk for event in timely if (event.owner, event.round) == (owner, round)}
+
+
+def _describe(event: object) -> str:
+    if not isinstance(event, RoundFinished):
+        return str(event)
+    report = event.report
+    owners = " ".join(f"{o.owner}:{o.status}{'(rebased)' * o.is_rebased}" for o in report.owners)
+    return (
+        f"ROUND {report.round}: {report.closed_by}, model {report.model_hash[:8]}, "
+        f"download {report.download_seconds:.1f} s, {owners}"
+    )

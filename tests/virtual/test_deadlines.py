@@ -1,0 +1,35 @@
+"""A deadline on a ring, tree or mesh keeps its promises; ``deadline_swarm.py`` lists them."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.virtual.cases import SlowLink
+from tests.virtual.deadline_cases import DELTA, LAYERS, TOPK, deadline_case, draw_deadline_case
+from tests.virtual.runner import open_runner
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def run():
+    with open_runner() as run:
+        yield run
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_seed_passes(seed, run):
+    outcome = run(draw_deadline_case(seed))
+    assert not outcome.problems, f"see python -m tests.virtual --deadlines --seed {seed} --log"
+
+
+@pytest.mark.parametrize("codec", [LAYERS, DELTA, TOPK], ids=["layers", "delta", "topk"])
+def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
+    outcome = run(deadline_case(4, (SlowLink(3, 3000, 1, 1),), {"topology.type": "ring", **codec}))
+    assert (outcome.problems, outcome.exemptions) == ([], {})
+    assert any("(rebased)" in line for line in outcome.log)
+
+
+@pytest.mark.xfail(reason="a site that lags by a whole deadline catches up slowly", strict=False)
+def test_a_site_that_has_fallen_behind_has_the_common_model_within_three_rounds(run):
+    assert not run(draw_deadline_case(16)).problems
