@@ -12,7 +12,7 @@ A comment right before a block, which is not displayed, says how to treat it:
 
 All Python blocks of a page share one namespace. A ``text`` block is the expected output of the one
 before it; ``...`` in it matches anything. ADDRESS in a command stands for the last address that a
-program has printed.
+program has printed, and BOOTSTRAP for that of the bootstrap node.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Reader:
         self._directory = directory
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload(PRELOADED)
-        self._address = "ADDRESS"
+        self._addresses: dict[str, str] = {}  # by placeholder
         self._logs = 0
 
     def follow(self, page: str) -> None:
@@ -137,14 +137,16 @@ class Reader:
 
     def _type(self, words: list[str], mark: str, terminals: ExitStack) -> str:
         """Run one command and return its output, which is empty for other terminals."""
-        words = [self._address if word == "ADDRESS" else word for word in words]
+        words = [self._addresses.get(word, word) for word in words]
         self._logs += 1
         log = self._directory / f"{self._logs}.log"
         process = self._context.Process(target=_program, args=(words, self._directory, log))
         if mark in ("goes on", "until Ctrl-C"):
             expected = INTERRUPTED if mark == "until Ctrl-C" else 0
             terminals.enter_context(_terminal(process, words, log, expected))
-            self._address = _address_in(log, process)
+            self._addresses["ADDRESS"] = _address_in(log, process)
+            if words[:2] == ["p2pfl-torrent", "bootstrap"]:
+                self._addresses["BOOTSTRAP"] = self._addresses["ADDRESS"]
             return ""
         with _terminal(process, words, log, expected=1 if mark == "fails" else 0):
             pass

@@ -11,12 +11,14 @@ import pytest
 from safetensors.torch import load_file
 
 from p2pfl_torrent import cli
+from p2pfl_torrent.report.load_run import load_run
 from testnet.arguments import parse
 from testnet.commands.sweep import plan_sweep
 from testnet.entry import main
 from testnet.launcher import describe_remains
 from testnet.runs import run_directory
-from tests.testnet.engine_here import needs_image
+from tests.page_reader import ROOT, blocks, commands
+from tests.testnet.engine_here import needs_image, needs_root
 
 HOSPITALS = Path(__file__).parents[3] / "examples" / "hospitals"
 
@@ -50,6 +52,25 @@ def test_containers_run_a_program_on_their_own_data():
     run = run_directory.find("two")
     assert [path.read_text() for path in run.path.glob("peers/*/work/*")] == ["1.5", "1.5"]
     assert describe_remains(run) is None
+
+
+@pytest.mark.docker
+@needs_image
+@needs_root
+@pytest.mark.slow
+def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update():
+    page = blocks((ROOT / "docs/tutorials/ring-with-deadline.md").read_text("utf-8"))
+    for block in page:
+        if name := block.marked("file"):
+            Path(name).write_text(block.text)
+    typed = [words for block in page if block.language == "sh" for words in commands(block)]
+    [arguments] = [words[words.index("up") + 1 :] for words in typed if "up" in words]
+    assert main(["up", "--rounds", "1", "--skip-link-check", *arguments]) == 0
+    run = load_run(run_directory.find("ring").path)
+    reports = run.reports_of(1)
+    slow = run.peers["peer-4"].peer
+    assert "partial" in {own.status for each in reports for own in each.owners if own.owner == slow}
+    assert len({each.model_hash for each in reports}) == 1
 
 
 @pytest.mark.slow
