@@ -172,7 +172,7 @@ class FaultyNetwork(SimulatedNetwork):
         for a, b, action in held_back:
             self.at(self.now + self.links.latency(a, b), action)
 
-    def run_in(self, node: SimulatedNode, action: Callable[[], None]) -> None:
+    def run_in(self, node: SimulatedNode, action: Callable[[], object]) -> None:
         """Call a function in a process: later if it is frozen, and never if it was killed."""
         assert isinstance(node, SimulatedProcess)
         if node.frozen:

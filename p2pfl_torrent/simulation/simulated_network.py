@@ -250,11 +250,11 @@ class SimulatedNetwork:
         """Call a function at a time."""
         heapq.heappush(self._queue, (when, next(self._order), action))
 
-    def later(self, node: SimulatedNode, seconds: float, action: Callable[[], None]) -> None:
+    def later(self, node: SimulatedNode, seconds: float, action: Callable[[], object]) -> None:
         """Call a function in a peer's process after some time."""
         self.at(self.now + seconds, lambda: self.run_in(node, action))
 
-    def run_in(self, node: SimulatedNode, action: Callable[[], None]) -> None:
+    def run_in(self, node: SimulatedNode, action: Callable[[], object]) -> None:
         """Call a function in a peer's process, unless that was killed."""
         if not node.killed:
             action()

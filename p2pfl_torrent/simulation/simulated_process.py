@@ -109,7 +109,7 @@ class SimulatedProcess(SimulatedNode):
     hang_seconds: float = 0.0
     hangs_until: float = float("-inf")
     first_round: int = 0
-    waiting: list[Callable[[], None]] = field(default_factory=list)
+    waiting: list[Callable[[], object]] = field(default_factory=list)
     members: dict[PeerId, Member] = field(default_factory=dict)
     dialling: set[PeerId] = field(default_factory=set)
     banned: dict[PeerId, float] = field(default_factory=dict)
