@@ -6,6 +6,7 @@ import pytest
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
@@ -173,16 +174,27 @@ def test_of_a_large_manifest_only_the_header_is_gossiped() -> None:
     assert len(world["a"].counts(1)) == 3
 
 
-def test_the_next_wakeup_is_never_in_the_past() -> None:
+@pytest.mark.parametrize("seed", range(6))
+def test_the_next_wakeup_is_never_in_the_past(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the caller would run in a busy loop."""
-    world = World("ab", rate=50.0)
+    handle = ExchangeMachine.handle
+    pauses = []
+
+    def note_pause(machine, event, now):
+        effects = handle(machine, event, now)
+        if isinstance(event, ev.Tick):
+            pauses.append(machine.next_wakeup(now) - now)
+        return effects
+
+    monkeypatch.setattr(ExchangeMachine, "handle", note_pause)
+    world = World("ab", rate=50.0, seed=seed)
     world.begin(1)
     for name in "ab":
         world.publish(name)
-    world.run(3.0)
-    fed = world.fed
-    world.run(20.0)
-    assert world.fed - fed < 300
+    world.run(23.0)
+    assert min(pauses) > 0
+    assert sum(pause < 0.015 for pause in pauses) < 30  # a held announcement is checked every 20 ms
+    assert world.fed - len(pauses) < 300
 
 
 def test_a_manifest_that_arrives_before_its_owner_is_a_member_is_used_later() -> None:
