@@ -33,3 +33,8 @@ def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
 @pytest.mark.xfail(reason="a site that lags by a whole deadline catches up slowly", strict=False)
 def test_a_site_that_has_fallen_behind_has_the_common_model_within_three_rounds(run):
     assert not run(draw_deadline_case(16)).problems
+
+
+@pytest.mark.xfail(reason="one exchange returns 12 s after its deadline", strict=False)
+def test_a_site_with_a_full_link_keeps_its_deadline(run):
+    assert not run(draw_deadline_case(134)).problems
