@@ -41,7 +41,7 @@ class RestatedLayer:
         share = torch.where((statistics == common_statistics).all(), 1, self._earlier_share(table))
         measured = statistics - share * common_statistics
         measured[1].clamp_(min=0)  # a variance, which the program may have reset
-        statistics = share * own_statistics + measured
+        statistics = torch.where(measured.isfinite(), share * own_statistics + measured, statistics)
 
         for tensor, new in zip(tensors, [*restated, *statistics], strict=True):
             tensor.copy_(torch.where(change.any(), tensor, new) if is_resumed else new)

@@ -307,6 +307,14 @@ def test_a_pruned_channel_is_sent_as_zeros(steps_before, variance):
     assert [each[1] for each in site.sent_model().parameters()] == [0, 0]
 
 
+def test_a_variance_that_has_overflowed_does_not_become_nan():
+    model = norm()
+    model[0].running_var.fill_(torch.inf)
+    Site(model, optimizer := optim.SGD(model.parameters(), lr=0), variance=np.inf)
+    train(model, optimizer, 1)
+    assert model[0].running_var.isinf().all()
+
+
 def test_weights_that_are_written_before_the_first_step_are_sent_as_written():
     model = norm()
     site = Site(model, optimizer := optim.SGD(model.parameters(), lr=0))
