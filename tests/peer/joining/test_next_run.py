@@ -142,6 +142,7 @@ async def test_a_dropped_site_returns_and_every_record_has_all_runs(monkeypatch)
 @pytest.mark.parametrize(("option", "name"), [("--drop=d", "d"), ("--add=e", "e"), ("", None)])
 def test_next_says_whose_values_two_runs_reveal(capsys, option, name):
     init(*"abcd", options="--secure-sums")
+    capsys.readouterr()
     assert main(["next", "swarm.yaml", *option.split()]) == 0
     out = capsys.readouterr().out
     assert f"differ by the values of {name}." in out if name else "differ" not in out
