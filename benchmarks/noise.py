@@ -30,7 +30,7 @@ from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, privatize, standard_normal
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.core.secure_sums.sum_group import default_needed
-from p2pfl_torrent.learning.datasets import Dataset, load_dataset
+from p2pfl_torrent.learning.demo.datasets import Dataset, load_dataset
 
 Floats = npt.NDArray[np.float64]
 

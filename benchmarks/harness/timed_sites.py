@@ -19,7 +19,7 @@ import torch
 
 from benchmarks.harness import round_picture
 from p2pfl_torrent import LinksObserved, Peer, join
-from p2pfl_torrent.learning.sgd import SGD
+from p2pfl_torrent.learning.demo.sgd import SGD
 from testnet.link_namespaces import NetworkNamespace
 
 STARTS = ("head", "same", "random")

@@ -25,7 +25,7 @@ from benchmarks.harness.training_node import arrival
 from benchmarks.swarm_member import MemberSpec, noise_model
 from benchmarks.systems.child import cpu_seconds, print_json
 from p2pfl_torrent import Peer, PeerConfig
-from p2pfl_torrent.learning.models import small_cnn
+from p2pfl_torrent.learning.demo.models import small_cnn
 
 LEAD = 2.0  # seconds of training before and after a transfer, for comparison
 SHAPE = (1, 28, 28)  # MNIST's

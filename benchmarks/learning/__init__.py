@@ -24,7 +24,7 @@ from benchmarks.learning.experiment_run import Condition, RunResult, run
 from benchmarks.learning.experiments import EXPERIMENTS, Experiment
 from benchmarks.learning.tables import draw, summary, table
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning.datasets import DATA_VARIABLE, prepare_dataset
+from p2pfl_torrent.learning.demo.datasets import DATA_VARIABLE, prepare_dataset
 
 Job = tuple[Condition, int]
 

@@ -27,7 +27,7 @@ from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
-from p2pfl_torrent.learning.sgd import SGD
+from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.simulation import (
     LearningRun,
     Link,

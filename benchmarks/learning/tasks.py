@@ -18,10 +18,10 @@ from benchmarks.learning.resnet import pretrained
 from p2pfl_torrent.core.model.aggregators import FEDAVG, Aggregator
 from p2pfl_torrent.core.model.chunking import Layout, cut_model
 from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.learning.datasets import load_dataset
-from p2pfl_torrent.learning.models import Conv2d, Linear, initialise_weights
-from p2pfl_torrent.learning.partition import partition
-from p2pfl_torrent.learning.sgd import SGD
+from p2pfl_torrent.learning.demo.datasets import load_dataset
+from p2pfl_torrent.learning.demo.models import Conv2d, Linear, initialise_weights
+from p2pfl_torrent.learning.demo.partition import partition
+from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
 
 Tensor = torch.Tensor
@@ -115,7 +115,7 @@ def mnist(
     """Digits, learned by a CNN with 19,258 weights.
 
     Args:
-        scheme: see ``learning.partition``; with dirichlet(0.3) most peers have few labels. Or
+        scheme: see ``learning.demo.partition``; with dirichlet(0.3) most peers have few labels. Or
             ``rare``: see ``rare_partition``.
     """
     train, test = load_dataset("mnist")

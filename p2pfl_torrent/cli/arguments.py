@@ -14,7 +14,7 @@ from p2pfl_torrent.cli.argument_parser import CommandParser
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.quantities import RATE, SIZE, TIME, parse_quantity
 from p2pfl_torrent.core.user_input import parse_float, parse_int, restore_address
-from p2pfl_torrent.learning.recipes import RECIPES
+from p2pfl_torrent.learning.demo.recipes import RECIPES
 
 MODES = ("auto", "swarm", "reduce", "neighbour", "fragment")
 TOPOLOGIES = ("star", "ring", "mesh", "tree", "full", "groups", "custom")

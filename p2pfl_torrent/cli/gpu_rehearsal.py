@@ -15,7 +15,11 @@ from exceptiongroup import BaseExceptionGroup
 from p2pfl_torrent.cli.machine_checks import CheckResult
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError, shorten
-from p2pfl_torrent.learning.rehearsal_site import RehearsalSite, find_device, has_same_checksums
+from p2pfl_torrent.learning.demo.rehearsal_site import (
+    RehearsalSite,
+    find_device,
+    has_same_checksums,
+)
 from p2pfl_torrent.peer import AsyncPeer
 
 ROUNDS, PEERS = 2, 2

@@ -13,13 +13,13 @@ import numpy as np
 from p2pfl_torrent.config import PeerConfig, TaskSection
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_input import match_word
-from p2pfl_torrent.learning.datasets import Dataset, load_dataset, prepare_dataset
-from p2pfl_torrent.learning.partition import parse_scheme, partition
-from p2pfl_torrent.learning.recipes import RECIPES, OnMerge, Recipe
+from p2pfl_torrent.learning.demo.datasets import Dataset, load_dataset, prepare_dataset
+from p2pfl_torrent.learning.demo.partition import parse_scheme, partition
+from p2pfl_torrent.learning.demo.recipes import RECIPES, OnMerge, Recipe
 
 if TYPE_CHECKING:  # torch takes seconds to import, and not every use of a task needs it
+    from p2pfl_torrent.learning.demo.trainer import Trainer
     from p2pfl_torrent.learning.state import Module
-    from p2pfl_torrent.learning.trainer import Trainer
 
 THREADS_VARIABLE = "P2PFL_TORRENT_THREADS"
 FRACTION_VARIABLE = "P2PFL_TORRENT_GPU_FRACTION"
@@ -59,8 +59,8 @@ class TrainingTask:
             has_momentum: whether to use the recipe's momentum.
             proximal: FedProx's mu; 0 for none.
         """
-        from p2pfl_torrent.learning.models import build_model
-        from p2pfl_torrent.learning.trainer import Trainer
+        from p2pfl_torrent.learning.demo.models import build_model
+        from p2pfl_torrent.learning.demo.trainer import Trainer
 
         recipe = self.recipe
         return Trainer(
@@ -77,7 +77,7 @@ class TrainingTask:
 
     def evaluate(self, model: Module) -> Mapping[str, float]:
         """Return the loss and accuracy on the test data."""
-        from p2pfl_torrent.learning.trainer import evaluate
+        from p2pfl_torrent.learning.demo.trainer import evaluate
 
         result = evaluate(model, self.test)
         return {"loss": result.loss, "accuracy": result.accuracy}
@@ -160,7 +160,7 @@ def choose_device(section: TaskSection) -> str:
     """
     if section.device == "cpu":
         return "cpu"
-    from p2pfl_torrent.learning.trainer import cuda_device
+    from p2pfl_torrent.learning.demo.trainer import cuda_device
 
     written = os.environ.get(FRACTION_VARIABLE, "1")
     try:
@@ -180,7 +180,7 @@ def choose_device(section: TaskSection) -> str:
 
 def limit_threads() -> None:
     """Set torch's threads: one by default, as small models gain nothing and peers share cores."""
-    from p2pfl_torrent.learning.trainer import set_threads
+    from p2pfl_torrent.learning.demo.trainer import set_threads
 
     written = os.environ.get(THREADS_VARIABLE, "1")
     if not written.isdecimal() or not 1 <= int(written) <= 1024:

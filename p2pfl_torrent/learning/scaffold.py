@@ -12,8 +12,8 @@ from torch import nn, optim
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
 from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.learning.optimizers import call_before_updates, gradient_scale, skips_step
-from p2pfl_torrent.learning.sgd import SGD
 from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_optimizer
 
 

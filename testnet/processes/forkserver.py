@@ -48,8 +48,8 @@ PRELOADED = (
     "p2pfl_torrent.cli.commands.bootstrap_command",
     "p2pfl_torrent.peer.blocking_peer",
     "p2pfl_torrent.peer.bootstrap_node",
-    "p2pfl_torrent.learning.models",
-    "p2pfl_torrent.learning.trainer",
+    "p2pfl_torrent.learning.demo.models",
+    "p2pfl_torrent.learning.demo.trainer",
     "sklearn.datasets",
 )
 """Modules that a server for peers imports, unless they are not installed."""

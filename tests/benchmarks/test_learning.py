@@ -17,7 +17,7 @@ from benchmarks.learning.experiment_run import Condition, RunResult, flipped, ru
 from benchmarks.learning.experiments import EXPERIMENTS, Experiment
 from benchmarks.learning.tables import rounds_to, summary, table
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning.datasets import DATA_VARIABLE
+from p2pfl_torrent.learning.demo.datasets import DATA_VARIABLE
 
 RESULTS = Path(__file__).parents[2] / "docs" / "results"
 SMALL = Condition(task="text", scheme="own", peers=3, rounds=2)

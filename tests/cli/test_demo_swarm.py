@@ -8,7 +8,7 @@ from p2pfl_torrent.cli.arguments import parse_arguments
 from p2pfl_torrent.cli.demo_swarm import demo_config, max_demo_seconds, read_graph, topology_name
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning.recipes import RECIPES
+from p2pfl_torrent.learning.demo.recipes import RECIPES
 
 GRAPH = Path(__file__).resolve().parent.parent.parent / "examples" / "custom_graph.yaml"
 

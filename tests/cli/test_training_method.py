@@ -7,7 +7,7 @@ import pytest
 from p2pfl_torrent.cli.training_method import choose_training_method
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning.recipes import RECIPES
+from p2pfl_torrent.learning.demo.recipes import RECIPES
 
 
 def config(aggregator: str, **values: object) -> PeerConfig:

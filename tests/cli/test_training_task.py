@@ -24,9 +24,9 @@ from p2pfl_torrent.cli.training_task import (
 )
 from p2pfl_torrent.config import PeerConfig, TaskSection
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning.datasets import DATA_VARIABLE, Dataset
-from p2pfl_torrent.learning.partition import parse_scheme as parse_partition
-from p2pfl_torrent.learning.recipes import RECIPES
+from p2pfl_torrent.learning.demo.datasets import DATA_VARIABLE, Dataset
+from p2pfl_torrent.learning.demo.partition import parse_scheme as parse_partition
+from p2pfl_torrent.learning.demo.recipes import RECIPES
 from p2pfl_torrent.learning.state import describe, snapshot
 
 ROOT = Path(__file__).resolve().parent.parent.parent

@@ -43,8 +43,8 @@ LIBRARIES = (
     "tests/peer/network/test_router_port.py",  # miniupnpc
     "tests/peer/outputs/test_metrics_export.py",  # prometheus-client, tensorboard
     "tests/learning/test_state.py",  # torch
-    "tests/learning/test_datasets.py",  # scikit-learn
-    "tests/learning/test_torchvision.py",
+    "tests/learning/demo/test_datasets.py",  # scikit-learn
+    "tests/learning/demo/test_torchvision.py",
     "tests/integrations/test_trainers.py",  # transformers, accelerate, lightning
     "tests/progress/test_display.py",  # rich
     "tests/progress/test_frame.py",

@@ -12,10 +12,10 @@ from torch.nn.functional import cross_entropy
 
 from p2pfl_torrent import GradientStats, Peer, Scaffold
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.learning.datasets import Dataset
+from p2pfl_torrent.learning.demo.datasets import Dataset
+from p2pfl_torrent.learning.demo.trainer import Trainer
 from p2pfl_torrent.learning.proximal import proximal_term
 from p2pfl_torrent.learning.tensor_bytes import checksum
-from p2pfl_torrent.learning.trainer import Trainer
 from tests.gpu.processes import alone, gpu, in_process, needs_the_device
 from tests.peer.sites import NOISE, OVERLAP, SECURE, Sites, merged
 

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.model.drift_correction import STEPS, WHOLE_SHARE
 from p2pfl_torrent.core.model.restated_norms import MAX_LEVERAGE
 from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections import Corrections
-from p2pfl_torrent.learning.sgd import SGD
+from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
 
 SWARM, OWN, EARLIER_STEPS = 0.75, 0.25, 2

@@ -15,7 +15,7 @@ from p2pfl_torrent import Scaffold
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.control_variates import controls_spec, with_controls
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
-from p2pfl_torrent.learning.sgd import SGD
+from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.learning.state import describe
 
 Vector = npt.NDArray[np.float64]

@@ -13,7 +13,7 @@ from torch import nn
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, ModelSpec, TensorSpec
-from p2pfl_torrent.learning.models import build_model
+from p2pfl_torrent.learning.demo.models import build_model
 from p2pfl_torrent.learning.norm_layers import NormPolicy
 from p2pfl_torrent.learning.state import (
     DTYPES,

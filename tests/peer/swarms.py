@@ -15,7 +15,7 @@ from p2pfl_torrent import AsyncPeer, PeerConfig, RoundReport
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
-from p2pfl_torrent.learning.sgd import SGD
+from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.swarm_member import SwarmMember

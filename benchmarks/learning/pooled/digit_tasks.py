@@ -21,7 +21,7 @@ from benchmarks.learning.pooled.task_definition import (
     share_out,
 )
 from benchmarks.learning.tasks import Samples
-from p2pfl_torrent.learning.datasets import load_dataset
+from p2pfl_torrent.learning.demo.datasets import load_dataset
 
 SCANNERS = ((1.0, 0.0, 0.3), (0.4, 0.5, 0.1), (2.0, -0.5, 0.8))  # contrast, brightness and noise
 LATENT = 16  # random numbers from which the generator makes a picture

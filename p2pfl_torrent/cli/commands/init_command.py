@@ -22,7 +22,7 @@ from p2pfl_torrent.config.stages import DRIFT_KEY, NORM_KEY, conflicting_setting
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
 from p2pfl_torrent.core.user_input import repair_text
-from p2pfl_torrent.learning.recipes import RECIPES
+from p2pfl_torrent.learning.demo.recipes import RECIPES
 
 
 class InitError(P2PFLError):

@@ -30,8 +30,8 @@ from p2pfl_torrent.wording import describe_privacy_loss
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from p2pfl_torrent.learning.demo.trainer import Trainer
     from p2pfl_torrent.learning.optimizers import Optimizers
-    from p2pfl_torrent.learning.trainer import Trainer
     from p2pfl_torrent.peer import Peer
 
 MAX_SOLO = 3  # rounds in a row without another member, after which the command gives up

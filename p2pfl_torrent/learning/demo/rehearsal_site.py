@@ -7,11 +7,11 @@ import torch
 from torch import nn
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.learning.demo.sgd import SGD
+from p2pfl_torrent.learning.demo.trainer import check_device
 from p2pfl_torrent.learning.gradient_stats import GradientStats
-from p2pfl_torrent.learning.sgd import SGD
 from p2pfl_torrent.learning.tensor_bytes import ROW, checksum
 from p2pfl_torrent.learning.torch_installation import find_torch
-from p2pfl_torrent.learning.trainer import check_device
 
 STEPS = 10  # in a round
 

@@ -14,8 +14,8 @@ import numpy.typing as npt
 import pytest
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning import datasets
-from p2pfl_torrent.learning.datasets import (
+from p2pfl_torrent.learning.demo import datasets
+from p2pfl_torrent.learning.demo.datasets import (
     DATA_VARIABLE,
     Dataset,
     load_dataset,

@@ -12,7 +12,7 @@ import numpy.typing as npt
 import pytest
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning.datasets import load_dataset
+from p2pfl_torrent.learning.demo.datasets import load_dataset
 
 Bytes = npt.NDArray[np.uint8]
 

@@ -15,11 +15,11 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.control_variates import with_controls
 from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.learning.datasets import Dataset
-from p2pfl_torrent.learning.models import build_model
+from p2pfl_torrent.learning.demo.datasets import Dataset
+from p2pfl_torrent.learning.demo.models import build_model
+from p2pfl_torrent.learning.demo.trainer import Evaluation, Trainer, TrainResult, evaluate
 from p2pfl_torrent.learning.norm_layers import recalibrate
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
-from p2pfl_torrent.learning.trainer import Evaluation, Trainer, TrainResult, evaluate
 
 
 def blobs(samples: int = 50, seed: int = 0) -> Dataset:

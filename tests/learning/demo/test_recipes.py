@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl_torrent.learning.datasets import DATA_VARIABLE, Dataset, load_dataset
-from p2pfl_torrent.learning.models import build_model
-from p2pfl_torrent.learning.partition import partition
-from p2pfl_torrent.learning.recipes import RECIPES, Recipe
+from p2pfl_torrent.learning.demo.datasets import DATA_VARIABLE, Dataset, load_dataset
+from p2pfl_torrent.learning.demo.models import build_model
+from p2pfl_torrent.learning.demo.partition import partition
+from p2pfl_torrent.learning.demo.recipes import RECIPES, Recipe
+from p2pfl_torrent.learning.demo.trainer import Trainer
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
-from p2pfl_torrent.learning.trainer import Trainer
 
 SEED = 2
 PEERS = 6

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning.models import MODELS, build_model, small_cnn
+from p2pfl_torrent.learning.demo.models import MODELS, build_model, small_cnn
 
 
 def weights(model: nn.Module) -> int:

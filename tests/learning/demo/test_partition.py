@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.learning import partition
-from p2pfl_torrent.learning.partition import Indices, dirichlet, iid, label_skew
+from p2pfl_torrent.learning.demo import partition
+from p2pfl_torrent.learning.demo.partition import Indices, dirichlet, iid, label_skew
 
 Labels = npt.NDArray[np.int64]
 
@@ -175,8 +175,8 @@ def test_invalid_scheme_is_explained(spec: str, message: str) -> None:
 
 def test_datasets_and_partition_do_not_import_torch() -> None:
     code = (
-        "import sys, p2pfl_torrent.learning.partition, p2pfl_torrent.learning.datasets, "
-        "p2pfl_torrent.learning.recipes; sys.exit('torch' in sys.modules)"
+        "import sys, p2pfl_torrent.learning.demo.partition, p2pfl_torrent.learning.demo.datasets, "
+        "p2pfl_torrent.learning.demo.recipes; sys.exit('torch' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 

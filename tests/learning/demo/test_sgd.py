@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch.nn import functional
 
-from p2pfl_torrent.learning.models import build_model
-from p2pfl_torrent.learning.sgd import SGD
+from p2pfl_torrent.learning.demo.models import build_model
+from p2pfl_torrent.learning.demo.sgd import SGD
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
