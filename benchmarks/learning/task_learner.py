@@ -13,10 +13,10 @@ from benchmarks.learning.tasks import LearningTask, Optimizer, Samples
 from p2pfl_torrent.config import ChunkSection, PeerConfig
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.proximal import proximal_term
-from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
 from p2pfl_torrent.peer.local.importance_scorer import ImportanceScorer, choose_method
 from p2pfl_torrent.simulation import LastDelivered

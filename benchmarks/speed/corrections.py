@@ -23,7 +23,7 @@ from benchmarks.harness.results_output import REPEATS, create_parser, format_tab
 from benchmarks.harness.timed_sites import FORKING, forked
 from benchmarks.learning.resnet import ResNet18
 from p2pfl_torrent import attach
-from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 
 CLASSES = 10
 WAYS: dict[str, dict[str, str]] = {

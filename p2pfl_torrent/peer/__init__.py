@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from p2pfl_torrent.learning.corrections.scaffold import Scaffold
     from p2pfl_torrent.learning.gradient_stats import GradientStats
-    from p2pfl_torrent.learning.scaffold import Scaffold
     from p2pfl_torrent.peer.async_peer import AsyncPeer
     from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
     from p2pfl_torrent.peer.distributed_peer import DistributedPeer
@@ -32,7 +32,7 @@ def __getattr__(name: str) -> Any:
     elif name == "GradientStats":
         from p2pfl_torrent.learning import gradient_stats as module
     elif name == "Scaffold":
-        from p2pfl_torrent.learning import scaffold as module
+        from p2pfl_torrent.learning.corrections import scaffold as module
     elif name == "AsyncPeer":
         from p2pfl_torrent.peer import async_peer as module
     elif name == "DistributedPeer":

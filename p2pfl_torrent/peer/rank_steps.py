@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
-from p2pfl_torrent.learning.corrected_steps import Adjustments, CorrectedSteps
+from p2pfl_torrent.learning.corrections.corrected_steps import Adjustments, CorrectedSteps
 from p2pfl_torrent.learning.rank_group import RankGroup
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.site_ranks import Task

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.resumption import KeptTraining
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
-from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.store import StoreError

@@ -14,8 +14,8 @@ from benchmarks.learning.tasks import Samples
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
-from p2pfl_torrent.learning.corrections import Corrections
+from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections.round_corrections import Corrections
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
 from p2pfl_torrent.simulation import LastDelivered
 

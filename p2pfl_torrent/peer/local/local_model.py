@@ -22,14 +22,14 @@ from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.class_labels import class_labels
-from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
 from p2pfl_torrent.learning.input_checksum import InputChecksum
 from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.moving_averages import outside_average
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
 from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
-from p2pfl_torrent.learning.scaffold import Scaffold
 from p2pfl_torrent.learning.state import (
     Module,
     changing_names,

@@ -10,8 +10,8 @@ from p2pfl_torrent.config.stages import DRIFT_KEY, NORM_KEY, is_demanded, is_in_
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
-from p2pfl_torrent.learning.corrections import Corrections
+from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections.round_corrections import Corrections
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.wording import some_of
 

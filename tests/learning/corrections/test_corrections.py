@@ -12,8 +12,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from p2pfl_torrent.core.model.control_variates import SHARES, with_controls
 from p2pfl_torrent.core.model.drift_correction import STEPS, WHOLE_SHARE
 from p2pfl_torrent.core.model.restated_norms import MAX_LEVERAGE
-from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
-from p2pfl_torrent.learning.corrections import Corrections
+from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections.round_corrections import Corrections
 from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
 

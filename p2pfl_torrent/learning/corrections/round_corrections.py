@@ -22,7 +22,7 @@ from p2pfl_torrent.core.model.restated_norms import (
     statistics_spec,
 )
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, is_changed
-from p2pfl_torrent.learning.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.norm_layers import exchanged_norms
 
 

@@ -14,6 +14,7 @@ from torch import nn, optim
 from torch.utils.hooks import RemovableHandle
 
 from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.learning.corrections.restated_layer import RestatedLayer
 from p2pfl_torrent.learning.norm_layers import batch_norms
 from p2pfl_torrent.learning.optimizers import (
     all_optimizers,
@@ -22,7 +23,6 @@ from p2pfl_torrent.learning.optimizers import (
     gradient_scale,
     stepping_optimizers,
 )
-from p2pfl_torrent.learning.restated_layer import RestatedLayer
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.wrappers import parameters_by_name
 
