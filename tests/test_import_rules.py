@@ -52,7 +52,7 @@ def test_no_schedule_uses_a_private_name_of_a_peer() -> None:
         "sample_counts.py": {"_sampler"},
     }
     package = ROOT / "p2pfl_torrent"
-    for file in (*package.glob("integrations/*.py"), package / "peer" / "distributed_peer.py"):
+    for file in (*package.glob("integrations/*.py"), package / "peer/ranks/distributed_peer.py"):
         found = foreign_private_names(file.read_text(encoding="utf-8"))
         assert found <= of_other_libraries.get(file.name, set()), f"{file.name}: use ScheduleLink"
 

@@ -6,7 +6,7 @@ from collections.abc import Sized
 from dataclasses import dataclass
 from typing import Any
 
-from p2pfl_torrent.learning.rank_group import count_ranks
+from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 
 
 @dataclass(frozen=True, slots=True)

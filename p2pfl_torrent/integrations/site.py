@@ -11,7 +11,7 @@ from p2pfl_torrent.core.number_conversion import as_int
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.round_counts import default_rounds
-from p2pfl_torrent.learning.rank_group import count_ranks
+from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer

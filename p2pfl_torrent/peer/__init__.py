@@ -9,8 +9,8 @@ if TYPE_CHECKING:
     from p2pfl_torrent.learning.gradient_stats import GradientStats
     from p2pfl_torrent.peer.async_peer import AsyncPeer
     from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
-    from p2pfl_torrent.peer.distributed_peer import DistributedPeer
     from p2pfl_torrent.peer.entry_point import join
+    from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
 
 __all__ = [
     "AsyncPeer",
@@ -36,7 +36,7 @@ def __getattr__(name: str) -> Any:
     elif name == "AsyncPeer":
         from p2pfl_torrent.peer import async_peer as module
     elif name == "DistributedPeer":
-        from p2pfl_torrent.peer import distributed_peer as module
+        from p2pfl_torrent.peer.ranks import distributed_peer as module
     elif name == "join":
         from p2pfl_torrent.peer import entry_point as module
     else:

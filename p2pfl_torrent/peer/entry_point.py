@@ -14,11 +14,11 @@ from p2pfl_torrent.config.key_validation import similar_key
 from p2pfl_torrent.config.peer_config import DEFAULTS_VARIABLE, dotted, keys_from_environment
 from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.learning.rank_group import count_ranks
+from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer
-from p2pfl_torrent.peer.distributed_peer import DistributedPeer
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
+from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
 
 KEYS = {
     "address": "network.bootstrap",

@@ -16,7 +16,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pfl_torrent import ConfigError, DistributedPeer, Peer, PeerConfig
-from p2pfl_torrent.learning import gloo_group, rank_group
+from p2pfl_torrent.learning.ranks import gloo_group, rank_group
 from tests.gpu.processes import alone, gpu, in_ranks, needs_the_device
 from tests.peer.sites import mean, weights
 

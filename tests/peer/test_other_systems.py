@@ -12,7 +12,7 @@ import torch
 
 from p2pfl_torrent import ConfigError, JoinError, Peer, PeerConfig
 from p2pfl_torrent.core.model.codecs.int8 import Int8
-from p2pfl_torrent.learning import sharding
+from p2pfl_torrent.learning.ranks import sharding
 from tests.system.stdlib_names import missing_names
 
 ROOT = Path(__file__).parents[2]

@@ -13,7 +13,7 @@ RANK = """
 import ctypes, os, socket, sys, torch, torch.distributed as dist
 from torch.testing._internal.distributed import fake_pg  # stands for NCCL, which finds its own way
 from p2pfl_torrent import ConfigError, DistributedPeer, PeerConfig
-from p2pfl_torrent.learning import gloo_group
+from p2pfl_torrent.learning.ranks import gloo_group
 
 rank, master = int(sys.argv[1]), sys.argv[3]
 assert ctypes.CDLL(None).unshare(0x4000000) == 0  # a host name of its own

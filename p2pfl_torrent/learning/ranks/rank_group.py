@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.learning.gloo_group import connect_ranks
+from p2pfl_torrent.learning.ranks.gloo_group import connect_ranks
 
 # The swarm has deadlines of its own, and a rank that dies closes its connections.
 TIMEOUT = timedelta(days=365)

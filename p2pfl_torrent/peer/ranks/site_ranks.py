@@ -19,7 +19,7 @@ from p2pfl_torrent.core.errors import (
     UpdateError,
 )
 from p2pfl_torrent.core.membership.credentials import CredentialError
-from p2pfl_torrent.learning.rank_group import RankError, RankGroup
+from p2pfl_torrent.learning.ranks.rank_group import RankError, RankGroup
 from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS
-from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
+from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.state import named_tensors, trainable_names
 from p2pfl_torrent.learning.tensor_bytes import checksum, is_sharded, whole_tensor
 from p2pfl_torrent.learning.wrappers import (

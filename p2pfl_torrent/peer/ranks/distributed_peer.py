@@ -14,17 +14,17 @@ from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.optimizers import Optimizers
-from p2pfl_torrent.learning.rank_group import RankGroup, count_ranks
-from p2pfl_torrent.learning.sharding import SpreadModel
+from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
+from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
 from p2pfl_torrent.peer.call_origins import CallOrigins
-from p2pfl_torrent.peer.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.local.local_model import Evaluate
-from p2pfl_torrent.peer.rank_steps import RankSteps
+from p2pfl_torrent.peer.ranks.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
+from p2pfl_torrent.peer.ranks.rank_steps import RankSteps
+from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
-from p2pfl_torrent.peer.site_ranks import SiteRanks
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
 T = TypeVar("T")

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Sequence
 import msgspec
 
 from p2pfl_torrent.learning.corrections.corrected_steps import Adjustments, CorrectedSteps
-from p2pfl_torrent.learning.rank_group import RankGroup
+from p2pfl_torrent.learning.ranks.rank_group import RankGroup
 from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.peer.site_ranks import Task
+from p2pfl_torrent.peer.ranks.site_ranks import Task
 
 
 class RankSteps(CorrectedSteps):

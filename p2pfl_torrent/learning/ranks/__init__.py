@@ -1,0 +1,1 @@
+"""Moves messages and tensors between the ranks of a torch.distributed job."""
