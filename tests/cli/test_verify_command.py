@@ -19,7 +19,7 @@ from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.record.earlier_runs import close_record
 from p2pfl_torrent.core.record.record_file import VerificationError, seal
 from p2pfl_torrent.core.shared_metrics import MetricTerms
-from p2pfl_torrent.peer.model_record import verify_files
+from p2pfl_torrent.peer.export.model_record import verify_files
 from tests.core.record import signed_runs as run
 from tests.core.record.signed_runs import IDENTITIES, MODEL, PEERS, RECORD, RUN
 from tests.peer.sites import SECURE, Sites, no_linger
@@ -313,6 +313,8 @@ def test_a_large_wrong_file_is_not_loaded(tmp_path, sentence):
     ("error", "advice"), [(MemoryError(), "memory"), (PermissionError(13, "Denied", "a"), "chown")]
 )
 def test_a_limit_of_the_machine_is_not_called_a_bug(tmp_path, monkeypatch, capsys, error, advice):
-    monkeypatch.setattr("p2pfl_torrent.peer.model_record.deserialize", Mock(side_effect=error))
+    monkeypatch.setattr(
+        "p2pfl_torrent.peer.export.model_record.deserialize", Mock(side_effect=error)
+    )
     assert main(["verify", str(write(tmp_path)[0])]) == 1
     assert advice in capsys.readouterr().err

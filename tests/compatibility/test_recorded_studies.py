@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.peer.model_export import export_model
-from p2pfl_torrent.peer.model_record import verify_files
+from p2pfl_torrent.peer.export.model_export import export_model
+from p2pfl_torrent.peer.export.model_record import verify_files
 from scripts.record_studies import SITES, STUDIES, run_study, site_settings
 from scripts.record_swarms import PATIENCE, RECORDED_ROUNDS, TOTAL_ROUNDS
 from tests.compatibility.archives import FORMATS, each_recorded, unpack

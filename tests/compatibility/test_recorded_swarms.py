@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from p2pfl_torrent.peer.model_export import export_model
-from p2pfl_torrent.peer.model_record import verify_files
+from p2pfl_torrent.peer.export.model_export import export_model
+from p2pfl_torrent.peer.export.model_record import verify_files
 from scripts.record_swarms import RECORDED_ROUNDS, SWARMS, TOTAL_ROUNDS, run_swarm
 from tests.compatibility.archives import FORMATS, unpack
 

@@ -7,7 +7,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from p2pfl_torrent.cli.run_states import find_state
-from p2pfl_torrent.peer.model_export import export_model
+from p2pfl_torrent.peer.export.model_export import export_model
 
 
 def run(arguments: Namespace) -> int:

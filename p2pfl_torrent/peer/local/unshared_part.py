@@ -11,8 +11,8 @@ from typing import Any
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.export.peft_adapters import AdapterFile, adapter_files
 from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names
-from p2pfl_torrent.learning.peft_adapters import AdapterFile, adapter_files
 from p2pfl_torrent.learning.state import (
     DTYPES,
     Module,

@@ -12,9 +12,9 @@ from p2pfl_torrent.cli import main
 from p2pfl_torrent.core.model.chunking import checkpoint_layout, write_tensors
 from p2pfl_torrent.core.model.server_optimizers import first_state
 from p2pfl_torrent.core.model.tensors import model_hash
+from p2pfl_torrent.peer.export.model_export import export_model
+from p2pfl_torrent.peer.export.model_record import verify_files
 from p2pfl_torrent.peer.joining import record_download
-from p2pfl_torrent.peer.model_export import export_model
-from p2pfl_torrent.peer.model_record import verify_files
 from p2pfl_torrent.store.checkpoints import CheckpointWriter
 from p2pfl_torrent.store.previous_run import previous_models, saved_before
 from tests.peer.consortium import config_of, init, on_free_ports, running, site

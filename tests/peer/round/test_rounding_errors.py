@@ -10,7 +10,7 @@ from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.codec import largest_finite, narrow, widen
 from p2pfl_torrent.core.model.codecs.floats import Plain
 from p2pfl_torrent.core.model.rounding_errors import round_with_error
-from p2pfl_torrent.peer.model_export import export_model
+from p2pfl_torrent.peer.export.model_export import export_model
 from tests.peer.sites import REDUCE, Sites
 
 ROUNDS = {"federate": {"total_round_num": 3}}

@@ -15,8 +15,8 @@ from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.chunking import safetensors_header
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, NUMPY_DTYPES, Arrays, array_bytes
 from p2pfl_torrent.core.shared_metrics import read_standing
-from p2pfl_torrent.learning.base_files import WHOLE_FILE, BaseFiles
-from p2pfl_torrent.peer.exported_tensors import (
+from p2pfl_torrent.learning.export.base_files import WHOLE_FILE, BaseFiles
+from p2pfl_torrent.peer.export.exported_tensors import (
     ExportError,
     Tensors,
     adapter_tensors,
@@ -25,7 +25,7 @@ from p2pfl_torrent.peer.exported_tensors import (
     guessed_adapter_tensors,
     tensors_of_base,
 )
-from p2pfl_torrent.peer.model_record import NoRecordError, record_path, sealed_record
+from p2pfl_torrent.peer.export.model_record import NoRecordError, record_path, sealed_record
 from p2pfl_torrent.store import check_format, load_genesis, replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import recorded_hash

@@ -11,7 +11,7 @@ from pathlib import Path
 from p2pfl_torrent.core.errors import P2PFLError, quoted
 from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, Array, Arrays, ModelSpec
 from p2pfl_torrent.core.record.entries import weights_spec
-from p2pfl_torrent.learning.base_files import BaseFiles
+from p2pfl_torrent.learning.export.base_files import BaseFiles
 from p2pfl_torrent.store.unshared_tensors import (
     StoredAdapter,
     UnsharedTensor,

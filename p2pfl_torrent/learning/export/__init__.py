@@ -1,0 +1,1 @@
+"""Reads what ``export`` needs of pretrained models and their adapters."""

@@ -1,0 +1,1 @@
+"""Writes the model of a state directory and its record to files, and verifies them."""
