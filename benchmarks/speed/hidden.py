@@ -20,12 +20,18 @@ from random import Random
 from shutil import copytree
 
 from benchmarks.harness.child_process import ChildProcess, ProcessGroup
+from benchmarks.harness.laboratory import (
+    FORWARDED_PORT,
+    HOST_NAMES,
+    Laboratory,
+    laboratory,
+    why_no_laboratory,
+)
 from benchmarks.harness.results_output import create_parser, format_table, medians, write
 from benchmarks.speed.exchange import exchange
 from benchmarks.swarm_member import MemberSpec
 from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcesses
 from p2pfl_torrent.overlay.identity import SEED_BYTES, Identity, key_file
-from testnet.laboratory import FORWARDED_PORT, HOST_NAMES, Laboratory, laboratory, why_no_laboratory
 from testnet.sites import DEVICE, HTTPS_PORT
 
 OPEN = "forward"

@@ -10,12 +10,12 @@ import random
 import sys
 from dataclasses import replace
 
-from p2pfl_torrent.simulation.exemptions import describe_exemptions
 from p2pfl_torrent.simulation.fault_injector import FOR_GOOD, Fault
 from p2pfl_torrent.simulation.scenarios import SCENARIOS
 from p2pfl_torrent.simulation.seed_runner import run_seeds
 from p2pfl_torrent.simulation.simulated_run import Case
 from p2pfl_torrent.simulation.waiting_invariants import NAMES
+from tests.simulation.exemptions import describe_exemptions
 
 LONG = ("hour", "pace")  # their seeds cost ten times as much
 WEIGHTS = {name: 1 if name in ("calm", *LONG) else 4 for name in SCENARIOS} | {

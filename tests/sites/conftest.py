@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from testnet.laboratory import Laboratory
+from benchmarks.harness.laboratory import Laboratory
 from tests.sites.programs import Programs
 
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.laboratory import Laboratory, why_no_laboratory
 from p2pfl_torrent.cli.child_processes import ChildProcess, ProcessFailedError
-from testnet.laboratory import Laboratory, why_no_laboratory
 
 ROOT = Path(__file__).parents[2]
 PATIENCE = 120.0  # seconds for a line: importing torch is slow on a busy machine

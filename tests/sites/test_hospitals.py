@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.laboratory import Laboratory, laboratory
 from p2pfl_torrent.cli.child_processes import ProcessFailedError
-from testnet.laboratory import Laboratory, laboratory
 from tests.page_reader import blocks
 from tests.sites.programs import NEEDS_LABORATORY, PATIENCE, ROOT, Programs, line_with
 

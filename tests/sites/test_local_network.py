@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.laboratory import Laboratory, laboratory
 from p2pfl_torrent.cli.child_processes import ChildProcess
 from p2pfl_torrent.overlay.reach.port_mapping import LEASE_SECONDS
-from testnet.laboratory import Laboratory, laboratory
 from tests.sites.programs import (
     NEEDS_LABORATORY,
     PATIENCE,

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 import pytest
 
+from benchmarks.harness.laboratory import FORWARDED_PORT, laboratory
 from p2pfl_torrent.cli.child_processes import ChildProcess
 from p2pfl_torrent.overlay.connection.tcp_transport import KEEPALIVE_IDLE
 from testnet import sites
-from testnet.laboratory import FORWARDED_PORT, laboratory
 from tests.sites.programs import NEEDS_LABORATORY, Programs, call
 
 pytestmark = NEEDS_LABORATORY

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from testnet.laboratory import Laboratory, laboratory
+from benchmarks.harness.laboratory import Laboratory, laboratory
 from tests.sites.programs import NEEDS_LABORATORY, line_with
 
 pytestmark = NEEDS_LABORATORY

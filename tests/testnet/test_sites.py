@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.laboratory import FORWARDED_PORT, Laboratory, laboratory, why_no_laboratory
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE
 from testnet import sites
 from testnet.backends import BOOTSTRAP
 from testnet.backends.netns import NetnsBackend
 from testnet.entry import main
-from testnet.laboratory import FORWARDED_PORT, Laboratory, laboratory, why_no_laboratory
 from testnet.plans.plan import LinkShape
 from testnet.processes import process_tags
 from tests.testnet import fleets

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from p2pfl_torrent.simulation.exemptions import describe_exemptions
+from tests.simulation.exemptions import describe_exemptions
 from tests.virtual.cases import draw_case
 from tests.virtual.checks import INVARIANTS
 from tests.virtual.deadline_cases import ONE_MODEL, draw_deadline_case
