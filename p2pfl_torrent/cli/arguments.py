@@ -254,7 +254,7 @@ def _demo(commands: Any) -> None:
         "--connections",
         type=_whole_number(1),
         metavar="K",
-        help="neighbours per peer of a mesh (3)",
+        help="neighbours to aim for in a mesh (3)",
     )
     add("--partition", metavar="SCHEME",
         help="how to split the data among the peers: iid, dirichlet(0.5), label_skew(2) "

@@ -446,7 +446,10 @@ class TopologySection:
         "mesh", "who is whose neighbour; docs/reference/modes.md compares them", "spreads the load"
     )
     connections: int = shared_key(
-        3, "for a mesh: neighbours of each peer", "two of them may fail", Bounds(1, MAX_COUNT)
+        3,
+        "for a mesh: neighbours to aim for at each peer",
+        "a peer stays connected if a neighbour fails",
+        Bounds(1, MAX_COUNT),
     )
     arity: int = shared_key(
         2, "for a tree: children of each node", "a binary tree", Bounds(1, MAX_COUNT)
