@@ -92,6 +92,12 @@ def test_a_site_takes_its_own_steps_or_those_of_pooled_training(task, pooled_ste
     assert [SiteLoop(task, p, method.length(task, p), 0).steps for p in task.train] == steps
 
 
+@pytest.mark.parametrize(("divided", "rounds"), [(False, 7), (True, 2)])
+def test_the_rounds_follow_from_their_steps(task, divided, rounds):
+    method = Method(round_steps=3, pooled_steps=True, divided=divided)
+    assert method.with_rounds_for(task).rounds == rounds
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_killed_site_trains_again_only_if_it_restarts(task, restarts):
     trained = set()

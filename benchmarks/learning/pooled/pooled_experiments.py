@@ -14,7 +14,10 @@ NESTEROV = Method(rounds=20, momentum=0.5)
 CORRECTED = Method(rounds=20, corrected=True)
 PLAIN = Method(rounds=20, pooled_steps=True)
 CORRECTED_POOLED_STEPS = replace(PLAIN, corrected=True)
+EVERY_25_STEPS = Method(round_steps=25, restated=True, pooled_steps=True)
+HUNDRED_ROUNDS = Method(rounds=100, restated=True, pooled_steps=True)
 
+LONG_TASKS = ("styles-long", "unet-long", "text-long", "flights", "probe-constant")
 MAIN_TASKS = (
     *("resnet", "deep", "styles", "probe", "bank", "plays", "words"),
     *("images-unequal", "text", "pretrained-unequal"),

@@ -1,47 +1,33 @@
-"""All tasks by name, and the task on heart records."""
+"""All tasks by name."""
 
 from __future__ import annotations
 
-import runpy
 from collections.abc import Callable
+from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
 
 import numpy as np
 import torch
-from torch import nn
 
 from benchmarks.learning.pooled.digit_tasks import gan, images, pretrained, unet
 from benchmarks.learning.pooled.language_tasks import bank, lora, plays, text, words
 from benchmarks.learning.pooled.pacs_tasks import deep, half_resnet, probe, styles, whole_resnet
-from benchmarks.learning.pooled.task_definition import (
-    SiteTask,
-    pool,
-)
-from benchmarks.learning.tasks import Samples
+from benchmarks.learning.pooled.table_tasks import flights, heart
+from benchmarks.learning.pooled.task_definition import SiteTask
 
 EQUAL = (1, 1, 1, 1, 1, 1)
 UNEQUAL = (9930, 3163, 2691, 1807, 655, 351)  # the sizes of FLamby's six skin centres
-STUDY = Path(__file__).parents[3] / "examples" / "study.py"
+
+MakeTask = Callable[[Path, np.random.Generator], SiteTask]
 
 
-def heart(data: Path, rng: np.random.Generator) -> SiteTask:
-    """Return four hospitals' records for logistic regression, normalised by pooled statistics."""
-    study = runpy.run_path(str(STUDY))
-    train, test = [], []
-    for hospital in study["HOSPITALS"]:
-        table = study["read_hospital"](data / f"processed.{hospital}.data")
-        rows = torch.tensor(rng.permutation(table.to_numpy()), dtype=torch.float32)
-        x, y, count = rows[:, :-1], (rows[:, -1] > 0).long(), round(0.66 * len(rows))
-        train.append(Samples(x[:count], y[:count]))
-        test.append(Samples(x[count:], y[count:]))
-    deviation, mean = torch.std_mean(pool(train).x, dim=0)
-    for part in (*train, *test):
-        part.x.sub_(mean).div_(deviation)
-    return SiteTask(train, test, nn.Linear(len(mean), 2), partial(torch.optim.SGD, lr=0.02), 20, 8)
+def lengthened(make: MakeTask, epochs: int, *, has_schedule: bool = True) -> MakeTask:
+    """Return a factory for the same task with other epochs."""
+    return lambda data, rng: replace(make(data, rng), epochs=epochs, has_schedule=has_schedule)
 
 
-TASKS: dict[str, Callable[[Path, np.random.Generator], SiteTask]] = {
+TASKS: dict[str, MakeTask] = {
     "images": partial(images, EQUAL),
     "images-unequal": partial(images, UNEQUAL),
     "text": partial(text, EQUAL),
@@ -61,6 +47,11 @@ TASKS: dict[str, Callable[[Path, np.random.Generator], SiteTask]] = {
     "lora": lora,
     "gan": partial(gan, 1000),
     "gan-unlike": partial(gan, 0.3),
+    "styles-long": lengthened(styles, 40),
+    "unet-long": lengthened(unet, 40),
+    "text-long": lengthened(partial(text, UNEQUAL), 9),
+    "probe-constant": lengthened(probe, 25, has_schedule=False),
+    "flights": flights,
 }
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import torch
@@ -37,6 +37,9 @@ class Method:
             with noise; a site that is killed and restarts; one that leaves; or real peers.
         pooled_steps: each site takes as many steps as training on the pooled data does.
         corrected: with ``federate.drift_correction`` and ``chunk.norm_policy: restate``.
+        restated: with ``chunk.norm_policy: auto`` alone, as in the files of ``init``.
+        round_steps: about so many steps in a round, instead of a fixed number of ``rounds``.
+        divided: the steps are divided by the number of sites, also those of pooled training.
     """
 
     kind: Literal["swarm", "pooled", "alone"] = "swarm"
@@ -49,20 +52,37 @@ class Method:
     ] = ""
     pooled_steps: bool = False
     corrected: bool = False
+    restated: bool = False
+    round_steps: int = 0
+    divided: bool = False
 
     def __str__(self) -> str:
         rule = f"nesterov {self.momentum}" if self.momentum else "fedavg"
-        name = f"{self.rounds} rounds, {rule}" if self.kind == "swarm" else self.kind
-        rate = f"rate {self.rate:g}" if self.rate != 1 else ""
-        longer = f"{self.longer} x epochs" if self.longer > 1 else ""
-        corrected = "corrected" if self.corrected else ""
-        steps = "pooled steps" if self.pooled_steps else ""
-        return ", ".join(filter(None, (name, rate, corrected, steps, longer, self.feature)))
+        rounds = f"every {self.round_steps} steps" if self.round_steps else f"{self.rounds} rounds"
+        parts = (
+            f"{rounds}, {rule}" if self.kind == "swarm" else self.kind,
+            f"rate {self.rate:g}" if self.rate != 1 else "",
+            "corrected" if self.corrected else "",
+            "restated" if self.restated else "",
+            "pooled steps" if self.pooled_steps else "",
+            "divided" if self.divided else "",
+            f"{self.longer} x epochs" if self.longer > 1 else "",
+            self.feature,
+        )
+        return ", ".join(filter(None, parts))
 
     def length(self, task: SiteTask, data: Samples) -> int:
         """Return the samples in all batches of a site that has this data."""
         epoch = sum(map(len, task.train)) if self.pooled_steps else len(data)
-        return task.epochs * self.longer * epoch
+        divisor = len(task.train) if self.divided else 1
+        return task.epochs * self.longer * epoch // divisor
+
+    def with_rounds_for(self, task: SiteTask) -> Method:
+        """Return this method with the ``rounds`` that ``round_steps`` gives at the largest site."""
+        if not self.round_steps:
+            return self
+        steps = self.length(task, max(task.train, key=len)) // task.batch_size
+        return replace(self, rounds=max(1, round(steps / self.round_steps)))
 
     def settings(self) -> dict[str, object]:
         """Return the configuration keys of the outer step and the corrections."""
@@ -70,6 +90,8 @@ class Method:
         if self.momentum:
             keys |= {"federate.aggregator": "nesterov", "federate.server_beta1": self.momentum}
             keys["federate.server_lr"] = self.rate
+        if self.restated:
+            keys["chunk.norm_policy"] = "auto"
         if self.corrected:
             keys |= {"federate.drift_correction": "on", "chunk.norm_policy": "restate"}
         return keys
@@ -99,6 +121,7 @@ class Method:
 def train(task: SiteTask, method: Method, seed: int) -> list[nn.Module]:
     """Return the model that each site ends with."""
     torch.manual_seed(seed)  # for dropout and a generator's inputs
+    method = method.with_rounds_for(task)
 
     def loop(data: Samples, rounds: int = 1) -> SiteLoop:
         return SiteLoop(task, data, method.length(task, data), seed, rounds)
