@@ -22,6 +22,7 @@ from p2pfl_torrent.store import Checkpoints, Store, StoreError
 
 MAX_FETCHED = 2  # bases fetched in one round; each is a whole model in memory until the merge
 MAX_BASE_SHARES = 2  # bases that may share a slot's time, if there are more bases than slots
+MERGE_PAUSE = 1.0  # seconds between two requests for weights that members are still computing
 
 
 class BaseModels:
@@ -104,6 +105,19 @@ class BaseModels:
             return await self._state_fetcher.fetch_from_all(
                 sorted(owners).copy, base_hash, limit.deadline, is_kept=False
             )
+        return None
+
+    async def fetch_result(
+        self, round: int, model_hash: bytes, members: Collection[PeerId], timeout: float
+    ) -> Arrays | None:
+        """Fetch the weights that a round ended with, waiting for members that are still in it."""
+        until = trio.current_time() + timeout
+        while members and trio.current_time() < until:
+            claims = await self._state_fetcher.ask_claims(sorted(members))
+            weights = await self.fetch_start_weights(model_hash, members, timeout)
+            if weights is not None or all(claim.round > round for claim in claims.values()):
+                return weights
+            await trio.sleep(MERGE_PAUSE)
         return None
 
     async def _load(self, base_hash: bytes) -> Arrays | None:

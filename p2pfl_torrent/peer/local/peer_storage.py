@@ -107,7 +107,8 @@ class PeerStorage:
             await self.compute(partial(self._checkpoints.load, round, expected))
         except StoreError:
             others = self._machine.live.keys() - {self._machine.local}
-            state = await self.fetch_start(expected, others, is_patient=True) if others else None
+            seconds = transfer_seconds(self._machine.round_terms, self._plan.state.nbytes)
+            state = await self._bases.fetch_result(round, expected, others, seconds)
             if state is None:
                 raise
             await self.write(partial(self._checkpoints.save, round, state))

@@ -5,8 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import trio
 
 from p2pfl_torrent import WarningIssued
+from p2pfl_torrent.peer.local.base_models import BaseModels
+from p2pfl_torrent.peer.local.peer_storage import PeerStorage
 from tests.peer.disks import overwrite
 from tests.peer.swarms import LAYERS, Member, all_done, swarm
 
@@ -41,3 +44,32 @@ async def test_a_flipped_bit_reaches_no_model(sections, folder, topic, tmp_path:
     assert len({member.reports[1].model_hash for member in members}) == 1
     assert len(members[0].reports[1].counted) == 3
     assert all(weight.abs().max() < 10 for weight in members[0].model.parameters())
+
+
+@pytest.mark.thorough
+async def test_the_repair_waits_for_members_that_are_still_merging(tmp_path, monkeypatch):
+    has_asked = trio.Event()
+    fetch = BaseModels.fetch_start_weights
+    write = PeerStorage.write_checkpoint
+
+    async def fetch_and_record(bases, *args):
+        weights = await fetch(bases, *args)
+        has_asked.set()
+        return weights
+
+    async def write_late(storage, *args):
+        if storage._state_dir.name == "1":
+            await has_asked.wait()
+        return await write(storage, *args)
+
+    async def damage(member, round):
+        if (member.number, round) == (2, 2):
+            flip_exponent(tmp_path / "2" / "checkpoints" / "round-1.safetensors")
+
+    monkeypatch.setattr(BaseModels, "fetch_start_weights", fetch_and_record)
+    monkeypatch.setattr(PeerStorage, "write_checkpoint", write_late)
+    federate = {"aggregator": "fedadam", "total_round_num": 2}
+    async with swarm(2, before_exchange=damage, state_dirs=tmp_path, federate=federate) as members:
+        await all_done(members)
+    assert "damaged checkpoint" in {each.topic for each in members[1].events_of(WarningIssued)}
+    assert len({member.reports[1].model_hash for member in members}) == 1
