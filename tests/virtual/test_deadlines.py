@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.virtual.cases import SlowLink
@@ -30,11 +32,16 @@ def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
     assert any("(rebased)" in line for line in outcome.log)
 
 
-@pytest.mark.xfail(reason="a site that lags by a whole deadline catches up slowly", strict=False)
 def test_a_site_that_has_fallen_behind_has_the_common_model_within_three_rounds(run):
     assert not run(draw_deadline_case(16)).problems
 
 
-@pytest.mark.xfail(reason="one exchange returns 12 s after its deadline", strict=False)
 def test_a_site_with_a_full_link_keeps_its_deadline(run):
     assert not run(draw_deadline_case(134)).problems
+
+
+def test_a_slow_site_that_just_misses_every_deadline_counts_in_every_next_round(run):
+    case = deadline_case(4, (SlowLink(3, 8000, 1, None),), {**LAYERS, "bittorrent.timeout": 10})
+    outcome = run(replace(case, trainings=(2, 2, 2, 13), rounds=5))
+    assert not outcome.problems
+    assert sum("s0 ROUND" in line and "s3:late " in line for line in outcome.log) == 4

@@ -296,7 +296,9 @@ class ExchangeMachine:
     def _begin_exchange(self, now: float, *, missed: bool) -> list[ExchangeEffect]:
         has_result = self.route.begin_exchange(now) and not self.inbox.is_left_behind()
         if missed and not has_result:
-            return [self._miss_round(now)]
+            if self.inbox.is_left_behind() or not self.route.should_merge_late():
+                return [self._miss_round(now)]
+            self._leaves_out_late = True
         self.state.phase = "exchanging"
         self.downloader.set_awaiting_state(False)
         return [*self.state.request_all(now)]

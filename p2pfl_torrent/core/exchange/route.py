@@ -223,6 +223,10 @@ class Route(ABC):
         """Note that training is over. Returns whether the round's result is here already."""
         return False
 
+    def should_merge_late(self) -> bool:
+        """Whether a peer that missed the deadline merges the round, instead of downloading it."""
+        return False
+
     @abstractmethod
     def progress(self) -> RoundProgress:
         """The progress of the current round."""

@@ -157,9 +157,13 @@ class ModelCheck:
 
     def _latest_answer(self) -> float:
         """Return until when a closed round may wait for answers."""
-        clock = self._life.machine.state.clock
-        if not self._life.round_terms.has_deadline or clock is None or clock.deadline is None:
+        life = self._life
+        clock = life.machine.state.clock
+        if not life.round_terms.has_deadline or clock is None or clock.deadline is None:
             return math.inf
+        own = life.machine.registry.find(self._local, life.round)
+        if own is not None and own.arrived_late:  # so the others' deadline has passed already
+            return life.closed_at
         return clock.deadline if self._early else clock.deadline + PATIENCE
 
     def _votes(self) -> tuple[Votes, Votes]:

@@ -14,6 +14,7 @@ from p2pfl_torrent.core.exchange.waiting import TRAININGS
 from p2pfl_torrent.core.lifecycle.lifecycle import CATCH_UP_PATIENCE, Lifecycle
 
 MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung
+UNSEEN_LEAD = 2  # rounds that the others can be ahead before their updates show it
 
 
 class HandIn:
@@ -72,12 +73,16 @@ class HandIn:
         return is_allowed and is_awaited and life.activity.was_regular
 
     async def _would_be_lost(self, now: float) -> bool:
-        life, clock = self._life, self._life.machine.state.clock
+        life = self._life
+        clock = life.machine.state.clock
         assert clock is not None
-        self._ready_after, staleness = now - clock.opened_at, life.round_terms.max_staleness
+        self._ready_after = now - clock.opened_at
+        staleness = life.round_terms.max_staleness
         if not life.machine.is_too_late(now):
             # A peer that finishes just before the deadline would otherwise miss it in every round.
             return not staleness and self._ready_after >= 0.9 * self._lost_after
+        if staleness >= UNSEEN_LEAD and not life.machine.inbox.is_left_behind():
+            return False  # it still counts, and asking over a slow link would only make it later
         missed = await self._others_round() - life.round
         may_have_hung = missed > MAX_FIRST_ROUNDS and not life.activity.usual_seconds
         return (not staleness or missed > staleness) and not may_have_hung

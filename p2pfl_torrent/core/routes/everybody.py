@@ -27,6 +27,7 @@ from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 MESHED_TOPOLOGIES = ("full", "mesh")  # topologies in which a peer's neighbours are also connected
 # to each other, and so can exchange chunks
+SLOW_DOWNLOAD = 0.1  # of the deadline; after a longer one, a late peer may miss its next round too
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +205,17 @@ class EverybodyRoute(Route):
         return []
 
     # --- closing a round ---------------------------------------------------------------------
+
+    def should_merge_late(self) -> bool:
+        exchange = self.exchange
+        terms = exchange.round_terms
+        if not (terms.has_deadline and self.has_common_model and exchange.round < terms.total):
+            return False
+        quick_bytes = exchange.picker.measured_rate() * SLOW_DOWNLOAD * terms.exchange_timeout
+        is_link_slow = 0 < quick_bytes < exchange.layout.spec.nbytes
+        progress = self.progress()
+        has_all = progress.viable and not (progress.waiting_for or progress.has_missing)
+        return is_link_slow and has_all
 
     def close_decision(self, now: float) -> str | None:
         exchange, clock = self.exchange, self.exchange.clock
