@@ -21,7 +21,7 @@ from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 
 
 class _Omitted(int):
-    """A default that can be told from the same number as an argument."""
+    """A default value. Its type shows that the caller has passed no argument."""
 
 
 _NO_CHECKPOINTS = _Omitted(0)

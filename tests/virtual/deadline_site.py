@@ -112,6 +112,6 @@ class DeadlineSite:
                 self.fast_since = math.inf
                 return
         machine.rate = self._case.rate
-        # What is queued already still travels at the old rate.
+        # Queued bytes keep the old rate.
         drained_at = max(timeline.now, machine.uplink_free_at, machine.downlink_free_at)
         self.fast_since = min(self.fast_since, drained_at)
