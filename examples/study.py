@@ -8,7 +8,7 @@ Two sites, with scikit-learn's breast cancer data:
     p2pfl-torrent verify model.safetensors
 
 With --heart FOLDER, sites 1 to 4 are the four hospitals of the UCI "Heart Disease" data, and train
-as in FLamby's benchmark. docs/how-to/study.md says where to get the files, and who collected them.
+as in FLamby's benchmark. examples/README.md says where to get the files, and who collected them.
 """
 
 import argparse
