@@ -53,6 +53,9 @@ def main() -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(others))
     parser.add_argument("--build", action="store_true", help="build them, and run no tests")
     parser.add_argument("--without", choices=others, help="leave this one out")
+    parser.add_argument(
+        "--skip-code", type=int, default=0, help="exit code if one cannot be built, and none fails"
+    )
     words = sys.argv[1:]
     end = words.index("--") if "--" in words else len(words)
     options, arguments = parser.parse_args(words[:end]), words[end + 1 :]
@@ -72,7 +75,10 @@ def main() -> int:
     for outcome in outcomes:
         print(f"{outcome.name:8} {outcome.state}: {outcome.text}")
     print(f"The environments took {time.monotonic() - began:.0f} s.")
-    return int(any(outcome.state == "FAILED" for outcome in outcomes))
+    states = {outcome.state for outcome in outcomes}
+    if "FAILED" in states:
+        return 1
+    return options.skip_code if "not built" in states else 0
 
 
 if __name__ == "__main__":

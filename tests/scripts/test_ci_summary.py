@@ -1,0 +1,44 @@
+"""The summary of ``.ci/run`` tells a stage that has passed from one that could not run."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="only a clone has .ci")
+
+
+def summary_of(command: str, **variables: str) -> str:
+    """Run a command as a stage; return its verdict and the exit code that the run would have."""
+    script = f'source .ci/stages.sh; stage it {command}; echo "${{summary[0]}} $has_failed"'
+    output = subprocess.check_output(
+        ["bash", "-euc", script], cwd=ROOT, env=os.environ | variables, text=True
+    )
+    return output.rpartition("it: ")[2].strip()
+
+
+def test_a_stage_passes_or_fails_with_its_command() -> None:
+    assert summary_of("true") == "ok 0"
+    assert summary_of("false") == "FAILED 1"
+
+
+def test_an_image_without_an_engine_is_skipped(tmp_path: Path) -> None:
+    docker = tmp_path / "docker"
+    docker.write_text("#!/bin/sh\nexit 1\n")
+    docker.chmod(0o755)
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    assert summary_of(".ci/engine image", PATH=path, TMPDIR=str(tmp_path)) == "skipped 0"
+
+
+@pytest.mark.thorough
+def test_an_environment_that_cannot_be_built_is_skipped(tmp_path: Path) -> None:
+    without_tools = shlex.join(["env", f"PATH={tmp_path}", sys.executable])
+    command = f"{without_tools} -m tests.environments --skip-code $SKIPPED --build conda"
+    assert summary_of(command, XDG_CACHE_HOME=str(tmp_path)) == "skipped 0"
