@@ -6,6 +6,7 @@ python -m scripts.result_picture
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 
@@ -17,54 +18,90 @@ from benchmarks.learning.pooled.pooled_experiments import (
     POOLED,
     SEEDS,
 )
-from benchmarks.learning.pooled.score_tables import VIEWS, read
+from benchmarks.learning.pooled.score_tables import VIEWS, Runs, read
+from benchmarks.learning.pooled.site_training import Method
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 PICTURE = DOCS / "pictures" / "result.svg"
 
-SEED = SEEDS[0]
-"""The only seed with which every method has run on every task."""
+LIGHT = "#a8b1ba"
+DARK = "#57606a"
+BLUE = "#0969da"
 
-BARS = (
-    ("A site alone, on all sites' tests", ALONE, "on all tests", "#a8b1ba"),
-    ("Plain averaging", PLAIN, "", "#a8b1ba"),
-    ("Drift and BatchNorm corrected", CORRECTED_POOLED_STEPS, "", "#0969da"),
-    ("All data pooled in one place", POOLED, "", "#57606a"),
-    ("A site alone, on its own tests only", ALONE, "", "#a8b1ba"),
+
+@dataclass(frozen=True, slots=True)
+class Bar:
+    """The mean score of a method over the tasks; ``view`` is a key of ``VIEWS``."""
+
+    label: str
+    method: Method
+    colour: str
+    view: str = ""
+
+
+# The choice of runs, and the words that describe them.
+SEED = SEEDS[0]  # the only seed with which every method has run on every task
+SWARM = CORRECTED_POOLED_STEPS
+PANELS = {
+    "On all sites' data": (
+        Bar("A site alone", ALONE, LIGHT, "on all tests"),
+        Bar("Plain averaging", PLAIN, LIGHT),
+        Bar("Swarm", SWARM, BLUE),
+        Bar("All data in one place", POOLED, DARK),
+    ),
+    "On a site's own data": (
+        Bar("A site alone", ALONE, LIGHT),
+        Bar("Swarm", SWARM, BLUE),
+        Bar("Swarm, tuned at the site", SWARM, BLUE, "tuned"),
+    ),
+}
+NOTES = (
+    f"Accuracy in percent: mean of {len(MAIN_TASKS)} small tasks with unlike sites, one run each.",
+    f"The swarm has {SWARM.rounds} rounds, and corrects both BatchNorm and drift.",
+    "All models take the same number of steps; tuning adds one epoch.",
 )
-"""Label, method, key of ``VIEWS``, and colour."""
 
-LEFT = 280
+# In pixels. The labels have room for DejaVu Sans, the widest of the usual fonts.
+WIDTH = 760
+MARGIN = 20
+BARS_LEFT = 230
+ROW = 30
+NOTE_ROW = 20
 PIXELS_PER_POINT = 6.8
 
 
 def svg() -> str:
     """Return the picture. It has a background of its own, so that it is legible on dark pages."""
-    title = f"Accuracy in percent: mean of {len(MAIN_TASKS)} small tasks with unlike sites"
-    note = f"Every model trains for the same number of steps. One run for each task (seed {SEED})."
+    runs = read(DOCS / "results" / "pooled" / "runs.jsonl")
+    body = []
+    y = ROW  # the baseline of the next text
+    for title, bars in PANELS.items():
+        body.append(f'<text x="{MARGIN}" y="{y}" font-size="17" font-weight="bold">{title}</text>')
+        for bar in bars:
+            y += ROW
+            body.extend(_draw_bar(bar, runs, y))
+        y += 2 * MARGIN
+    for note in NOTES:
+        body.append(f'<text x="{MARGIN}" y="{y}" font-size="14" fill="{DARK}">{note}</text>')
+        y += NOTE_ROW
     lines = [
-        '<svg xmlns="http://www.w3.org/2000/svg" width="790" height="256" viewBox="0 0 790 256"',
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{y}"',
+        f' viewBox="0 0 {WIDTH} {y}"',
         ' font-family="Helvetica, Arial, sans-serif" font-size="15" fill="#1f2328">',
-        '<rect x="0.5" y="0.5" width="789" height="255" rx="6" fill="#fff" stroke="#d0d7de"/>',
-        f'<text x="20" y="32" font-size="17" font-weight="bold">{title}</text>',
-        *_bars(),
-        f'<text x="20" y="236" font-size="14" fill="#57606a">{note}</text>',
+        f'<rect x="0.5" y="0.5" width="{WIDTH - 1}" height="{y - 1}" rx="6"',
+        ' fill="#fff" stroke="#d0d7de"/>',
+        *body,
         "</svg>\n",
     ]
     return "\n".join(lines)
 
 
-def _bars() -> Iterator[str]:
-    runs = read(DOCS / "results" / "pooled" / "runs.jsonl")
-    for row, (label, method, view, colour) in enumerate(BARS):
-        weight = "bold" if method == CORRECTED_POOLED_STEPS else "normal"
-        yield f'<g transform="translate(0 {54 + 32 * row})" font-weight="{weight}">'
-        yield f'<text x="20" y="17">{label}</text>'
-        mean = fmean(VIEWS[view](runs[SEED, task, str(method)]) for task in MAIN_TASKS)
-        width = round(mean * PIXELS_PER_POINT)
-        yield f'<rect x="{LEFT}" width="{width}" height="24" fill="{colour}"/>'
-        yield f'<text x="{LEFT + width + 6}" y="17">{mean:.1f}</text>'
-        yield "</g>"
+def _draw_bar(bar: Bar, runs: Runs, y: int) -> Iterator[str]:
+    mean = fmean(VIEWS[bar.view](runs[SEED, task, str(bar.method)]) for task in MAIN_TASKS)
+    width = round(mean * PIXELS_PER_POINT)
+    yield f'<text x="{MARGIN}" y="{y}">{bar.label}</text>'
+    yield f'<rect x="{BARS_LEFT}" y="{y - 17}" width="{width}" height="24" fill="{bar.colour}"/>'
+    yield f'<text x="{BARS_LEFT + width + 6}" y="{y}">{mean:.1f}</text>'
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 python scripts/view_pictures.py                        # view.svg, view-wide.svg and report.png
 python scripts/view_pictures.py --run DIR --name NAME  # the view of another running swarm
+python scripts/view_pictures.py --run DIR --ring       # ring.svg, of the tutorial's running ring
 
 The first starts a fleet on slow links in network namespaces, and needs chromium for the report.
 The view shows a moment of round 4 or later in which the peers are exchanging updates.
@@ -58,7 +59,12 @@ def main() -> int:
     parser = ArgumentParser(description="Draw the live view of a run.")
     parser.add_argument("--run", type=Path, help="directory of a running swarm (a new fleet)")
     parser.add_argument("--name", default="view", help="name of the picture, without .svg")
+    parser.add_argument("--ring", action="store_true", help="draw a chunk map before a deadline")
     arguments = parser.parse_args()
+    if arguments.ring:
+        if arguments.run is None:
+            parser.error("--ring needs --run")
+        return draw_ring(arguments.run)
     if arguments.run is not None:
         return draw(arguments.run, arguments.name, 1, lambda: True)
     with tempfile.TemporaryDirectory() as temporary:
@@ -89,23 +95,48 @@ def draw_report(run: Path) -> None:
 
 def draw(run: Path, name: str, peers: int, runs: Callable[[], bool]) -> int:
     """Follow a run until it is interesting enough, and draw it."""
+    swarm = follow(run, peers, runs, is_interesting)
+    if swarm is None:
+        return 1
+    save(swarm, 80, 24, PICTURES / f"{name}.svg")
+    save(swarm, 200, 50, PICTURES / f"{name}-wide.svg")
+    return 0
+
+
+def draw_ring(run: Path) -> int:
+    """Draw the fleet of docs/tutorials/ring-with-deadline.md shortly before a deadline."""
+    swarm = follow(run, 4, lambda: True, is_near_deadline)
+    if swarm is None:
+        return 1
+    save(swarm, 100, 22, PICTURES / "ring.svg")
+    return 0
+
+
+def follow(
+    run: Path, peers: int, runs: Callable[[], bool], is_ready: Callable[[SwarmState], bool]
+) -> SwarmState | None:
+    """Return the state of a run once it is ready to be drawn; None if the run ends before."""
     deadline = time.monotonic() + PATIENCE
     while len(list(run.glob("**/events.jsonl"))) < peers:
         if not runs() or time.monotonic() > deadline:
             print("The run ended before there was anything to draw.", file=sys.stderr)
-            return 1
+            return None
         time.sleep(0.1)
     display, follower = create_view(run, Console(quiet=True))
     swarm = display.swarm
-    while not is_interesting(swarm):
+    while not is_ready(swarm):
         if not runs() or time.monotonic() > deadline:
             print("The run ended before there was anything to draw.", file=sys.stderr)
-            return 1
+            return None
         time.sleep(0.1)
         follower.poll()
-    save(swarm, 80, 24, PICTURES / f"{name}.svg")
-    save(swarm, 200, 50, PICTURES / f"{name}-wide.svg")
-    return 0
+    return swarm
+
+
+def is_near_deadline(swarm: SwarmState) -> bool:
+    """Whether a peer's exchange ends within three seconds."""
+    times = [peer.snapshot.deadline_in for peer in swarm.peers.values() if peer.snapshot]
+    return any(seconds is not None and seconds < 3 for seconds in times)
 
 
 def is_interesting(swarm: SwarmState) -> bool:
