@@ -52,6 +52,7 @@ class InvariantChecker:
         self.waits = WaitWatch(lambda: network.now, go_on_after)
         self.exemptions = self._invariants.exemptions
         self._window_ends: dict[PeerId, float] = {}  # latest end of each peer's exchange window
+        self._wiped: set[PeerId] = set()
         self._extension = self._invariants.terms.exchange_timeout * EXTENSION_SHARE
         self._handlers: dict[type[Any], Callable[[SimulatedProcess, Any], None]] = {
             ev.ToFetcher: self._message_sent,
@@ -102,13 +103,16 @@ class InvariantChecker:
         """A peer has started, or restarted."""
         if not has_disk:
             self._invariants.arithmetic.disk_wiped(process.name)
+            self._wiped.add(process.name)
             self._forget_lost_updates(process.name)
         self._invariants.killed_at.pop(process.name, None)
         self._invariants.final_models.pop(process.name, None)
 
     def _forget_lost_updates(self, owner: PeerId) -> None:
-        """Forget the updates that were only on a peer's wiped disk, since nobody can know them."""
-        nodes = self._network.nodes.values()
+        """Forget a wiped peer's updates of which no remaining peer has a copy."""
+        everybody = map(self._network.process, self._network.nodes)
+        excused = self._invariants.excused
+        nodes = [each for each in everybody if not (each.has_left and each.name in excused)]
         signed = self._invariants.signed
         for (peer, round), update in list(signed.items()):
             is_known = any(node.machine.registry.find(peer, round) for node in nodes)
@@ -140,6 +144,8 @@ class InvariantChecker:
 
     def update_published(self, process: SimulatedProcess, manifest: Manifest) -> None:
         """A peer is about to publish its update of a round."""
+        if process.name in self._wiped:  # the last peer with a copy may have left since then
+            self._forget_lost_updates(process.name)
         self._invariants.signs_one_update(process, manifest)
         self._invariants.published.setdefault(manifest.round, {})[process.name] = self._network.now
         self.works_for(0.0)

@@ -87,6 +87,9 @@ class Invariants:
         has_begun = any(member.joined_round > 1 for member in others) or process.has_found_round
         if has_begun or self._reachable_rounds(process):
             return
+        leavers = map(self.network.process, process.membership.left_at_start)
+        if any(leaver.round == round for leaver in leavers):
+            return  # that member had begun the round before it left
         needed = members_needed(self.terms, process.disk.recent_members())
         # Some may have left again while this peer waited for its connections to them.
         present = max(process.most_members, Gathering.of(process.membership, round).here)
