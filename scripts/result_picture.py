@@ -46,19 +46,19 @@ PANELS = {
     "On all sites' data": (
         Bar("A site alone", ALONE, LIGHT, "on all tests"),
         Bar("Plain averaging", PLAIN, LIGHT),
-        Bar("Swarm", SWARM, BLUE),
+        Bar("Corrected swarm", SWARM, BLUE),
         Bar("All data in one place", POOLED, DARK),
     ),
     "On a site's own data": (
         Bar("A site alone", ALONE, LIGHT),
-        Bar("Swarm", SWARM, BLUE),
-        Bar("Swarm, tuned at the site", SWARM, BLUE, "tuned"),
+        Bar("Corrected swarm", SWARM, BLUE),
+        Bar("The same, then tuned", SWARM, BLUE, "tuned"),
     ),
 }
 NOTES = (
     f"Accuracy in percent: mean of {len(MAIN_TASKS)} small tasks with unlike sites, one run each.",
     f"The swarm has {SWARM.rounds} rounds, and corrects both BatchNorm and drift.",
-    "All models take the same number of steps; tuning adds one epoch.",
+    "All models take the same number of steps; tuning adds one epoch at the site.",
 )
 
 # In pixels. The labels have room for DejaVu Sans, the widest of the usual fonts.
