@@ -62,6 +62,12 @@ def processor_clock() -> SkippingClock:
     return SkippingClock(time.thread_time)
 
 
+def pytest_configure() -> None:
+    from tests import arithmetic_once  # after the variables above, which numpy reads once
+
+    arithmetic_once.install()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector away from the imported modules, which stay until the end.
@@ -75,6 +81,16 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(20_000)  # new objects between two passes; most are gone by then
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_late_imports() -> Generator[None]:
+    """Do the same for large libraries that tests import: trainers collect garbage at each start."""
+    before = len(sys.modules)
+    yield
+    if len(sys.modules) > before + 100:
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -96,7 +96,7 @@ class Reader:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload(PRELOADED)
+        self._context.set_forkserver_preload([*PRELOADED, "tests.frozen_imports"])
         self._addresses: dict[str, str] = {}  # by placeholder
         self._logs = 0
 

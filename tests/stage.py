@@ -39,7 +39,7 @@ def play(example: Path, arguments: list[str], folder: Path) -> None:
 def two_terminals(example: Path, folder: Path, preloaded: list[str] = HEAVY) -> list[str]:
     """Run the example for two peers until both succeed, and return what each has printed."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(preloaded)
+    context.set_forkserver_preload([*preloaded, "tests.frozen_imports"])
     processes: list[ForkServerProcess] = []
 
     def start(*arguments: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import threading
 from argparse import Namespace
@@ -80,6 +81,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             )
     except KeyboardInterrupt:
         return INTERRUPTED
+    finally:
+        if argv is None:  # at its exit, Python would search torch for garbage for almost a second
+            gc.freeze()
 
 
 @contextmanager

@@ -341,11 +341,13 @@ def main() -> int:
     """Import the modules, then serve requests."""
     ending = ForkExit()
     server = ForkServer(Path(sys.argv[1]))
+    gc.disable()  # the imports leave little garbage
     for module in sys.argv[2:]:
         with contextlib.suppress(ImportError):  # a peer that needs it will report it
             importlib.import_module(module)
     gc.collect()
     gc.freeze()  # else the garbage collector of a fork would write to every shared page
+    gc.enable()
     print(READY, flush=True)
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, 1)  # the starter reads only the line above

@@ -4,6 +4,7 @@ The ranks are forked, so that the libraries are imported once, and get the varia
 """
 
 import functools
+import gc
 import json
 import multiprocessing.connection
 import os
@@ -248,6 +249,7 @@ class Rank:
 def main():
     torch.set_num_threads(1)
     expected(""), expected("lora")  # which also imports what torch imports late
+    gc.freeze()  # trainers collect garbage, which would copy the memory of each fork
     addresses, signals, processes = FORK.SimpleQueue(), FORK.SimpleQueue(), []
     with (
         socket.create_server(("127.0.0.1", 0)) as one,

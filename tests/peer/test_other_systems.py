@@ -65,6 +65,7 @@ def test_a_machine_that_computes_other_bits_does_not_join(monkeypatch, tmp_path)
     decode = Int8.decode
     monkeypatch.setattr(Int8, "decode", lambda *given: np.nextafter(decode(*given), 1))
     config = PeerConfig().with_values(storage__state_dir=str(tmp_path / "state"))
+    monkeypatch.setattr("tests.arithmetic_once.has_passed", False)
     with pytest.raises(JoinError, match=r"other bits than it must \(int8\).* another version"):
         with Peer(config, torch.nn.Linear(2, 2)):
             raise AssertionError("must not join")

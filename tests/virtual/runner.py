@@ -54,8 +54,12 @@ def _serve() -> None:
     gc.disable()  # a collection would run the handlers of killed tasks, at any time
     warnings.simplefilter("ignore")  # the log has them
     world.install()
+    from p2pfl_torrent.core.arithmetic_check import check_arithmetic
+    from tests import arithmetic_once
     from tests.virtual.swarm import load_program, write_files
 
+    arithmetic_once.install()
+    check_arithmetic()
     with _in_new_folder():
         write_files("--site=a", "--site=b")  # imports its modules once for all forks
     for line in sys.stdin:
