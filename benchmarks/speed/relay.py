@@ -31,7 +31,7 @@ from p2pfl_torrent.overlay.reach.circuits import request_from_relay
 from p2pfl_torrent.overlay.reach.relay_server import STOP, RelayLimits, serve_relay
 from p2pfl_torrent.overlay.stream import Stream
 
-BOUND_MIB = 256  # see docs/reference/bounds.md
+BOUND_MIB = 256  # see docs/specs/limits.md
 WARM_UP = 3.0  # seconds in which the windows fill
 BLOCK = bytes(256 << 10)
 
