@@ -33,8 +33,9 @@ from p2pfl_torrent.core.model.kernels import Replacements, using
 from p2pfl_torrent.core.model.layered_files import add_change, find_change
 from p2pfl_torrent.core.model.layered_mean import add_mean, add_mean_of, add_weighted
 from p2pfl_torrent.core.model.robust_rules import squared_distance, trimmed_mean
+from p2pfl_torrent.core.model.rounding_errors import round_with_error
 from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, step_slice
-from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tensors import HALF_DTYPES, Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.tiles import all_finite
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.core.secure_sums.masks import apply_mask
@@ -78,6 +79,7 @@ def compute_hashes() -> dict[str, str]:
         },
         "averages": _averages,
         "means of layers": _means_of_layers,
+        "rounding errors": _rounding_errors,
         "robust rules": _robust_rules,
         "server optimizers": _server_optimizers,
         "secure sums": _secure_sums,
@@ -150,6 +152,11 @@ def _means_of_layers(dtype: str) -> Iterator[Array]:
     add_mean(form, start, changes, weights, 9.0, mean)
     infinite = narrow(dtype, np.append(np.float32(np.inf), change))
     yield from (mean, np.array([all_finite(dtype, mean), all_finite(dtype, infinite)]))
+
+
+def _rounding_errors(dtype: str) -> Iterator[Array]:
+    if dtype in HALF_DTYPES:
+        yield from round_with_error(dtype, _values("F32", 0), _values("F32", 1))
 
 
 def _robust_rules(dtype: str) -> Iterator[Array]:

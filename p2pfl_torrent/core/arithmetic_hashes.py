@@ -9,6 +9,7 @@ HASHES = {
     "progressive": "463325d2e0784f4f",
     "averages": "e3ae53ec0b5f099a",
     "means of layers": "206bbccf2ea11557",
+    "rounding errors": "bd8015fcb6835de3",
     "robust rules": "a78355576ac8090e",
     "server optimizers": "c381faacfd0b1cf8",
     "secure sums": "7597255c2523b0d5",

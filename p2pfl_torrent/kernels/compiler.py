@@ -37,6 +37,7 @@ def compile_loops() -> bytes:
         "Floats": pointer(types.float32),
         "Doubles": pointer(types.float64),
         "Bytes": pointer(types.uint8),
+        "Halves": pointer(types.uint16),
         "Words": pointer(types.uint64),
         "Ints": pointer(types.int32),
         "Longs": pointer(types.int64),

@@ -18,6 +18,7 @@ Float: TypeAlias = Any  # float32
 Floats: TypeAlias = Any
 Doubles: TypeAlias = Any
 Bytes: TypeAlias = Any
+Halves: TypeAlias = Any  # the bits of bfloat16 or float16 values
 Words: TypeAlias = Any  # uint64, or eight bytes at a time
 Ints: TypeAlias = Any  # int32
 Longs: TypeAlias = Any  # int64
@@ -28,8 +29,85 @@ _LOW_BITS = np.uint64(0x0101_0101_0101_0101)
 _TRANSPOSE = np.uint64(0x8040_2010_0804_0201)  # multiplied by it, 8 bits become 8 bytes, and back
 _MOST_DENSE_ROWS = 15  # with more, changing only the named values is faster than changing all
 
+_SIGN = 0x8000  # of a value of 16 bits
+_FLOAT16_INFINITY = 0x7C00
+_FLOAT16_OVERFLOW = np.float32(65520)  # the smallest value that is rounded to infinity
+_FLOAT16_NORMAL = np.float32(2.0**-14)  # the smallest value that is not subnormal
+_FLOAT16_STEP = np.float32(2.0**-24)  # between subnormals, and between float32 values above 0.5
+_EXPONENT_OFFSET = (127 - 15) << 23  # between the biases of float32 and float16
+
 # A call that is not inlined would need numba's handling of exceptions.
 _helper = njit(forceinline=True)
+
+
+# --- half precision --------------------------------------------------------------------------
+
+
+@_helper
+def _widened(half: int, is_bfloat: int) -> Float:
+    """Return the value of these bits. A float16 must be finite."""
+    if is_bfloat:
+        return np.uint32(half << 16).view(np.float32)
+    unsigned = np.int32(half & ~_SIGN)
+    normal = np.uint32((unsigned << 13) + _EXPONENT_OFFSET).view(np.float32)
+    size = normal if normal >= _FLOAT16_NORMAL else np.float32(unsigned) * _FLOAT16_STEP
+    return -size if half & _SIGN else size
+
+
+@_helper
+def _narrowed(value: Float, is_bfloat: int) -> Any:
+    """Return the bits of the nearest value, with ties to even. The value must not be NaN."""
+    bits: Any = np.float32(value).view(np.uint32)
+    if is_bfloat:
+        return np.uint16(np.uint32(bits + 0x7FFF + ((bits >> 16) & 1)) >> 16)
+    size = abs(value)
+    normal = np.uint16(np.uint32(bits - _EXPONENT_OFFSET + 0xFFF + ((bits >> 13) & 1)) >> 13)
+    subnormal = np.uint16(np.float32(size + np.float32(0.5)).view(np.uint32))  # adding rounds it
+    finite = normal if size >= _FLOAT16_NORMAL else subnormal
+    unsigned = finite if size < _FLOAT16_OVERFLOW else np.uint16(_FLOAT16_INFINITY)
+    return np.uint16(unsigned | ((bits >> 16) & _SIGN))
+
+
+def halves_finite(halves: Halves, size: int, is_bfloat: int) -> int:
+    """Return whether all values are finite."""
+    largest = np.uint16(0)
+    for k in range(size):
+        largest = max(largest, np.uint16(halves[k] & ~_SIGN))
+    return bool(largest < _narrowed(np.float32(np.inf), is_bfloat))
+
+
+def widen_halves(halves: Halves, out: Floats, size: int, is_bfloat: int) -> None:
+    """Write the values as float32. Those in float16 must be finite."""
+    for k in range(size):
+        out[k] = _widened(halves[k], is_bfloat)
+
+
+def narrow_floats(values: Floats, out: Halves, size: int, is_bfloat: int) -> int:
+    """Write the rounded values, and return whether none is NaN."""
+    are_numbers = True
+    for k in range(size):
+        out[k] = _narrowed(values[k], is_bfloat)
+        are_numbers &= not np.isnan(values[k])
+    return are_numbers
+
+
+def round_with_error(
+    result: Floats,
+    error: Floats,
+    weights: Halves,
+    lost: Floats,
+    size: int,
+    is_bfloat: int,
+    limit: Float,
+) -> int:
+    """Write the rounded sums and their errors, and return whether all sums are within the limit."""
+    fits = True
+    for k in range(size):
+        exact = result[k] - (_ZERO - error[k])
+        weights[k] = half = _narrowed(exact, is_bfloat)
+        lost[k] = exact - _widened(half, is_bfloat)
+        fits &= abs(exact) <= limit
+    return fits
 
 
 # --- changes and means -----------------------------------------------------------------------

@@ -13,7 +13,9 @@ from p2pfl_torrent.core.model import (
     averaging,
     layered_files,
     layered_mean,
+    rounding_errors,
     server_optimizers,
+    tensors,
     tiles,
 )
 from p2pfl_torrent.core.model.codecs import layer_passes
@@ -30,10 +32,11 @@ from p2pfl_torrent.core.model.codecs.layered_codec import Vector
 from p2pfl_torrent.core.model.kernels import Replacements, Unsupported
 from p2pfl_torrent.core.model.layered_mean import Sums
 from p2pfl_torrent.core.model.server_optimizers import LARGEST, ServerOptimizer
-from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.model.tensors import HALF_DTYPES, NUMPY_DTYPES, Array
 from p2pfl_torrent.kernels.machine_code import Loops, address_of, link
 
 TILE = 2048  # values at a time, which stay in the processor's fastest cache
+WIDENED_TILE = 1 << 17  # values of each update that are held as float32 at a time
 MAX_HALVINGS = 64  # of any size
 
 _Parts = Sequence[tuple[float, Array]]  # weights and vectors
@@ -47,6 +50,9 @@ def checked_replacements(code: bytes) -> Replacements:
     """
     compiled = _Compiled(link(code))
     replacements: Replacements = {
+        tensors.widen_halves: compiled.widen_halves,
+        tensors.narrow_floats: compiled.narrow_floats,
+        rounding_errors.round_with_error: compiled.round_with_error,
         tiles.all_finite: compiled.all_finite,
         averaging.average_mapped: compiled.average_mapped,
         layered_files.find_change: compiled.find_change,
@@ -88,17 +94,55 @@ def _table_of(parts: _Parts, size: int) -> tuple[Array, Array, int]:
     return vectors, np.array([weight for weight, _ in parts], np.float64), len(parts)
 
 
+def _bits_of(dtype: str, halves: Array) -> Array:
+    """Return a view of the bits; Unsupported unless the array has this dtype of half precision."""
+    _require(dtype in HALF_DTYPES and halves.dtype == NUMPY_DTYPES[dtype])
+    return halves.view(np.uint16)
+
+
 class _Compiled:
     """Each method does what the kernel of its name does."""
 
     def __init__(self, loops: Loops) -> None:
         self._loops = loops
 
+    def widen_halves(self, dtype: str, values: Array) -> Array:
+        _require(dtype == "BF16" or self.all_finite(dtype, values))
+        out = np.empty(values.shape, np.float32)
+        self._loops["widen_halves"](*_with_size(_bits_of(dtype, values), out), dtype == "BF16")
+        return out
+
+    def narrow_floats(self, dtype: str, values: Array) -> Array:
+        out = np.empty(values.shape, NUMPY_DTYPES[dtype])
+        arrays = _with_size(values, _bits_of(dtype, out))
+        _require(self._loops["narrow_floats"](*arrays, dtype == "BF16"))
+        return out
+
+    def round_with_error(self, dtype: str, result: Array, error: Array) -> tuple[Array, Array]:
+        weights = np.empty(result.shape, NUMPY_DTYPES[dtype])
+        lost = np.empty(result.shape, np.float32)
+        arrays = _with_size(result, error, _bits_of(dtype, weights), lost)
+        _require(self._loops["round_with_error"](*arrays, dtype == "BF16", largest_finite(dtype)))
+        return weights, lost
+
     def all_finite(self, dtype: str, array: Array) -> bool:
+        if dtype in HALF_DTYPES:
+            bits = _bits_of(dtype, array)
+            return bool(self._loops["halves_finite"](bits, bits.size, dtype == "BF16"))
         return bool(self._loops["all_finite"](array, array.size))
 
     def average_mapped(self, dtype: str, parts: _Parts, out: Array, *buffers: Sums) -> bool:
-        _require(len(parts) > 1)
+        _require(len(parts) > 1 and out.dtype == np.float32)
+        if dtype not in HALF_DTYPES:
+            return self._average_floats(parts, out)
+        for begin in range(0, out.size, WIDENED_TILE):
+            tile = slice(begin, begin + WIDENED_TILE)
+            widened = [(weight, widen(dtype, values[tile])) for weight, values in parts]
+            if not self._average_floats(widened, out[tile]):
+                return False
+        return True
+
+    def _average_floats(self, parts: _Parts, out: Array) -> bool:
         arguments = *_table_of(parts, out.size), out, out.size, np.empty(TILE), TILE
         return bool(self._loops["weighted_mean"](*arguments))
 

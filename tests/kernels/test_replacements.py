@@ -9,13 +9,15 @@ from p2pfl_torrent.core.arithmetic_check import DTYPES, wrong_parts
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.codecs import layer_passes
-from p2pfl_torrent.core.model.codecs.codec import narrow
+from p2pfl_torrent.core.model.codecs.codec import narrow, widen
 from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.core.model.compression import Compression, slice_format
 from p2pfl_torrent.core.model.kernels import using
 from p2pfl_torrent.core.model.layered_files import add_change, find_change
 from p2pfl_torrent.core.model.layered_mean import add_mean, add_mean_of, add_weighted
+from p2pfl_torrent.core.model.rounding_errors import round_with_error
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer, step_slice
+from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES
 from p2pfl_torrent.core.model.tiles import all_finite
 
 CODEC = Progressive()
@@ -136,6 +138,42 @@ def test_the_step_of_nesterov(compiled, kind, dtype) -> None:
             with np.errstate(invalid="ignore"):
                 yield from step_slice(optimizer, dtype, start, mean, [momentum], out)
             yield out
+
+    assert_same_bits(compiled, compute)
+
+
+@pytest.mark.parametrize("dtype", ["BF16", "F16"])
+def test_every_value_of_16_bits_and_every_tie_between_two(compiled, dtype) -> None:
+    halves = np.arange(1 << 16, dtype=np.uint16).view(NUMPY_DTYPES[dtype])
+    ties = np.arange(1 << 20, dtype=np.uint32) << 12
+    floats = np.concatenate([ties - 1, ties, ties + 1]).view(np.float32)
+
+    def compute(rng):
+        with np.errstate(invalid="ignore"):
+            yield (wide := widen(dtype, halves))
+            yield widen(dtype, halves[np.isfinite(wide)])
+            yield [all_finite(dtype, row) for row in halves.reshape(-1, 128)]
+            yield narrow(dtype, floats)
+            yield narrow(dtype, floats[~np.isnan(floats)])
+
+    assert_same_bits(compiled, compute)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("dtype", ["BF16", "F16"])
+def test_wide_means_and_their_rounding_errors(compiled, kind, dtype) -> None:
+    def compute(rng):
+        for shape, stored in (((), np.asarray), ((3, 44_001), unaligned), ((77,), strided)):
+            size = int(np.prod(shape))
+            result, error = (
+                stored(narrow("F32", KINDS[kind](rng, size)).reshape(shape)) for _ in range(2)
+            )
+            with np.errstate(over="ignore", invalid="ignore"):
+                yield from round_with_error(dtype, result, error)
+            updates = [stored(narrow(dtype, each.reshape(-1))) for each in (result, error)]
+            parts = [(rng.uniform(0.1, 1e6), update) for update in updates]
+            mean = np.empty(size, np.float32)
+            yield average_slice(dtype, parts, mean) and mean
 
     assert_same_bits(compiled, compute)
 

@@ -15,7 +15,8 @@ from __future__ import annotations
 import numpy as np
 
 from p2pfl_torrent.core.model.codecs.codec import largest_finite, narrow, widen
-from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.kernels import kernel
+from p2pfl_torrent.core.model.tensors import HALF_DTYPES, Array, ModelSpec, TensorSpec
 
 ROUNDING_SUFFIX = ":r"  # follows a tensor's name in the name of its rounding error
 
@@ -25,10 +26,11 @@ def rounding_errors_of(spec: ModelSpec) -> tuple[TensorSpec, ...]:
     return tuple(
         TensorSpec(tensor.name + ROUNDING_SUFFIX, "F32", tensor.shape)
         for tensor in spec.tensors
-        if tensor.dtype in ("BF16", "F16") and spec.is_trained(tensor)
+        if tensor.dtype in HALF_DTYPES and spec.is_trained(tensor)
     )
 
 
+@kernel
 def round_with_error(dtype: str, result: Array, error: Array) -> tuple[Array, Array]:
     """Return the new weights of a slice in ``dtype``, and its new rounding error.
 

@@ -6,7 +6,7 @@ import hashlib
 import math
 from collections.abc import Mapping
 from enum import Enum, auto
-from typing import Annotated
+from typing import Annotated, cast
 
 import msgspec
 import numpy as np
@@ -14,6 +14,7 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.model.kernels import kernel
 
 Array = npt.NDArray[np.generic]
 Arrays = Mapping[str, Array]
@@ -34,6 +35,7 @@ NUMPY_DTYPES: Mapping[str, np.dtype[np.generic]] = {
 """safetensors dtype -> the numpy dtype that stores it."""
 
 DTYPE_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items()}
+HALF_DTYPES = frozenset({"F16", "BF16"})
 FLOAT_DTYPES = frozenset({"F64", "F32", "F16", "BF16"})
 
 MAX_TENSORS = 1 << 16  # a transformer with 100 layers has about 1,600
@@ -229,6 +231,23 @@ class ModelHasher:
     def digest(self) -> bytes:
         """Return the hash of all rows."""
         return self._hasher.digest()
+
+
+@kernel
+def widen_halves(dtype: str, values: Array) -> npt.NDArray[np.float32]:
+    """Convert BF16 or F16 to float32, which is exact."""
+    if dtype == "BF16":
+        return bfloat16_to_float32(cast("npt.NDArray[np.uint16]", values))
+    return values.astype(np.float32, copy=False)
+
+
+@kernel
+def narrow_floats(dtype: str, values: npt.NDArray[np.float32]) -> Array:
+    """Round to BF16 or F16: to nearest, ties to even; infinite if too large."""
+    if dtype == "BF16":
+        return float32_to_bfloat16(values)
+    with np.errstate(over="ignore"):
+        return values.astype(np.float16)
 
 
 def bfloat16_to_float32(bits: npt.NDArray[np.uint16]) -> npt.NDArray[np.float32]:

@@ -15,8 +15,8 @@ from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.tensors import (
     NUMPY_DTYPES,
     Array,
-    bfloat16_to_float32,
     float64_to_bfloat16,
+    widen_halves,
 )
 
 TILE = 1 << 18  # elements; two float64 buffers of this size (4 MiB) stay in the L2 cache
@@ -75,7 +75,7 @@ def sum_in_place(values: npt.NDArray[np.floating]) -> float:
 def as_floats(dtype: str, values: Array) -> npt.NDArray[np.floating]:
     """Return the values of a float array: bfloat16 as float32, others as they are."""
     if dtype == "BF16":
-        return bfloat16_to_float32(values)  # type: ignore[arg-type]  # stored as uint16
+        return widen_halves(dtype, values)
     return values  # type: ignore[return-value]  # a float dtype by the spec
 
 

@@ -16,11 +16,12 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.model.tensors import (
+    HALF_DTYPES,
     NUMPY_DTYPES,
     Array,
-    bfloat16_to_float32,
-    float32_to_bfloat16,
     float64_to_bfloat16,
+    narrow_floats,
+    widen_halves,
 )
 
 Wide = npt.NDArray[np.floating]
@@ -171,16 +172,16 @@ def avoid_overflow(form: SliceFormat, changes: Array, start: Array) -> Array:
 
 def widen(dtype: str, values: Array) -> Wide:
     """Convert exactly: F64 to float64, all others to float32. Copies only if the dtype changes."""
-    if dtype == "BF16":
-        return bfloat16_to_float32(cast("npt.NDArray[np.uint16]", values))
+    if dtype in HALF_DTYPES:
+        return widen_halves(dtype, values)
     return values.astype(np.float64 if dtype == "F64" else np.float32, copy=False)
 
 
 def narrow(dtype: str, wide: Wide) -> Array:
     """Round to a float dtype: to nearest, ties to even; infinite if too large."""
+    if dtype in HALF_DTYPES and wide.dtype != np.float64:
+        return narrow_floats(dtype, cast("npt.NDArray[np.float32]", wide))
     if dtype == "BF16":
-        if wide.dtype == np.float64:
-            return float64_to_bfloat16(cast("npt.NDArray[np.float64]", wide))
-        return float32_to_bfloat16(cast("npt.NDArray[np.float32]", wide))
+        return float64_to_bfloat16(cast("npt.NDArray[np.float64]", wide))
     with np.errstate(over="ignore"):
         return wide.astype(NUMPY_DTYPES[dtype], copy=False)
