@@ -54,6 +54,25 @@ class PeerHistory:
         """The report of the last finished round."""
         return next(reversed(self.reports.values()), None)
 
+    @property
+    def last_scored(self) -> RoundReport | None:
+        """The latest report that has scores."""
+        reports = reversed(self.reports.values())
+        return next(
+            (each for each in reports if each.scores("before") or each.scores("after")), None
+        )
+
+    def curve(self, name: str) -> dict[int, float]:
+        """Return a ``score`` by round, where it is known.
+
+        If some rounds have a test loss, the training's loss does not stand in for it in others.
+        """
+        reports = sorted(self.reports.items())
+        if name == "loss_before" and self.last_scored and self.last_scored.loss_before is not None:
+            reports = [(round, each) for round, each in reports if each.loss_before is not None]
+        values = {round: score(report, name) for round, report in reports}
+        return {round: value for round, value in values.items() if value is not None}
+
     def handle_event(self, event: PeerEvent) -> None:
         """Process an event."""
         if isinstance(event, Joined):
@@ -317,12 +336,18 @@ class RunHistory(Generic[P]):
 
     def means(self, what: str) -> dict[int, float]:
         """Return the peers' mean of a ``score`` of their reports, by round, where it is known."""
-        found = {number: mean_of(by_peer.values(), what) for number, by_peer in self.reports()}
+        curves = {label: peer.curve(what) for label, peer in self.peers.items()}
+        found = {
+            number: mean_score(
+                (curves[label].get(number), each.test_samples) for label, each in by_peer.items()
+            )
+            for number, by_peer in self.reports()
+        }
         return {number: value for number, value in found.items() if value is not None}
 
     def score_names(self) -> list[str]:
-        """Return the names of the scores in the peers' last reports, the accuracy first."""
-        reports = [peer.last_report for peer in self.peers.values() if peer.last_report]
+        """Return the names of the peers' latest scores, the accuracy first."""
+        reports = [peer.last_scored for peer in self.peers.values() if peer.last_scored]
         names = (
             name for each in reports for when in ("after", "before") for name in each.scores(when)
         )

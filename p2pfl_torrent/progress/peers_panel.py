@@ -142,10 +142,10 @@ def _choose_columns(swarm: SwarmState, width: int) -> tuple[list[_Column], int]:
 
 
 def _score_column(name: str) -> _Column:
-    """Return the column of a score of ``evaluate``, with its value after the last merge."""
+    """Return the column of a score of ``evaluate``, with its latest value after a merge."""
 
     def cell(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-        reports = (peer.last_report for peer in peers)
+        reports = (peer.last_scored for peer in peers)
         return number(mean(each.scores("after").get(name) for each in reports if each)), ""
 
     title = "eval loss" if name == "loss" else name  # "loss" is that of the training

@@ -11,7 +11,6 @@ from statistics import median_low
 from p2pfl_torrent.fleetlog.run_history import (
     RoundAttendance,
     average_cell,
-    mean_of,
     mean_scores,
     score,
 )
@@ -27,6 +26,7 @@ from p2pfl_torrent.report.round_attendance import (
     rounds_by_member,
 )
 from p2pfl_torrent.report.round_plots import (
+    describe_usual_round,
     plot_completeness,
     plot_learning,
     plot_loss,
@@ -64,7 +64,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         html_head(f"{run.name}: report"),
         f"<header><h1>{escape(run.name)}</h1><p class=when>{when}, {took}</p>",
         f"<p class=headline>{escape(headline(run))}</p>",
-        _html_list(main),
+        _html_list([*main, describe_usual_round(run)] if run.reports() else main),
         "</header><main>",
         *(html_figure(plot) for plot in drawn),
         "</main>",
@@ -165,17 +165,22 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
         "unused", "before", "after", "models", "closed by",
     )  # fmt: skip
     counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
+    what = "accuracy" if run.means("accuracy_after") else "loss"
+    before = run.means(f"{what}_before")
     rows = [
-        _round(number, counted.get(number, "none"), list(by_peer.values()))
+        _round(number, counted.get(number, "none"), [*by_peer.values()], what, before.get(number))
         for number, by_peer in rounds[-MAX_ROWS:]
     ]
     caption = "Before and after the merge: the mean of the score named accuracy, or else the loss."
+    if len(rounds) > MAX_ROWS:
+        caption += f" These are the last {MAX_ROWS} of {len(rounds)} rounds."
     yield html_table("Rounds", heads, rows, caption)
 
 
-def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, ...]:
+def _round(
+    number: int, counted: str, done: Sequence[PeerRound], what: str, before: float | None
+) -> tuple[str, ...]:
     reports = [each.report for each in done]
-    what = "accuracy" if mean_of(reports, "accuracy_after") is not None else "loss"
     closed = sorted({report.closed_by for report in reports})
     seconds = [each.ended - (each.training_started or each.exchange_started) for each in done]
     return (
@@ -188,7 +193,7 @@ def _round(number: int, counted: str, done: Sequence[PeerRound]) -> tuple[str, .
         average_cell(reports),
         format_bytes(sum(report.bytes_payload for report in reports)),
         format_bytes(sum(report.bytes_duplicate for report in reports)),
-        format_number(mean_of(reports, f"{what}_before")),
+        format_number(before),
         format_number(mean_scores(reports, "after").get(what)),
         str(len({report.model_hash for report in reports})),
         ", ".join(closed),
@@ -216,9 +221,10 @@ def _scores(run: RunSummary) -> Iterator[str]:
         for when in ("before", "after")
     }
     columns |= {f"shared {name}": run.means(f"{name}_shared") for name in shared}
+    scored = sorted({number for values in columns.values() for number in values})
     rows = [
         (str(number), *(format_number(values.get(number)) for values in columns.values()))
-        for number, _ in run.reports()[-MAX_ROWS:]
+        for number in scored[-MAX_ROWS:]
     ]
     yield html_table("Scores: the peers' means before and after merging", ("round", *columns), rows)
 
@@ -251,7 +257,7 @@ def _peer(
     run: RunSummary, peer: PeerSummary, scores: Sequence[str], *, with_device: bool
 ) -> tuple[str, ...]:
     reports = [done.report for done in peer.rounds.values()]
-    final = peer.last_report
+    final = peer.last_scored
     if peer.stopped is not None:
         end = peer.stopped[1]
     else:

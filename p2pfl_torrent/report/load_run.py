@@ -188,15 +188,18 @@ class _PeerLogReader:
             peer.rounds[number] = replace(known, report=report)
             return
         unfinished = self._unfinished.pop(number, _UnfinishedRound())
-        called = t - report.seconds
         closed = unfinished.closed
+        ended = t
         if closed is None:
             closed = t - report.aggregate_seconds - report.download_seconds
+        elif report.aggregate_seconds:  # the report is logged only after the program's validation
+            ended = min(t, closed + report.download_seconds + report.aggregate_seconds)
+        called = ended - report.seconds
         peer.rounds[number] = PeerRound(
             training_started=None if unfinished.began is None else min(unfinished.began, called),
             exchange_started=called,
-            averaging_started=min(t, max(called, closed)),
-            ended=t,
+            averaging_started=min(ended, max(called, closed)),
+            ended=ended,
             report=report,
             is_alone=peer.was_alone(number),
             all_announced=max(called, unfinished.announced),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 from math import ceil
+from statistics import fmean
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES, score
@@ -100,11 +101,7 @@ def _draw_learning(figure: Figure, run: RunSummary, what: str) -> None:
             continue
         if len(run.peers) <= MAX_LINES:
             for peer in run.peers.values():
-                scores = {
-                    number: value
-                    for number, report in sorted(peer.reports.items())
-                    if (value := score(report, f"{what}_{when}")) is not None
-                }
+                scores = peer.curve(f"{what}_{when}")
                 axes.plot(list(scores), list(scores.values()), color=colour, lw=0.7, alpha=0.45)
         if not (means := run.means(f"{what}_{when}")):
             continue
@@ -188,7 +185,6 @@ def plot_round_times(run: RunSummary) -> Plot | None:
     rounds = [(n, [_phase_seconds(d) for d in by_peer.values()]) for n, by_peer in run.rounds()]
     if not rounds:
         return None
-    total = _mean_seconds([_mean_seconds(parts) for _, parts in rounds])
     together = ceil(len(rounds) / MAX_BARS)
     bars = [rounds[first : first + together] for first in range(0, len(rounds), together)]
 
@@ -196,7 +192,7 @@ def plot_round_times(run: RunSummary) -> Plot | None:
         axes = figure.add_subplot()
         middles = [(bar[0][0] + bar[-1][0]) / 2 for bar in bars]
         means = [_mean_seconds([_mean_seconds(parts) for _, parts in bar]) for bar in bars]
-        slowest = [max(sum(p) for _, parts in bar for p in parts) for bar in bars]
+        slowest = [fmean(max(sum(each) for each in parts) for _, parts in bar) for bar in bars]
         width = 0.72 * together
         bottom = [0.0] * len(bars)
         for i, (name, colour) in enumerate(SOLO_PHASES if run.trains_alone else PHASES):
@@ -211,18 +207,23 @@ def plot_round_times(run: RunSummary) -> Plot | None:
         add_legend(axes, columns=3, handletextpad=0.5)
 
     scale = f" Each bar is the mean of {together} rounds." if together > 1 else ""
-    return Plot("round-time", "Time of a round", _describe_usual_round(run, total) + scale, draw)
+    return Plot("round-time", "Time of a round", describe_usual_round(run) + scale, draw)
 
 
-def _describe_usual_round(run: RunSummary, total: PhaseSeconds) -> str:
+def describe_usual_round(run: RunSummary) -> str:
+    """Give the shares of training, exchanging and waiting in a run that has finished a round."""
+    rounds = ([_phase_seconds(done) for done in by_peer.values()] for _, by_peer in run.rounds())
+    total = _mean_seconds([_mean_seconds(parts) for parts in rounds])
     length = f"A round took {duration(sum(total))} on average"
     if run.trains_alone:
         return f"{length}."
-    _, waiting, exchange, download, _ = (part / (sum(total) or 1.0) for part in total)
+    training, waiting, exchange, download, averaging = (
+        part / (sum(total) or 1.0) for part in total
+    )
     trainer = "a group's slowest trainer" if run.has_groups else "the slowest trainer"
     usual = (
-        f"{length}: {waiting:.0%} of it waiting for "
-        f"{trainer}, and {exchange:.0%} for the exchange after that."
+        f"{length}: {training:.0%} training, {exchange + averaging:.0%} exchanging and averaging, "
+        f"and {waiting:.0%} waiting for {trainer}."
     )
     if download >= 0.01:
         usual += f" Downloads of other peers' models took {download:.0%}."

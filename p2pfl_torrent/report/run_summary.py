@@ -59,7 +59,7 @@ class PeerRound:
         training_started: start of its training; None if not known.
         exchange_started: start of its exchange.
         averaging_started: start of its averaging, or of a model's download before that.
-        ended: when the aggregate was in the model.
+        ended: when the aggregate was complete.
         is_alone: whether no other's update was merged.
         all_announced: when all received updates had been announced, and the exchange had begun.
         all_published: when the last update that this peer merged had been announced.

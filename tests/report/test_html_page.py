@@ -170,3 +170,18 @@ def test_the_page_says_how_deep_each_progressive_update_has_counted(tmp_path: Pa
 def test_the_device_for_which_the_others_waited_is_named(tmp_path: Path) -> None:
     run = load_run(write_run(tmp_path, Written(hurried=frozenset({(1, 2), (2, 2)}))))
     assert "of the waiting was for peer-2 (iot_device)." in plot_round_times(run).caption
+
+
+def test_the_page_begins_with_the_shares_of_training_exchanging_and_waiting(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(rounds=1)))
+    for peer in run.peers.values():
+        peer.rounds[1] = replace(
+            peer.rounds[1],
+            training_started=0,
+            exchange_started=6,
+            all_published=7,
+            averaging_started=9,
+            ended=10,
+        )
+    header = html_page(run, []).partition("</header>")[0]
+    assert "60% training, 30% exchanging and averaging, and 10% waiting" in header

@@ -5,7 +5,14 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from p2pfl_torrent import Joined, PeerConfig, RoundFinished, RoundStarted, WarningIssued
+from p2pfl_torrent import (
+    Joined,
+    PeerConfig,
+    RoundClosed,
+    RoundFinished,
+    RoundStarted,
+    WarningIssued,
+)
 from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings
 from p2pfl_torrent.report.highlights import findings
@@ -119,3 +126,24 @@ def test_a_restart_is_named_also_without_a_testnet(tmp_path):
     for site in ("north", "south", "south"):
         start_site(tmp_path, site, RoundStarted(1, "ab" * 32, 3), validated())
     assert "south was restarted." in findings(load_run(tmp_path))[0]
+
+
+def test_rounds_without_a_validation_hide_no_scores_and_add_no_training_loss(tmp_path):
+    unscored = dict.fromkeys(("accuracy_before", "accuracy_after", "loss_before", "loss_after"))
+    run = run_of_north(
+        tmp_path,
+        report(1, loss_before=0.5, scores_after={"auc": 0.75}),
+        report(2, metrics={"loss": 9.125}, **unscored),
+    )
+    assert run.means("loss_before") == {1: 0.5}
+    page = html_page(run, [])
+    assert "auc was 0.750 after round 1" in page
+    assert "9.125" not in page
+
+
+def test_a_validation_that_delays_the_report_is_no_part_of_the_exchange(tmp_path):
+    finished = RoundFinished(report(1, seconds=0.75, exchange_seconds=0.5, aggregate_seconds=0.25))
+    closed = RoundClosed(1, "complete", 1.0)
+    start_site(tmp_path, "north", RoundStarted(1, "", 3), closed, RoundStarted(2, "", 3), finished)
+    [peer] = load_run(tmp_path).peers.values()
+    assert peer.rounds[1].phase_times == (1, 1.5, 1.5, 2, 2, 2.25)
