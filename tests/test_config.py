@@ -332,7 +332,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
     untried = set(scopes) - set(other)
     assert {path for path in untried if not path.startswith("task.")} == {
         "swarm.site", "swarm.sites", "swarm.newcomer", "storage.previous_dir",
-        "metrics.test_checksum", "storage.before_round",
+        "metrics.test_checksum", "storage.before_round", "federate.evaluate_every",
         "federate.collect_share", "topology.group_size",
         "federate.fragment_share", "topology.custom_graph", "topology.members",
         "chunk.importance_config.l2_norm.depth_boost",

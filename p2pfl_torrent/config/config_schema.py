@@ -414,6 +414,13 @@ class FederateSection:
         "all rounds are trained",
         Bounds(0, MAX_COUNT),
     )
+    evaluate_every: int = local_key(
+        1,
+        "rounds between two validations: those by `evaluate`, and those that `attach` and the "
+        "callbacks share",
+        "every round has scores",
+        Bounds(1, MAX_COUNT),
+    )
     on_merge: Literal["keep", "reset"] = local_key(
         "keep",
         "whether the optimizer's state is kept after an average",

@@ -416,6 +416,12 @@ class ExchangeSchedule(ABC):
         return not self.is_over and self.step_count == self._round_begin
 
     @property
+    def shares_validation(self) -> bool:
+        """Whether a validation would be shared now. All sites must score the same rounds."""
+        is_due = (self._round - 1) % self.config.federate.evaluate_every == 0
+        return self.is_between_rounds and is_due
+
+    @property
     def has_aggregate(self) -> bool:
         """Whether the model is the swarm's, without training that only this site has."""
         return (self.is_over or self.is_between_rounds) and not self._has_own_training
@@ -492,8 +498,8 @@ class ExchangeSchedule(ABC):
         return report.solo or (report.alone and report.members == 1)
 
     def evaluated(self, metrics: Mapping[str, Any]) -> None:
-        """Keep the shared metrics of a validation, if it was of the swarm's model."""
-        if self.is_between_rounds:
+        """Keep the shared metrics of a validation, if it was due and of the swarm's model."""
+        if self.shares_validation:
             shared = self.config.federate.shared_metrics
             self._evaluated |= {name: metrics[name] for name in shared if name in metrics}
 

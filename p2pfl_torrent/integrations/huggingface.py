@@ -133,14 +133,16 @@ class HuggingFaceCallback(TrainerCallback):
         if self._schedule.is_last_step:
             self._awaits_loss = control.should_log = True
         else:
-            self._step(args, control)
+            self._step(args, state, control)
 
-    def _end_round(self, args: TrainingArguments, control: TrainerControl) -> None:
+    def _end_round(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl
+    ) -> None:
         if self._awaits_loss:
             self._awaits_loss = False
-            self._step(args, control)
+            self._step(args, state, control)
 
-    def _step(self, args: TrainingArguments, control: TrainerControl) -> None:
+    def _step(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
         """Exchange the model at the end of a round, and validate the result if that is shared."""
         schedule = self._schedule
         if schedule.step(self._losses.take_mean):
@@ -158,9 +160,10 @@ class HuggingFaceCallback(TrainerCallback):
             # The trainer has saved before this step. If it skipped the step when it resumes, its
             # epochs and validations would no longer end with the rounds.
             control.should_save = True
-        elif schedule.is_between_rounds and args.eval_strategy != "no":
+        elif schedule.shares_validation and args.eval_strategy != "no":
             shared = schedule.config.federate.shared_metrics
-            control.should_evaluate |= any(name.startswith("eval_") for name in shared)
+            is_needed = any(name.startswith("eval_") for name in shared)
+            control.should_evaluate |= is_needed and not _validates_epoch(args, state)
 
     def on_evaluate(
         self,
@@ -191,7 +194,7 @@ class HuggingFaceCallback(TrainerCallback):
         """Add the loss to that of the round, and end the round after its last step."""
         if logs and "loss" in logs:
             self._losses.add(float(logs["loss"]), state.global_step)
-        self._end_round(args, control)
+        self._end_round(args, state, control)
 
     def on_step_begin(
         self,
@@ -201,7 +204,7 @@ class HuggingFaceCallback(TrainerCallback):
         **kwargs: Any,
     ) -> None:
         """End the round if the trainer has not logged after its last step."""
-        self._end_round(args, control)
+        self._end_round(args, state, control)
         self._schedule.release_report()
 
     def on_train_end(
@@ -212,12 +215,18 @@ class HuggingFaceCallback(TrainerCallback):
         **kwargs: Any,
     ) -> None:
         """Make sure that the model is the swarm's, and leave if this callback has joined."""
-        self._end_round(args, control)
+        self._end_round(args, state, control)
         self._is_training = False
         try:
             self._schedule.end(is_stopped=self._sigterm.poll())
         finally:
             self._sigterm.close()
+
+
+def _validates_epoch(args: TrainingArguments, state: TrainerState) -> bool:
+    """Whether the last step has ended an epoch, which the trainer is about to validate."""
+    epochs = float(state.epoch or 0)
+    return args.eval_strategy == "epoch" and epochs.is_integer() and epochs >= args.eval_delay
 
 
 def _skip(state: TrainerState, scheduler: Any, losses: LoggedLosses, steps: int) -> None:

@@ -206,7 +206,8 @@ class Site:
     def share_metrics(self, metrics: Mapping[str, float]) -> None:
         """Share the results of a validation that ``federate.shared_metrics`` names.
 
-        They count only between two rounds, while the model is the swarm's.
+        They count only right after a round whose number is a multiple of
+        ``federate.evaluate_every``.
         """
         self._schedule.evaluated(metric_values(metrics))
 

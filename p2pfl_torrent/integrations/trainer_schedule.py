@@ -189,7 +189,7 @@ class TrainerSchedule(ExchangeSchedule):
         federate = self.config.federate
         is_misplaced = federate.overlap or not self.is_between_rounds
         if is_misplaced and self.config.bittorrent.enable and not self.is_over:
-            advice = "Validate only at the ends of rounds, or set steps_per_round to its interval."
+            advice = "Let the steps between two validations be a multiple of a round's steps."
             self._warn_of_result(
                 "The trainer validates this site's own training, so its best checkpoint may not be "
                 "one of the swarm's models. "

@@ -155,7 +155,7 @@ class AsyncPeer:
         repeated: it continues the same round with the update already published.
         """
         samples, values = sample_count(num_samples), metric_values(metrics)
-        before = await trio.to_thread.run_sync(self._model.score)
+        before = await trio.to_thread.run_sync(self._parts.score_if_due)
         arrays = await trio.to_thread.run_sync(self._parts.read_update, samples)
         self._inner.feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.

@@ -64,7 +64,8 @@ class Peer:
         model: any ``torch.nn.Module``. Its ``state_dict`` is exchanged, except for what
             ``chunk.include``, ``exclude`` and ``norm_policy`` leave out.
         evaluate: returns the model's scores, which the report shows for before and after each
-            merge. So it also gets this site's own model, and should not keep a best checkpoint.
+            merge (see ``federate.evaluate_every``). So it also gets this site's own model, and
+            should not keep a best checkpoint.
             It is called in the thread that calls ``exchange``, which also raises its errors.
             An error after the merge does not undo the round. The model's mode and running
             statistics, and torch's random state, are restored after each call.
@@ -380,7 +381,7 @@ class Peer:
         self._raise_if_stopped()
         samples = sample_count(num_samples)
         values = metric_values(metrics)
-        before = self._model.score()
+        before = self._parts.score_if_due()
         arrays = self._parts.read_update(samples)
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):

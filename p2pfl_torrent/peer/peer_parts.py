@@ -118,19 +118,29 @@ class PeerParts:
         names = () if self._unfinished is None else self._unfinished.controls
         return {name: array for name, array in arrays.items() if name in names}
 
+    def score_if_due(self) -> dict[str, float] | None:
+        """Return the scores before an exchange; None if ``federate.evaluate_every`` skips it."""
+        federate = self.inner.config.federate
+        life = self.inner.member.life
+        round = self.inner.round
+        reported = round - 1 if federate.overlap and life.is_networked else round
+        is_due = reported % federate.evaluate_every == 0 or round >= life.total
+        return self.model.score() if is_due else None
+
     def apply_result(
         self,
         result: ExchangeResult,
-        before: Mapping[str, float],
+        before: Mapping[str, float] | None,
         on_report: Callable[[RoundReport], object],
     ) -> RoundReport:
-        """As ``LocalModel.apply_result``."""
+        """As ``LocalModel.apply_result``; ``before`` is the result of ``score_if_due``."""
         has_ended_alone = result.weights is None and result.report.next_round > result.report.round
         if has_ended_alone and not self.model.steps.is_closed:  # the model may still be restated
             result = replace(result, weights=self.inner.start_weights())
         self._update_unfinished(result.report)
         self._close_if_over()
-        return self.model.apply_result(result, before, on_report)
+        is_scored = before is not None or self.inner.member.is_at_end
+        return self.model.apply_result(result, before or {}, on_report, is_scored=is_scored)
 
     def _update_unfinished(self, report: RoundReport) -> None:
         """Store the training of a round that the schedule will give up, until that round ends."""

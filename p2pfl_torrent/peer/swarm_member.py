@@ -224,6 +224,7 @@ class SwarmMember:
                 local.feed.emit,
                 is_weighted=plan.aggregator.is_weighted,
                 is_masked=sums is not None,
+                evaluate_every=local.config.federate.evaluate_every,
             )
             self._reviews.append(self._decisions.review)
             self.rounds.round_tensors = self._decisions.late_tensors
@@ -425,6 +426,11 @@ class SwarmMember:
         if isinstance(self._user_rounds, OverlappedRounds):
             return self._user_rounds.on_last_aggregate(trained)
         return trained
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether the last round is over, or the privacy budget allows no further one."""
+        return self.round > self.life.total or not self._accountant.allows_update(self.round)
 
     def has_next_round(self) -> bool:
         """Whether there is a round to train. If the privacy budget is used up, warn of that."""

@@ -66,6 +66,7 @@ class Job:
     Attributes:
         options: for `attach` or the callback.
         saves: the steps between two checkpoints.
+        validation_steps: between two validations; by default, each epoch ends with one.
         decays: whether a scheduler lowers the rate from 1 to 0 in a straight line.
         max_seconds: Lightning's time limit.
         during: by step, what happens to the job in it.
@@ -78,6 +79,7 @@ class Job:
     batches: int = 4
     saves: int = 1
     validates: bool = False
+    validation_steps: int | None = None
     decays: bool = False
     max_seconds: float = 86_400
     during: dict[int, Callable[[Job], object]] = field(default_factory=dict)
@@ -141,16 +143,21 @@ class Job:
                 if (step := self.site.step()) % self.saves == 0:
                     place = torch.tensor([step, *divmod(done + 1, self.batches)])
                     save_file({**self.model.state_dict(), "place": place, "rate": rate}, file)
-                if self._is_ending:
+                if self.validates and step % (self.validation_steps or self.batches) == 0:
+                    self.site.share_metrics({"eval_loss": self.model.eval()()["loss"].item()})
+                    self.model.train()
+                if self._is_ending or (self.validates and self.site.is_finished):
                     break
 
     def _run_huggingface(self) -> None:
+        strategy = "steps" if self.validation_steps else "epoch"
         arguments = transformers.TrainingArguments(
             str(self.folder), num_train_epochs=self.epochs, per_device_train_batch_size=1,
             optim="sgd", learning_rate=1.0, max_grad_norm=0,
             lr_scheduler_type="linear" if self.decays else "constant",
             save_steps=self.saves, use_cpu=True, disable_tqdm=True, report_to=[],
-            enable_jit_checkpoint=True, eval_strategy="epoch" if self.validates else "no",
+            enable_jit_checkpoint=True, eval_strategy=strategy if self.validates else "no",
+            eval_steps=self.validation_steps,
         )  # fmt: skip
         self.site = HuggingFaceCallback(**self.options)
         self._trainer = transformers.Trainer(
@@ -170,7 +177,8 @@ class Job:
         self._trainer = lightning.Trainer(
             max_epochs=self.epochs, callbacks=[self.site, self._timer, saver], accelerator="cpu",
             logger=False, enable_progress_bar=False, enable_model_summary=False,
-            limit_val_batches=int(self.validates),
+            limit_val_batches=int(self.validates), val_check_interval=self.validation_steps,
+            check_val_every_n_epoch=None if self.validation_steps else 1,
         )  # fmt: skip
         self._steps_done = lambda: self._trainer.global_step
         last = next(self.folder.glob("*.ckpt"), None)

@@ -28,6 +28,7 @@ class JointDecisions:
     Args:
         is_weighted: whether updates count by their numbers of samples.
         is_masked: whether the swarm has secure sums.
+        evaluate_every: the rounds between two validations.
     """
 
     def __init__(
@@ -39,7 +40,9 @@ class JointDecisions:
         *,
         is_weighted: bool,
         is_masked: bool,
+        evaluate_every: int,
     ) -> None:
+        self._evaluate_every = evaluate_every
         self._is_weighted = is_weighted
         self._is_masked = is_masked
         self._scores: dict[int, float] = {}  # this site's, of the best round and the last
@@ -48,7 +51,7 @@ class JointDecisions:
         self._life = life
         self._emit = emit
         self._standing = Standing({})
-        self._missing: set[str] = set()  # metrics without a mean in the last report
+        self._missing_for = dict.fromkeys(terms.shared_metrics, 0)  # rounds since the last mean
 
     def tensors(self, round: int, metrics: Mapping[str, float], samples: int) -> dict[str, Array]:
         """Return the tensors to add to this peer's update of a round."""
@@ -91,16 +94,19 @@ class JointDecisions:
             return replace(report, best_round=self._standing.best_round)
         self.follow(report.next_round - 1)
         means = self._standing.means
-        missing = set(self._terms.shared_metrics).difference(means)
-        for name in sorted(missing & self._missing):  # a trainer may validate after round 1 first
-            self._emit(WarningIssued(f"metric {name}", self._explain_missing(name, report)))
-        self._missing = missing
+        for name in self._terms.shared_metrics:
+            self._missing_for[name] = 0 if name in means else self._missing_for[name] + 1
+            if self._missing_for[name] > self._evaluate_every:  # a score is shared a round later
+                self._emit(WarningIssued(f"metric {name}", self._explain_missing(name, report)))
         self._warn_of_other_scorers(report.next_round - 1)
         return replace(report, shared_metrics=means, best_round=self._standing.best_round)
 
     def _explain_missing(self, name: str, report: RoundReport) -> str:
         start = f"No site has shared the metric {name!r}"
-        advice = "Pass it to exchange, or let the trainer validate at the end of each round."
+        advice = (
+            "Pass it to exchange, or let the trainer validate at the end of a round. Set "
+            "federate.evaluate_every to the number of rounds between two validations."
+        )
         if self._is_masked or report.lacking or report.untouched or name in report.metrics:
             start = f"The metric {name!r} has had no mean"
             advice = "A site whose update counts must pass a finite value to exchange."
@@ -109,7 +115,8 @@ class JointDecisions:
                 f" With secure sums, the sites that pass it need {MIN_MASKED_SHARE:.1%} of all "
                 "samples; peer.sum has no such limit."
             )
-        return f"{start} for two rounds, so nothing is decided by it. {advice}"
+        rounds = self._evaluate_every + 1
+        return f"{start} for {rounds} rounds, so nothing is decided by it. {advice}"
 
     def _warn_of_other_scorers(self, round: int) -> None:
         name, standing = self._terms.best_metric, self._standing
@@ -119,10 +126,10 @@ class JointDecisions:
                 "the search for the best round begins again."
             )
             self._emit(WarningIssued("best round forgotten", message))
-        elif standing.changed_for:
+        elif standing.changed_for and name in standing.means:
             message = (
                 f"In round {round}, other sites shared {name!r} than for the best round, so the "
-                f"two are not compared. If that lasts for more than {GRACE} rounds, the sites that "
-                "have scored both decide."
+                f"two are not compared. If that lasts for more than {GRACE} validations, the sites "
+                "that have scored both decide."
             )
             self._emit(WarningIssued("other scorers", message))

@@ -382,6 +382,8 @@ class LocalModel:
         result: ExchangeResult,
         before: Mapping[str, float],
         on_report: Callable[[RoundReport], object],
+        *,
+        is_scored: bool,
     ) -> RoundReport:
         """Write an exchange's result into the model, and return its report with the scores.
 
@@ -389,6 +391,7 @@ class LocalModel:
             before: the scores before the merge.
             on_report: called with the report, even if the user's ``evaluate`` or batches raise an
                 error: the round is over all the same.
+            is_scored: whether to call ``evaluate`` with the result.
         """
         report = replace(
             result.report,
@@ -408,11 +411,12 @@ class LocalModel:
                         self._emit(warning)
                 self._prepare_optimizer()
                 try:
-                    report = self._score_aggregate(result, report)
+                    if is_scored:
+                        report = self._score_aggregate(result, report)
                 finally:
                     self.load(result.weights)
                 self._recalibrate()
-                if result.aggregate is None:
+                if is_scored and result.aggregate is None:
                     report = self._with_scores(report)
         finally:
             on_report(report)
