@@ -97,6 +97,7 @@ class ExchangeMachine:
         self.picker, self.downloader, self.uploader = state.picker, state.downloader, state.uploader
         self.inbox = Inbox(state, self.route, genesis.swarm_id, verify)
         self._roster = ev.RosterUpdated(dict(state.live), frozenset())
+        self.merges_missed_round = False  # instead of downloading the others' average
         self._was_left_behind = False  # the others finished this round before its deadline here
         self._leaves_out_late = False  # to get the same average as those that closed the round
         self._handlers: Handlers = {
@@ -182,8 +183,12 @@ class ExchangeMachine:
         # A peer that was left behind did not see the end of its last round, and so does not know
         # which updates arrived in time for it.
         last_round = state.round - 1 if self._was_left_behind else state.round
-        state.round, self._was_left_behind = event.round, False
-        state.phase, state.opened_at, self._leaves_out_late = "training", now, False
+        state.round = event.round
+        self._was_left_behind = False
+        state.phase = "training"
+        state.opened_at = now
+        self._leaves_out_late = False
+        self.merges_missed_round = False
         state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
         state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)
         self.announcer.start_round(now)
@@ -299,6 +304,7 @@ class ExchangeMachine:
             if self.inbox.is_left_behind() or not self.route.should_merge_late():
                 return [self._miss_round(now)]
             self._leaves_out_late = True
+            self.merges_missed_round = True
         self.state.phase = "exchanging"
         self.downloader.set_awaiting_state(False)
         return [*self.state.request_all(now)]

@@ -44,7 +44,7 @@ class TookOver(NamedTuple):
 
 
 class CaughtUp(NamedTuple):
-    """This peer has missed a round, and has downloaded the weights of ``round``.
+    """This peer has missed a round, and has downloaded or computed the weights of ``round``.
 
     Attributes:
         behind: the number of rounds that the others have finished since.

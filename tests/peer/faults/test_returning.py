@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm, until
 
 MISSED = 1
@@ -54,5 +55,10 @@ async def test_a_slow_member_keeps_its_place(skipping_clock) -> None:
 
 
 @pytest.mark.thorough
-async def test_members_wait_for_a_returned_member_from_the_next_round_on(skipping_clock) -> None:
+@pytest.mark.parametrize("is_link_slow", [False, True])
+async def test_members_wait_for_a_returned_member_from_the_next_round_on(
+    is_link_slow, skipping_clock, monkeypatch
+) -> None:
+    # On loopback, the machine's load would decide whether the link counts as slow.
+    monkeypatch.setattr(EverybodyRoute, "should_merge_late", lambda route: is_link_slow)
     await run_rounds(declared_dead=True, expected=MISSED + 2)
