@@ -578,7 +578,8 @@ class SwarmMember:
 
     async def _hand_over(self) -> None:
         """Stay until the others have finished this peer's last round, and adopt their model."""
-        taken = await FinalHandover(self.life).run(is_restart=self._had_final_model)
+        handover = FinalHandover(self.life, needs_majority=self.plan.needs_majority)
+        taken = await handover.run(is_restart=self._had_final_model)
         if taken is not None and self._last_report is not None:
             self._has_adopted = True
             report = replace(self._last_report, model_hash=taken.base_hash.hex(), attested=True)

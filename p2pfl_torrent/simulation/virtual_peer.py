@@ -128,7 +128,8 @@ class VirtualPeer(TrainingPeer):
         life.pace.set_ends_if_alone(False)
         self._enter("leaving")
         with life.activity.call(Task.LEAVING):
-            await FinalHandover(life).run(is_restart=was_finished)
+            handover = FinalHandover(life, needs_majority=self._plan.needs_majority)
+            await handover.run(is_restart=was_finished)
         await self._study.keeper.complete()
         self._enter("")
         self._process.has_finished = True

@@ -29,10 +29,14 @@ class FinalHandover:
 
     Members that were apart may have finished the run twice. So a peer warns unless most members are
     known to have its model, and none has left with another.
+
+    Args:
+        needs_majority: whether a tie or a mere plurality leaves each peer with its own weights.
     """
 
-    def __init__(self, life: Lifecycle) -> None:
+    def __init__(self, life: Lifecycle, *, needs_majority: bool) -> None:
         self._life = life
+        self._needs_majority = needs_majority
         self._runtime = life.runtime
         self._is_shared = life.machine.route.has_common_model
         self._final: dict[PeerId, bytes] = {}  # hashes of the final weights of finished members
@@ -138,7 +142,7 @@ class FinalHandover:
             return False
         if not others:
             return not is_restart or bool(self._ahead) or not self._lacks_members()
-        if not self._is_shared:
+        if not self._is_shared or self._common_model(is_restart=is_restart) is None:
             return all(peer in self._final for peer in others)
         return all(self._final.get(peer) == self._life.base_hash for peer in others)
 
@@ -156,13 +160,18 @@ class FinalHandover:
             elif round > self._life.round:
                 self._ahead.add(peer)
 
-    async def _adopt_majority(self, *, is_restart: bool) -> TakenState | None:
-        """Take over the final weights that most members have, if this peer has others."""
+    def _common_model(self, *, is_restart: bool) -> bytes | None:
+        """Return the hash of the most common final weights; None if too few members have them."""
         own = self._life.base_hash
         # Members that have left with this model may be starting again, too.
         absent = dict.fromkeys(self._served() if is_restart else (), own)
-        final = Poll([(self._life.membership.local, own), *(absent | self._final).items()]).winner
-        if not self._is_shared or final == own:
+        poll = Poll([(self._life.membership.local, own), *(absent | self._final).items()])
+        return None if self._needs_majority and not poll.has_majority(poll.winner) else poll.winner
+
+    async def _adopt_majority(self, *, is_restart: bool) -> TakenState | None:
+        """Take over the final weights that most members have, if this peer has others."""
+        final = self._common_model(is_restart=is_restart)
+        if not self._is_shared or final is None or final == self._life.base_hash:
             return None
         holders = [peer for peer, theirs in self._final.items() if theirs == final]
         contained = self._life.contained_at(holders)
@@ -194,7 +203,8 @@ class FinalHandover:
 
     def _warn_of_other_models(self, *, is_restart: bool) -> None:
         """Warn the user if this peer's final model may not be the swarm's."""
-        life, membership = self._life, self._life.membership
+        life = self._life
+        membership = life.membership
         results = self._results()
         others = sum(not is_same for is_same in results.values())
         # Members of older versions leave without a result, and a large swarm is not asked in full.
@@ -207,10 +217,18 @@ class FinalHandover:
         if not self._is_shared or not (others or (2 * holders <= count and not is_restart)):
             return
         cause = f"{others} left with another" if others else "the others may have another"
+        advice = (
+            "They were apart when the run ended. Start all peers again at the same time, and each "
+            "takes the model that most of them have."
+        )
+        if self._common_model(is_restart=is_restart) is None:
+            advice = (
+                "No model has a majority, so with clipping or a robust rule each peer keeps its "
+                "own. Use the model of a site that you trust."
+            )
         message = (
             f"This peer's final model may not be the swarm's: it is known to be that of {holders} "
-            f"of {count} members, and {cause}. They were apart when the run ended. Start all peers "
-            "again at the same time, and each takes the model that most of them have."
+            f"of {count} members, and {cause}. {advice}"
         )
         self._runtime.emit(WarningIssued(FINAL_MODEL, message))
 

@@ -105,7 +105,7 @@ class BaseChooser:
 
     def _trusts(self, start: CommonStart, close: ev.CloseRound) -> bool:
         """Whether enough members name a start. No rule limits the values in it."""
-        if not self._plan.limits_influence:
+        if not self._plan.needs_majority:
             return True
         voters = {*(manifest.owner for manifest in _current_updates(close)), *close.missing}
         return 2 * len(start.holders) > max(2, len(voters))

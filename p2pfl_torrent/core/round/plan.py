@@ -58,6 +58,11 @@ class Plan:
         return bool(self.terms.clip_norm) or not is_mean
 
     @property
+    def needs_majority(self) -> bool:
+        """Whether a peer may take the model of other members only if a majority has it."""
+        return self.limits_influence and not self.shares_averages
+
+    @property
     def averages_need_start(self) -> bool:
         """Whether the file of an average depends on the start weights of the peer that makes it."""
         compression = self.layout.compression

@@ -111,3 +111,17 @@ async def test_a_false_base_does_not_get_past_a_defence(defence):
     members, means = await run(prepare, 3, DELTA, defence)
     assert count_models(members[1:], 2) == 1
     assert abs(means[2]) < 0.2
+
+
+@pytest.mark.parametrize("defence", DEFENCES, ids=str)
+async def test_a_poisoned_final_model_does_not_win_a_tie(defence):
+    async def before_exchange(member: Member, round: int) -> None:
+        if round == 2:
+            download_no_bases(member)
+            shift_start(member, 100.0 if member.number == 1 else member.number / 100)
+
+    async with swarm(3, before_exchange=before_exchange, chunk=DELTA, federate=defence) as members:
+        await all_done(members)
+    assert len({member.swarm_member.life.base_hash for member in members}) == 3
+    for member in members:
+        assert any("No model has a majority" in w.message for w in member.events_of(WarningIssued))
