@@ -57,10 +57,7 @@ class PeerHistory:
     @property
     def last_scored(self) -> RoundReport | None:
         """The latest report that has scores."""
-        reports = reversed(self.reports.values())
-        return next(
-            (each for each in reports if each.scores("before") or each.scores("after")), None
-        )
+        return next(filter(has_scores, reversed(self.reports.values())), None)
 
     def curve(self, name: str) -> dict[int, float]:
         """Return a ``score`` by round, where it is known.
@@ -144,6 +141,11 @@ class RoundAttendance:
 
 PARTIAL_MODES = ("neighbour", "fragment")
 """The modes in which a peer fetches only from its neighbours, and so has a model of its own."""
+
+
+def has_scores(report: RoundReport) -> bool:
+    """Return whether the model was validated in this round."""
+    return bool(report.scores("before") or report.scores("after"))
 
 
 def score(report: RoundReport, name: str) -> float | None:

@@ -124,7 +124,7 @@ class PeerParts:
         life = self.inner.member.life
         round = self.inner.round
         reported = round - 1 if federate.overlap and life.is_networked else round
-        is_due = reported % federate.evaluate_every == 0 or round >= life.total
+        is_due = max(1, reported) % federate.evaluate_every == 0 or round >= life.total
         return self.model.score() if is_due else None
 
     def apply_result(

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl_torrent.fleetlog.run_history import average_cell, mean_of, mean_scores
+from p2pfl_torrent.fleetlog.run_history import average_cell, has_scores, mean_of, mean_scores
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import change, mean, number, printable, size
@@ -45,11 +45,15 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
         "unused",
     ):
         table.add_column(name, justify="right", no_wrap=True)
-    shown = main_score([report for _, reports in rounds for report in reports])
+    all_reports = [report for _, reports in rounds for report in reports]
+    shown = main_score(all_reports)
+    is_validated = any(map(has_scores, all_reports))
     for name in shown:
         table.add_column(Text(printable(name)), no_wrap=True)
     table.add_column("model", overflow="fold")
     for number_, reports in rounds:
+        # The training's loss must not stand in for the test loss of a round without validation.
+        scored = [report for report in reports if has_scores(report) or not is_validated]
         table.add_row(
             str(number_),
             f"{max((r.seconds for r in reports), default=0):.1f} s",
@@ -59,7 +63,7 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
             *(average_cell(reports) for _ in average),
             size(sum(r.bytes_payload for r in reports)),
             size(sum(r.bytes_duplicate for r in reports)),
-            *(_score_cell(reports, name) for name in shown),
+            *(_score_cell(scored, name) for name in shown),
             model_hashes(reports),
         )
     return table

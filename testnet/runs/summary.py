@@ -159,7 +159,7 @@ def _peer(state: FleetState, outcome: RunOutcome, peer: PeerState) -> dict[str, 
         "problem": peer.problem,
         "rounds": sorted(peer.reports),
         "completeness": {n: report.completeness for n, report in peer.reports.items()},
-        "accuracy": last.accuracy_after if last is not None else None,
+        "accuracy": peer.last_scored.accuracy_after if peer.last_scored else None,
         "model_hash": last.model_hash if last is not None else "",
     }
 
@@ -206,7 +206,8 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("device", no_wrap=True)
     table.add_column("peer", no_wrap=True)
-    shown = result_tables.main_score([p.last_report for p in state.peers.values() if p.last_report])
+    finals = {label: peer.last_scored or peer.last_report for label, peer in state.peers.items()}
+    shown = result_tables.main_score([report for report in finals.values() if report])
     for name in ("rounds", "complete", *shown):
         table.add_column(Text(printable(name)), justify="right", no_wrap=True)
     table.add_column("end", overflow="fold")
@@ -223,7 +224,7 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table:
             label,
             str(len(reports)),
             "-" if complete is None else f"{complete:.0%}",
-            *(_final_score(reports[-1], name) if reports else "-" for name in shown),
+            *(_final_score(finals[label], name) for name in shown),
             _finished_text(label in unlimited) if well else _end_text(peer, outcome),
         )
     if many:
@@ -232,7 +233,9 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table:
     return table
 
 
-def _final_score(report: RoundReport, name: str) -> str:
+def _final_score(report: RoundReport | None, name: str) -> str:
+    if report is None:
+        return "-"
     after = score(report, f"{name}_after")
     return number(score(report, f"{name}_before") if after is None else after)
 

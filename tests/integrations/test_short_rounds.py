@@ -75,8 +75,7 @@ def test_evaluate_scores_only_the_rounds_that_are_due_and_the_last(overlap):
     def program(number, model, options):
         site = attach(model, num_samples=1, evaluate=lambda model: {"auc": 1}, **options)
         round_ends(site)
-        reports = (each for each in site.reports if not each.underway)
-        return [each.round for each in reports if each.scores_before or each.scores_after]
+        return [each.round for each in site.reports if each.scores_before or each.scores_after]
 
     keys = {"federate__evaluate_every": 3, "federate__overlap": overlap}
     assert together(program, rounds=5, **keys) == [[3, 5]] * 2
@@ -92,3 +91,12 @@ def test_a_run_stops_early_only_after_a_due_validation_and_scores_its_final_mode
 
     keys = {"federate__evaluate_every": 2, "federate__patience": 1, **BEST}
     assert together(program, rounds=9, **keys) == [(5, 2, {"auc": 1})] * 2
+
+
+def test_a_site_warns_if_no_validation_can_choose_a_best_round():
+    def program(number, model, options):
+        round_ends(attach(model, num_samples=1, **options))
+
+    with recorded_warnings() as messages:
+        together(program, rounds=2, federate__evaluate_every=2, **BEST)
+    assert any("no best round can be found" in message for message in messages)

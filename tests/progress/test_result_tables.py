@@ -60,3 +60,12 @@ def test_the_table_of_rounds_shows_a_range_if_the_peers_have_merged_different_up
     statuses = ("complete", "missing")
     reports = [report(1, owners=owners("complete", each), expected=2) for each in statuses]
     assert "1-2/2" in drawn(result_tables.rounds_table([(1, reports)]), 100)[1]
+
+
+def test_a_round_without_a_validation_shows_no_training_loss_among_test_losses() -> None:
+    unscored = dict.fromkeys(("accuracy_before", "accuracy_after", "loss_before", "loss_after"))
+    trained = replace(report(1), metrics={"loss": 9.125}, **unscored)
+    validated = replace(trained, round=2, loss_before=0.5, loss_after=0.25)
+    text = "".join(drawn(result_tables.rounds_table([(1, [trained]), (2, [validated])]), 100))
+    assert "0.250" in text
+    assert "9.125" not in text

@@ -99,6 +99,8 @@ class JointDecisions:
             if self._missing_for[name] > self._evaluate_every:  # a score is shared a round later
                 self._emit(WarningIssued(f"metric {name}", self._explain_missing(name, report)))
         self._warn_of_other_scorers(report.next_round - 1)
+        if report.round == 1:
+            self._warn_if_never_scored()
         return replace(report, shared_metrics=means, best_round=self._standing.best_round)
 
     def _explain_missing(self, name: str, report: RoundReport) -> str:
@@ -118,6 +120,15 @@ class JointDecisions:
         rounds = self._evaluate_every + 1
         return f"{start} for {rounds} rounds, so nothing is decided by it. {advice}"
 
+    def _warn_if_never_scored(self) -> None:
+        """Warn if the first validation is that of the last round, whose score is never shared."""
+        if self._terms.best_metric and self._evaluate_every >= max(2, self._life.total):
+            message = (
+                f"federate.evaluate_every is {self._evaluate_every}, and the run has "
+                f"{self._life.total} rounds, so no best round can be found. Lower that key."
+            )
+            self._emit(WarningIssued("never scored", message))
+
     def _warn_of_other_scorers(self, round: int) -> None:
         name, standing = self._terms.best_metric, self._standing
         if standing.is_restarted:
@@ -130,6 +141,6 @@ class JointDecisions:
             message = (
                 f"In round {round}, other sites shared {name!r} than for the best round, so the "
                 f"two are not compared. If that lasts for more than {GRACE} validations, the sites "
-                "that have scored both decide."
+                "that have scored both decide. All sites need the same federate.evaluate_every."
             )
             self._emit(WarningIssued("other scorers", message))
