@@ -184,3 +184,11 @@ def test_an_invalid_description_of_a_model_counts_as_a_different_model(written: 
 def test_control_characters_in_names_are_escaped() -> None:
     hostile = ModelSpec((TensorSpec("\x1b[2J", "F32", (2,)),))
     assert "\x1b" not in explain_differences(terms(), terms(hostile))
+
+
+def test_an_empty_text_is_called_unset() -> None:
+    shared = {"federate__shared_metrics": ["auc"]}
+    found = explain_differences(
+        terms(LARGE, **shared), terms(LARGE, **shared, federate__best_metric="auc")
+    )
+    assert found == "federate.best_metric is unset here and auc there"

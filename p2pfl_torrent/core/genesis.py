@@ -376,5 +376,5 @@ def _to_mapping(value: object) -> Any:
 
 
 def _abbreviate(value: object) -> str:
-    text = "unset" if value is None else str(value)
+    text = "unset" if value is None or value == "" else str(value)
     return text if len(text) <= 60 else text[:24] + "..." + text[-8:]
