@@ -186,8 +186,8 @@ class FinalHandover:
             self._life.membership.result = self._life.total, final
         message = (
             f"In round {taken.round - 1}, this peer ended with another model than {len(holders)} "
-            "other members, and has taken theirs as its final model. Weights that your program "
-            "saved before it left the swarm differ from it."
+            "of the other members, and has taken theirs as its final model. Weights that your "
+            "program saved before it left the swarm differ from it."
         )
         self._runtime.emit(WarningIssued("other final model", message))
         return taken

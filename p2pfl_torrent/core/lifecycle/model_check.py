@@ -113,7 +113,7 @@ class ModelCheck:
             self._warn(
                 "other model",
                 f"this peer ended with another model than {share}, as after a missed deadline or "
-                "a split. It gets one model with them again once the links carry all updates "
+                "a split. The models will agree again once the links carry all updates "
                 f"and a model in time. If this recurs, {advice}.",
             )
             return None
