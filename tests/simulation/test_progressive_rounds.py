@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.adaptation.observations import Observations, SpreadSeconds
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
@@ -345,6 +346,29 @@ def test_in_the_mode_swarm_only_the_slow_owner_signs_a_shallow_update():
     *others, slowest = shares(run, 4)
 
     assert slowest < 0.02 < min(others)
+
+
+@pytest.mark.thorough
+def test_in_the_mode_swarm_a_slow_downlink_leaves_the_others_updates_deep_enough():
+    links = [Link(FAST, FAST)] * 3 + [Link(FAST, 2 * CRAWLING)]
+    run = unstarted(links, PROGRESSIVE | {"bittorrent.timeout": 20.0}, rounds=9)
+
+    run.run()
+
+    assert min(shares(run, 8)[:3]) > 0.035
+
+
+def test_in_the_mode_swarm_only_a_link_that_stays_slow_gets_the_shallowest_update():
+    layout = configure(PROGRESSIVE).plan_layout(MODEL)
+    quick = SpreadSeconds(10, 10, 10)
+    slow = SpreadSeconds(1e4, 1e4, 1e4)
+
+    def depth_after(*spreads):
+        seen = Observations(own_spread=list(spreads))
+        return rules.choose_depth(seen, layout, 20, 1, USUAL_DEPTH).value
+
+    assert depth_after(quick, slow) == MIN_AVERAGE_DEPTH
+    assert depth_after(slow, slow, slow) == 1
 
 
 @pytest.mark.thorough

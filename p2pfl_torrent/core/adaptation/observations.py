@@ -21,8 +21,13 @@ class Burst(NamedTuple):
 
 
 class SpreadSeconds(NamedTuple):
-    """The seconds in which an exact update would reach half of the neighbours, and all of them."""
+    """The seconds in which an exact update would reach one neighbour, half of them, and all.
 
+    If an update was still on its way, ``half`` and ``all`` are lower bounds, and ``first`` may be
+    infinite.
+    """
+
+    first: float
     half: float
     all: float
 

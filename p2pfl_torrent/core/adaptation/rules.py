@@ -546,18 +546,25 @@ def choose_depth(
     """Return the depth of a whole update from the time that the last one took.
 
     Only a slow uplink makes it shallower than usual, unless a neighbour would miss the deadline.
+    Below ``MIN_AVERAGE_DEPTH``, all members lose most of this peer's training. So neither a slow
+    neighbour nor a single slow round can lower the depth that far.
 
     Args:
         last: the depth that this function has returned before.
     """
-    codec, own = layout.compression.layers, seen.own_spread[-1]
-    spare, limit = spare_seconds(training_seconds), SPREAD_SHARE * seconds_left
+    codec = layout.compression.layers
+    own = seen.own_spread[-1]
+    spare = spare_seconds(training_seconds)
+    limit = SPREAD_SHARE * seconds_left
     if own.all <= min(spare, limit):
         depth, reason = EXACT, "the links are fast enough"
     else:
         allowed = FAR_SLOWER * median_low(seen.others_spread.values() or [math.inf])
         least = codec.shares[USUAL_DEPTH] * (allowed / own.half if own.half > allowed else 1.0)
-        depth = codec.depth_for(min(max(least, spare / own.all), limit / own.all))
+        share = min(max(least, spare / own.all), limit / own.all)
+        quickest = min(each.first for each in seen.own_spread)
+        uplink_share = min(codec.shares[USUAL_DEPTH] * allowed, limit) / quickest
+        depth = codec.depth_for(max(share, min(codec.shares[MIN_AVERAGE_DEPTH], uplink_share)))
         reason = _exceeds(own.all, min(spare, limit))
         reason += "; its uplink is far slower than the others'" if own.half > allowed else ""
     if last < USUAL_DEPTH and depth > last + 1:

@@ -29,7 +29,8 @@ class DeliveryTimes:
         self._rounds: dict[PeerId, int] = {}  # of each owner's last update
         self._underway: dict[PeerId, tuple[KnownUpdate, float]] = {}  # and since when
         self._own: float | None = None  # the seconds that this peer's exact update would need
-        self._to_half = math.inf  # the same, to reach half of the neighbours
+        self._to_first = math.inf  # the same, to reach one neighbour
+        self._to_half = math.inf  # and half of them
         self._next_look = 0.0
         self._depth = USUAL_DEPTH
 
@@ -44,18 +45,23 @@ class DeliveryTimes:
         for known in exchange.registry:
             owner, round = known.manifest.owner, known.manifest.round
             if round >= exchange.round and round > self._rounds.get(owner, 0):
-                self._rounds[owner], self._underway[owner] = round, (known, now)
-                self._to_half = math.inf if owner == exchange.local else self._to_half
+                self._rounds[owner] = round
+                self._underway[owner] = known, now
+                if owner == exchange.local:
+                    self._to_first = self._to_half = math.inf
         for owner, (known, _) in list(self._underway.items()):
             if known.is_complete and owner != exchange.local:
                 self._end(owner, now)
 
     def _measure_own(self, now: float) -> None:
-        exchange, local = self._exchange, self._exchange.local
+        exchange = self._exchange
+        local = exchange.local
         update = self._underway[local][0].manifest.update
         neighbours = [peer for peer in exchange.uploader.fetchers if peer in exchange.live]
         announced = (exchange.downloader.announced_by(peer, update) for peer in neighbours)
         reached = sum(chunks is not None and chunks.complete for chunks in announced)
+        if reached:
+            self._to_first = min(self._to_first, self._exact_seconds(local, now, rules.LATENCY))
         if 2 * reached >= len(neighbours):
             self._to_half = min(self._to_half, self._exact_seconds(local, now, rules.MAX_LATENCY))
         if reached == len(neighbours):
@@ -81,7 +87,8 @@ class DeliveryTimes:
         if exchange.local in self._underway:  # it needs at least this long
             self._end(exchange.local, now)
         if self._own is not None:
-            seen.own_spread.append(SpreadSeconds(min(self._to_half, self._own), self._own))
+            half = min(self._to_half, self._own)
+            seen.own_spread.append(SpreadSeconds(self._to_first, half, self._own))
             del seen.own_spread[: -rules.RECENT_ROUNDS]
         seen.others_spread = {
             p: each for p, each in seen.others_spread.items() if p in exchange.live
