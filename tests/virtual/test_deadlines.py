@@ -45,3 +45,13 @@ def test_a_slow_site_that_just_misses_every_deadline_counts_in_every_next_round(
     outcome = run(replace(case, trainings=(2, 2, 2, 13), rounds=5))
     assert not outcome.problems
     assert sum("s0 ROUND" in line and "s3:late " in line for line in outcome.log) == 4
+
+
+@pytest.mark.xfail(reason="while it waits for members, two requests time out on a link of 1 kB/s")
+def test_a_site_that_has_lost_all_members_keeps_its_deadline(run):
+    assert not run(draw_deadline_case(7009)).problems
+
+
+@pytest.mark.xfail(reason="each download of the model makes the site miss the next deadline of 4 s")
+def test_a_site_that_lags_by_a_round_catches_up(run):
+    assert not run(draw_deadline_case(7150)).problems
