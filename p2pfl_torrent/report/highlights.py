@@ -325,7 +325,7 @@ def _slowest_uplink(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]
 def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
     """Describe slow links, and suggest a sufficient ``bittorrent.timeout``."""
     for link in links[:MAX_SENTENCES]:
-        why = f"{run.name_of(link.peer)}'s link was slow" if link.peer else "most links were slow"
+        why = f"{run.name_of(link.peer)}'s link was slow" if link.peer else "Most links were slow"
         rates = [
             f"{RATES[way]} {format_bit_rate(8 * median(found))}"
             for way, found in sorted(link.rates.items())
