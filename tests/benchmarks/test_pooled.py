@@ -96,6 +96,7 @@ def test_a_site_takes_its_own_steps_or_those_of_pooled_training(task, pooled_ste
 def test_the_rounds_follow_from_their_steps(task, divided, rounds):
     method = Method(round_steps=3, pooled_steps=True, divided=divided)
     assert method.with_rounds_for(task).rounds == rounds
+    assert replace(method, least_rounds=5).with_rounds_for(task).rounds == max(5, rounds)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -174,13 +175,14 @@ def test_each_experiment_has_recorded_runs(name):
     assert all("-" not in row.values() for row in rows)
 
 
-@pytest.mark.parametrize("name", ["corrections", "models", "study", "conditions", "alone"])
+@pytest.mark.parametrize("name", ["lengths", "long", "corrections", "study", "conditions", "alone"])
 def test_the_page_has_the_figures_of_the_recorded_runs(name):
     page = (RESULTS / "pooled.md").read_text("utf-8")
     experiment = pooled.EXPERIMENTS[name]
     rows = pooled.summarise(pooled.read(RESULTS / "pooled/runs.jsonl"), experiment)
-    if name in ("corrections", "models"):
-        lines = [[f"`{task}`", *(row[task] for row in rows)] for task in experiment.tasks]
+    if name == "corrections":
+        shown = [rows[0], *rows[-2:]]
+        lines = [[f"`{task}`", *(row[task] for row in shown)] for task in experiment.tasks]
     else:
         lines = [[row[task] for task in experiment.tasks] for row in rows[2:]]
     for cells in lines:

@@ -23,8 +23,8 @@ from benchmarks.learning.pooled.fleet_run import train_on_fleet
 from benchmarks.learning.pooled.pooled_experiments import (
     CORRECTED_POOLED_STEPS,
     EXPERIMENTS,
-    HUNDRED_ROUNDS,
     NESTEROV,
+    RECOMMENDED,
 )
 from benchmarks.learning.pooled.score_tables import Run, read, summarise
 from benchmarks.learning.pooled.site_tasks import load_task
@@ -57,7 +57,7 @@ def measure(name: str, method: Method, seed: int, data: Path) -> Run:
     if method.kind == "alone":
         scores = [[task.score(model, test) for test in task.test] for model in models]
         run["everywhere"] = np.average(scores, axis=1, weights=samples).round(2).tolist()
-    if method in (NESTEROV, CORRECTED_POOLED_STEPS, HUNDRED_ROUNDS):
+    if method in (NESTEROV, CORRECTED_POOLED_STEPS, RECOMMENDED):
         tuned = (tune(task, models[0], own, seed) for own in task.train)
         run["tuned"] = [*map(task.score, tuned, task.test)]
     return run

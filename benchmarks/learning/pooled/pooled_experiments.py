@@ -14,8 +14,8 @@ NESTEROV = Method(rounds=20, momentum=0.5)
 CORRECTED = Method(rounds=20, corrected=True)
 PLAIN = Method(rounds=20, pooled_steps=True)
 CORRECTED_POOLED_STEPS = replace(PLAIN, corrected=True)
-EVERY_25_STEPS = Method(round_steps=25, restated=True, pooled_steps=True)
-HUNDRED_ROUNDS = Method(rounds=100, restated=True, pooled_steps=True)
+EVERY_100_STEPS = Method(round_steps=100, restated=True, pooled_steps=True)
+RECOMMENDED = replace(EVERY_100_STEPS, least_rounds=100)
 
 LONG_TASKS = ("styles-long", "unet-long", "text-long", "flights", "probe-constant")
 MAIN_TASKS = (
@@ -28,6 +28,7 @@ SMALL_TASKS = (
     *("pretrained", "pretrained-unequal", "heart"),
 )
 SEEDS = (100, 101, 102)  # the tasks were fixed with other seeds
+UNSEEN_SEED = 103  # no choice of a setting has seen it
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +55,19 @@ class Experiment:
 
 
 EXPERIMENTS = {
+    "lengths": Experiment(
+        [EVERY_100_STEPS, replace(EVERY_100_STEPS, round_steps=25)],
+        SEEDS[:1],
+        LONG_TASKS,
+        replace(EVERY_100_STEPS, round_steps=500),
+    ),
+    "long": Experiment(
+        [],
+        [UNSEEN_SEED],
+        LONG_TASKS,
+        RECOMMENDED,
+        views=[(POOLED, "worst site"), (RECOMMENDED, "worst site")],
+    ),
     "corrections": Experiment(
         [CORRECTED, PLAIN, CORRECTED_POOLED_STEPS], SEEDS, MAIN_TASKS, NESTEROV
     ),
@@ -96,6 +110,7 @@ EXPERIMENTS = {
     ),
     "study": Experiment(
         [
+            Method(rounds=60, restated=True, pooled_steps=True, feature="fleet"),
             replace(CORRECTED_POOLED_STEPS, feature="fleet"),
             replace(CORRECTED_POOLED_STEPS, momentum=0.5, feature="fleet"),
             Method("alone"),

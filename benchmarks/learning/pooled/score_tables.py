@@ -20,6 +20,7 @@ Runs = dict[tuple[int, str, str], Run]
 
 VIEWS: dict[str, Callable[[Run], float]] = {
     "": lambda run: np.average(run["accuracy"], weights=run["samples"]),
+    "worst site": lambda run: min(run["accuracy"]),
     "tuned": lambda run: np.average(run["tuned"], weights=run["samples"]),
     "on all tests": lambda run: np.average(run["everywhere"], weights=run["samples"]),
     "smallest site's training": lambda run: run["memorised"],

@@ -39,6 +39,7 @@ class Method:
         corrected: with ``federate.drift_correction`` and ``chunk.norm_policy: restate``.
         restated: with ``chunk.norm_policy: auto`` alone, as in the files of ``init``.
         round_steps: about so many steps in a round, instead of a fixed number of ``rounds``.
+        least_rounds: with ``round_steps``, the fewest rounds.
         divided: the steps are divided by the number of sites, also those of pooled training.
     """
 
@@ -54,6 +55,7 @@ class Method:
     corrected: bool = False
     restated: bool = False
     round_steps: int = 0
+    least_rounds: int = 1
     divided: bool = False
 
     def __str__(self) -> str:
@@ -61,6 +63,7 @@ class Method:
         rounds = f"every {self.round_steps} steps" if self.round_steps else f"{self.rounds} rounds"
         parts = (
             f"{rounds}, {rule}" if self.kind == "swarm" else self.kind,
+            f"at least {self.least_rounds} rounds" if self.least_rounds > 1 else "",
             f"rate {self.rate:g}" if self.rate != 1 else "",
             "corrected" if self.corrected else "",
             "restated" if self.restated else "",
@@ -82,7 +85,7 @@ class Method:
         if not self.round_steps:
             return self
         steps = self.length(task, max(task.train, key=len)) // task.batch_size
-        return replace(self, rounds=max(1, round(steps / self.round_steps)))
+        return replace(self, rounds=max(self.least_rounds, round(steps / self.round_steps)))
 
     def settings(self) -> dict[str, object]:
         """Return the configuration keys of the outer step and the corrections."""
