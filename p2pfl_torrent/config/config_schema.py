@@ -219,7 +219,12 @@ class FederateSection:
         2, "members that round 1 waits for", "the smallest swarm", Bounds(1, MAX_MEMBERS)
     )
     total_round_num: int = shared_key(
-        10, "rounds of the run", "enough to see learning", Bounds(1, MAX_COUNT)
+        10,
+        "rounds of the run. For a good model, take 100, or one for every 100 steps if that is more."
+        " Each takes about 2.5 s x the model's MB / the slowest uplink's Mbit/s; if that is too "
+        "slow, take at least 20. With `privacy.noise_multiplier`, take 10 or fewer",
+        "enough to see learning",
+        Bounds(1, MAX_COUNT),
     )
     mode: Literal["distributed", "swarm", "neighbour", "fragment", "reduce", "auto"] = shared_key(
         "swarm",

@@ -69,7 +69,7 @@ DAY = 86400.0
 OTHER_DEFAULTS = {"federate.join_timeout": DAY}
 """Values that differ from the defaults, as people start their peers by hand, one after another."""
 
-ROUNDS = 20  # the recommendation of docs/how-to/good-model.md
+ROUNDS = 20  # loops of twenty epochs rely on it; the fewest that good-model.md recommends
 
 COMMENTED_KEYS = (
     "federate.min_members", "federate.aggregator", "bittorrent.timeout", "chunk.compression",
