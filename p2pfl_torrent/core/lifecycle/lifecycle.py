@@ -546,11 +546,13 @@ class Lifecycle:
         self.derivations[self.round] = derivation
         if len(self.derivations) > KEPT_DERIVATIONS:
             del self.derivations[min(self.derivations)]
-        was_missed = self.machine.merges_missed_round
-        was_away = self.activity.was_away_since(self.machine.state.opened_at)
+        machine = self.machine
+        is_back = machine.merges_missed_round and self.activity.was_away_since(
+            machine.state.opened_at
+        )
         self.begin(self.round + 1, derivation.model_hash)
-        if was_missed:
-            self.readiness.report(CaughtUp(self.round, self.round - 1, 0, was_away))
+        if is_back:
+            self.readiness.report(CaughtUp(self.round, self.round - 1, behind=0, was_away=True))
 
     def finish_alone(self, base_hash: bytes) -> None:
         """Begin the next round without an exchange. A member that returns must not wait for one."""

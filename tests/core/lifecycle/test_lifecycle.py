@@ -101,6 +101,7 @@ def lifecycle(runtime: Any) -> Lifecycle:
     machine: Any = SimpleNamespace(
         local=PeerId("e"),
         round_terms=rounds,
+        merges_missed_round=False,
         layout=SimpleNamespace(is_masked=False),
         state=SimpleNamespace(pace=Pace(PeerId("e"), rounds), terms=genesis("run").terms),
     )
