@@ -10,6 +10,7 @@ import torch
 import trio
 
 from p2pfl_torrent import Peer, SumError
+from p2pfl_torrent.core.value_sums.attendance import SumAttendance
 from p2pfl_torrent.report.html_page import html_page
 from p2pfl_torrent.report.load_run import load_run
 from tests.peer.sites import NOISE, SECURE, Sites, nudge
@@ -137,6 +138,40 @@ async def test_a_site_without_values_gets_the_sum_and_a_cancelled_call_is_repeat
         assert (dict(total), total.members) == ({"n": 3}, tuple(sorted(sites.ids[1:])))
 
     await sites.run(MODEL, program=program)
+
+
+@pytest.mark.thorough
+async def test_a_lead_does_not_sum_new_values_under_the_offer_of_a_cancelled_call(
+    tmp_path, monkeypatch
+):
+    sites, is_offered, is_repeated = Sites(tmp_path, 3, AUTO), trio.Event(), trio.Event()
+    lead, cancels, _ = sorted(sites.ids)
+    record, to_ask = SumAttendance.record, SumAttendance.to_ask
+
+    def record_and_tell(self, member, offer):
+        record(self, member, offer)
+        if (self._local, member) == (lead, cancels):
+            is_offered.set()
+
+    def hold_back_offers(self, now):
+        return [] if self._local == cancels else to_ask(self, now)
+
+    monkeypatch.setattr(SumAttendance, "record", record_and_tell)
+    monkeypatch.setattr(SumAttendance, "to_ask", hold_back_offers)
+
+    async def program(site):
+        if sites.ids[site.number] == cancels:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(site.peer.sum, {"n": 100})
+                await is_offered.wait()
+                nursery.cancel_scope.cancel()
+            is_repeated.set()
+        elif sites.ids[site.number] != lead:
+            await is_repeated.wait()
+        assert (await site.peer.sum({"n": 1}))["n"] == 3
+
+    await sites.run(MODEL, program=program)
+    assert not sites.warned("sum")
 
 
 @pytest.mark.thorough

@@ -33,6 +33,7 @@ class SumCall:
         least: with fewer members, there is no sum.
         timeout: seconds of an exchange.
         masking, masker: None without secure sums; ``masker`` also without values.
+        replaces_offer: whether a cancelled call has made another offer for the same place.
 
     Attributes:
         result: None until it is known.
@@ -50,12 +51,15 @@ class SumCall:
         masking: Masking | None,
         masker: Masker | None,
         bind: Bind,
+        replaces_offer: bool,
     ) -> None:
         self.place = attendance.offers[local].place
         self.result: m.Result | None = None
         self._local, self._values, self._attendance = local, values, attendance
         self._requests, self._least, self._timeout = requests, least, timeout
         self._masking, self._masker, self._bind = masking, masker, bind
+        self._replaces_offer = replaces_offer
+        self._declined: set[PeerId] = set()  # leads that have had to ask for the offer again
         self._asked: set[PeerId] = set()  # members that have not responded to a request yet
         self._is_collecting = self._is_unmasking = False
         self._lacking: set[PeerId] = set()  # members to which this one must send the result
@@ -101,6 +105,10 @@ class SumCall:
             self._take_status(member, request)
             return self._offer
         if member != self._local:
+            # The lead may still have the cancelled call's offer. If it is declined, it asks again.
+            if self._replaces_offer and member not in self._declined:
+                self._declined.add(member)
+                return m.Declined(is_final=False)
             # Of two leads, the first goes on, unless the other has all values already.
             if self._is_unmasking or (self._is_collecting and self._local < member):
                 return m.Declined(is_final=False)

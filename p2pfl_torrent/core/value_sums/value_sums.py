@@ -23,7 +23,7 @@ from p2pfl_torrent.core.value_sums.attendance import SumAttendance
 from p2pfl_torrent.core.value_sums.call import MAX_UNDERWAY, SumCall
 from p2pfl_torrent.core.value_sums.masking import Masker, Masking
 from p2pfl_torrent.core.value_sums.matching import OwnCall
-from p2pfl_torrent.core.value_sums.origins import Origin
+from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
 from p2pfl_torrent.core.value_sums.places import Place, Places
 from p2pfl_torrent.core.value_sums.stage_sums import StageSums
 
@@ -84,6 +84,7 @@ class ValueSums:
         terms = life.round_terms
         self._least = min(terms.min_members, terms.client_num) if life.is_networked else 1
         self._call: SumCall | None = None
+        self._offered: dict[Place, set[Fingerprint]] = {}  # only for the latest place
         self._has_trained = False  # whether this process has joined before the end of the run
         self._last_seen = -1, 0  # the round and the live members of the last sum outside the loop
 
@@ -191,6 +192,8 @@ class ValueSums:
             subject = masking.subject(place, m.shapes_of(offer.fields))
             masker = Masker(masking, self._local, subject, values)
             offer = replace(offer, key=masker.key, bound_to=self._storage.bound_to(place))
+        offered = {*self._offered.get(place, ()), offer.fingerprint}
+        self._offered = {place: offered}
         terms, now = life.round_terms, self._requests.now()
         draw = life.machine.state.draw
         drawn = draw.drawn if draw is not None and place.is_in_loop else frozenset()
@@ -206,6 +209,7 @@ class ValueSums:
             masking=masking,
             masker=masker,
             bind=partial(self._storage.bind, place),
+            replaces_offer=len(offered) > 1,
         )
         try:
             with life.wait_reports.expecting(Goal.SUM, call.pending):

@@ -49,6 +49,7 @@ class Owner:
             masking=masking,
             masker=masker,
             bind=self._bind,
+            replaces_offer=False,
         )
 
     async def _bind(self, owners):
