@@ -60,11 +60,13 @@ class SiteResults:
     Attributes:
         statistics: the sum before the first round.
         scores: the sum after each round's exchange.
+        trained: the rounds for which the site was drawn.
     """
 
     statistics: SumResult | None = None
     reports: list[RoundReport] = field(default_factory=list)
     scores: dict[int, SumResult] = field(default_factory=dict)
+    trained: set[int] = field(default_factory=set)
 
 
 def site_settings() -> list[dict[str, dict[str, Any]]]:
@@ -103,6 +105,7 @@ async def run_study(until: int) -> list[SiteResults]:
                         await other.wait()
                     if peer.is_drawn:
                         train(model, optimizer, number + round)
+                        own.trained.add(round)
                     own.reports.append(await peer.exchange(number if peer.is_drawn else 0))
                     own.scores[round] = await peer.sum({"correct": number * round})
                     if round == until:

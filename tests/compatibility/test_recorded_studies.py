@@ -41,8 +41,11 @@ async def test_a_recorded_study_continues_with_its_own_files(study: str) -> None
     model = Path("final.safetensors")
     exported = export_model(Path(site_settings()[0]["storage"]["state_dir"]), model)
     verified = verify_files(model, exported.record)
-    drawn = 2 if "sampling" in study else len(SITES)
-    assert [len(each.counted) for each in verified.rounds] == [drawn] * TOTAL_ROUNDS
+    drawn = [2 if "sampling" in study else len(SITES)] * TOTAL_ROUNDS
+    # A site that resumes before it sees all others may draw itself as well. Its update must count.
+    trained = sum(rounds[0] in site.trained for site in sites)
+    drawn[RECORDED_ROUNDS] = max(drawn[RECORDED_ROUNDS], trained)
+    assert [len(each.counted) for each in verified.rounds] == drawn
     assert len(verified.confirmed_by) == len(SITES)
 
 
