@@ -282,6 +282,8 @@ def test_a_killed_peer_continues_with_its_residuals(tmp_path: Path) -> None:
         dies.wait_for("RoundStarted", round=2)
         dies.kill()
         before = left_out(kept / "round-1.safetensors")
+        # A restart that comes before this is not reported as a return.
+        stays.wait_for("MemberChanged", member=dies.peer_id, change="dead")
         seen = count_joins(stays, dies.peer_id)
         again = fleet.start([address], state)
         again.wait_for("RoundStarted", round=2)
