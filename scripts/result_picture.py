@@ -12,10 +12,10 @@ from statistics import fmean
 
 from benchmarks.learning.pooled.pooled_experiments import (
     ALONE,
-    CORRECTED_POOLED_STEPS,
     MAIN_TASKS,
     PLAIN,
     POOLED,
+    RECOMMENDED,
     SEEDS,
 )
 from benchmarks.learning.pooled.score_tables import VIEWS, Runs, read
@@ -41,23 +41,23 @@ class Bar:
 
 # The choice of runs, and the words that describe them.
 SEED = SEEDS[0]  # the only seed with which every method has run on every task
-SWARM = CORRECTED_POOLED_STEPS
 PANELS = {
     "On all sites' data": (
         Bar("A site alone", ALONE, LIGHT, "on all tests"),
         Bar("Plain averaging", PLAIN, LIGHT),
-        Bar("Corrected swarm", SWARM, BLUE),
+        Bar("Swarm, as we advise", RECOMMENDED, BLUE),
         Bar("All data in one place", POOLED, DARK),
     ),
     "On a site's own data": (
         Bar("A site alone", ALONE, LIGHT),
-        Bar("Corrected swarm", SWARM, BLUE),
-        Bar("The same, then tuned", SWARM, BLUE, "tuned"),
+        Bar("Swarm, as we advise", RECOMMENDED, BLUE),
+        Bar("The same, then tuned", RECOMMENDED, BLUE, "tuned"),
     ),
 }
 NOTES = (
     f"Accuracy in percent: mean of {len(MAIN_TASKS)} small tasks with unlike sites, one run each.",
-    f"The swarm has {SWARM.rounds} rounds, and corrects both BatchNorm and drift.",
+    f"The swarm has {RECOMMENDED.least_rounds} rounds and corrects BatchNorm; "
+    f"plain averaging has {PLAIN.rounds} rounds.",
     "All models take the same number of steps; tuning adds one epoch at the site.",
 )
 

@@ -175,14 +175,15 @@ def test_each_experiment_has_recorded_runs(name):
     assert all("-" not in row.values() for row in rows)
 
 
-@pytest.mark.parametrize("name", ["lengths", "long", "corrections", "study", "conditions", "alone"])
+@pytest.mark.parametrize(
+    "name", ["lengths", "long", "variants", "rule", "study", "conditions", "alone"]
+)
 def test_the_page_has_the_figures_of_the_recorded_runs(name):
     page = (RESULTS / "pooled.md").read_text("utf-8")
     experiment = pooled.EXPERIMENTS[name]
     rows = pooled.summarise(pooled.read(RESULTS / "pooled/runs.jsonl"), experiment)
-    if name == "corrections":
-        shown = [rows[0], *rows[-2:]]
-        lines = [[f"`{task}`", *(row[task] for row in shown)] for task in experiment.tasks]
+    if name == "rule":
+        lines = [[f"`{task}`", *(row[task] for row in rows)] for task in experiment.tasks]
     else:
         lines = [[row[task] for task in experiment.tasks] for row in rows[2:]]
     for cells in lines:

@@ -62,12 +62,23 @@ EXPERIMENTS = {
         replace(EVERY_100_STEPS, round_steps=500),
     ),
     "long": Experiment(
-        [],
+        [replace(RECOMMENDED, feature="layers")],
         [UNSEEN_SEED],
         LONG_TASKS,
         RECOMMENDED,
         views=[(POOLED, "worst site"), (RECOMMENDED, "worst site")],
     ),
+    "variants": Experiment(
+        [
+            replace(RECOMMENDED, feature="secure sums"),
+            replace(RECOMMENDED, divided=True, momentum=0.5),
+            replace(POOLED, divided=True),
+        ],
+        [UNSEEN_SEED],
+        ("text-long", "flights"),
+        RECOMMENDED,
+    ),
+    "rule": Experiment([RECOMMENDED, CORRECTED_POOLED_STEPS], SEEDS[:1], MAIN_TASKS, PLAIN),
     "corrections": Experiment(
         [CORRECTED, PLAIN, CORRECTED_POOLED_STEPS], SEEDS, MAIN_TASKS, NESTEROV
     ),
@@ -77,8 +88,6 @@ EXPERIMENTS = {
     "conditions": Experiment(
         [
             CORRECTED_POOLED_STEPS,
-            replace(CORRECTED_POOLED_STEPS, feature="layers"),
-            replace(CORRECTED_POOLED_STEPS, feature="secure sums"),
             *(replace(each, feature="kill") for each in (CORRECTED_POOLED_STEPS, PLAIN)),
             *(replace(each, feature="leaves") for each in (CORRECTED_POOLED_STEPS, PLAIN)),
         ],
@@ -87,11 +96,11 @@ EXPERIMENTS = {
         PLAIN,
     ),
     "alone": Experiment(
-        [CORRECTED_POOLED_STEPS],
+        [RECOMMENDED],
         SEEDS[:1],
         MAIN_TASKS,
         ALONE,
-        views=[(ALONE, "on all tests"), (CORRECTED_POOLED_STEPS, "tuned")],
+        views=[(ALONE, "on all tests"), (RECOMMENDED, "tuned")],
     ),
     "smallest": Experiment(
         [],
