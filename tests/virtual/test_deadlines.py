@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -45,6 +46,16 @@ def test_a_slow_site_that_just_misses_every_deadline_counts_in_every_next_round(
     outcome = run(replace(case, trainings=(2, 2, 2, 13), rounds=5))
     assert not outcome.problems
     assert sum("s0 ROUND" in line and "s3:late " in line for line in outcome.log) == 4
+
+
+def test_a_slow_site_rebases_its_own_late_update_as_the_others_do(run):
+    links = (SlowLink(3, 8000, 1, None), SlowLink(2, 2000, 1, 1))
+    case = deadline_case(5, links, {**LAYERS, "bittorrent.timeout": 10})
+    outcome = run(replace(case, trainings=(2, 2, 2, 13, 2), rounds=4))
+    merges = dict(re.findall(r"(s\d) ROUND 3: \w+, model (\w+)", "\n".join(outcome.log)))
+    assert not outcome.problems
+    assert any("s3 ROUND 3" in line and "s3:late(rebased)" in line for line in outcome.log)
+    assert merges["s3"] == merges["s0"]
 
 
 @pytest.mark.xfail(reason="while it waits for members, two requests time out on a link of 1 kB/s")

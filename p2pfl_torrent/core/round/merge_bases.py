@@ -54,6 +54,8 @@ class BaseChooser:
         self._registry = context.registry
         self._storage = context.storage
         self._had_chance: dict[int, Set[PeerId]] = {}  # owners, in the last two rounds
+        self._local = context.local
+        self._unreachable: set[int] = set()  # rounds whose own base the others could not download
 
     async def choose(
         self,
@@ -84,7 +86,12 @@ class BaseChooser:
             passed_over = self._record_chances(close)
         if downloads.was_slow:  # so the others cannot get this peer's base in time, either
             passed_over = {m.owner for m in needing if m.round == close.round} | passed_over
-        counting = {m.header.base_hash for m in needing if m.owner not in passed_over}
+            self._unreachable.add(close.round)
+        counting = {
+            m.header.base_hash
+            for m in needing
+            if m.owner not in passed_over and not self._is_unreachable(m)
+        }
         sought = [m for m in needing if m.header.base_hash in counting]
         others = await self._find_bases(close, sought, downloads)
         lacking = {m.update for m in needing} - others.keys()
@@ -134,6 +141,10 @@ class BaseChooser:
             return layout.compression.needs_base
         entries = enumerate(manifest.entries)
         return not all(files_of(layout, chunk).is_exact(entry.size) for chunk, entry in entries)
+
+    def _is_unreachable(self, manifest: Manifest) -> bool:
+        """Whether the others rebase an update of this peer, also if it counts in a later round."""
+        return manifest.owner == self._local and manifest.round in self._unreachable
 
     def _record_chances(self, close: ev.CloseRound) -> Set[PeerId]:
         """Record whose bases have a chance in this round; return whose had one in vain before."""
