@@ -11,7 +11,7 @@ from p2pfl_torrent.wording import counted, describe_average, describe_shared, me
 
 PHASE_STYLES = {
     "training": "cyan", "exchanging": "magenta", "waiting": "dim", "aggregating": "magenta",
-    "seeding": "green", "left": "green",
+    "downloading": "magenta", "seeding": "green", "left": "green",
     "failed": "bold red", "killed": "bold red", "gone": "bold red",
 }  # fmt: skip
 """Styles of phases; all colours are readable on black and on white."""
@@ -25,6 +25,7 @@ PHASE_EXPLANATIONS = {
     "training": "Each peer trains on its own data, which never leaves it.",
     "exchanging": "Each peer fetches the others' updates, chunk by chunk.",
     "waiting": "Some peers are still training; the others wait for their updates.",
+    "downloading": "Each peer downloads the model that most members have.",
     "aggregating": "Each peer averages the updates into its next model.",
     "seeding": "The rounds are over; late peers can still download updates.",
     "left": "All rounds are over.",

@@ -12,6 +12,7 @@ from p2pfl_torrent.statistics import (
     PeerStatistics,
     RoundClosed,
     RoundStarted,
+    StateProgress,
     TrainingProgress,
     UpdateProgress,
 )
@@ -31,6 +32,7 @@ class PeerState(PeerHistory):
         links: the neighbours that it was connected to when it last had any.
         exchange_share: the highest ``PeerStatistics.exchange_share`` of the current round. That
             falls when a peer decides to fetch more, and a bar must not.
+        is_downloading: whether it has begun to download the others' model in this round.
         problem: the error, if the phase is "failed".
     """
 
@@ -40,6 +42,7 @@ class PeerState(PeerHistory):
     snapshot: PeerStatistics | None = None
     links: frozenset[str] = frozenset()
     exchange_share: float = 0.0
+    is_downloading: bool = False
     problem: str = ""
 
     @property
@@ -54,7 +57,9 @@ class PeerState(PeerHistory):
 
     @property
     def shown_phase(self) -> str:
-        """Its phase, or "waiting" if it has all published updates but some members still train."""
+        """Its phase, unless it is "downloading" a model, or "waiting" for members that train."""
+        if self.is_downloading and self.phase in ("exchanging", "aggregating"):
+            return "downloading"
         shown = self.snapshot
         if self.phase != "exchanging" or shown is None:
             return self.phase
@@ -99,11 +104,14 @@ class PeerState(PeerHistory):
             self.phase = "joining"
         elif isinstance(event, RoundStarted):
             self.phase, self.batches = "training", (0, 0)
+            self.is_downloading = False
         elif isinstance(event, TrainingProgress):
             self.batches = (event.done, event.total)
             self.loss = event.loss if event.loss is not None else self.loss
         elif isinstance(event, RoundClosed):
             self.phase = "aggregating"
+        elif isinstance(event, StateProgress):
+            self.is_downloading = event.done < event.total
         elif isinstance(event, Left):
             self.phase = "left"
 

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.user_events import (
     RoundClosed,
     RoundFinished,
     RoundStarted,
+    StateProgress,
 )
 from p2pfl_torrent.progress.frame import final_frame, live_frame
 from p2pfl_torrent.progress.swarm_state import SwarmState
@@ -113,6 +114,18 @@ def test_a_peer_with_all_published_updates_is_shown_as_waiting() -> None:
     lines = drawn(live_frame(swarm, 80, 24), 80)
     assert "5 exchanging, 1 waiting" in lines[0]
     assert lines[4].startswith("peer-1 waiting       2 █████████████ 100%")
+
+
+def test_a_download_of_the_model_is_not_shown_as_averaging() -> None:
+    swarm = a_swarm()
+    swarm.handle_event("peer-1", RoundClosed(2, "deadline", 0.9))
+    swarm.handle_event("peer-1", StateProgress(0, 1000, (), 0.0))
+    lines = drawn(live_frame(swarm, 80, 24), 80)
+    assert "5 exchanging, 1 downloading" in lines[0]
+    assert lines[4].startswith("peer-1 downloading")
+    swarm.handle_event("peer-1", RoundStarted(3, "ab", 6))
+    swarm.handle_event("peer-1", RoundClosed(3, "complete", 1.0))
+    assert swarm.peers["peer-1"].shown_phase == "aggregating"
 
 
 def test_events_change_a_peers_state() -> None:
