@@ -387,9 +387,14 @@ class ExchangeSchedule(ABC):
         return round
 
     def _begin_round(self) -> None:
-        """Skip the steps of rounds that were missed, and decide at which step this round ends."""
+        """Skip the steps of rounds that were missed, and decide at which step this round ends.
+
+        The swarm decides the round, but the trainer stops at its own last step. The rounds must
+        therefore end where the plan says, so that the last step also ends the last round.
+        """
         round = self._next_drawn_round()
         total = self._training.total
+        # A round is repeated if it has stayed open for lack of members.
         is_repeated = round == self._round
         self._round = round or 0
         self._evaluated = {}
@@ -397,15 +402,19 @@ class ExchangeSchedule(ABC):
             return
         plans_all = total >= self.planned_steps
         planned_end = self._plan.end_of(round)
-        end: float = self.step_count + self._plan.end_of(1)
+        end: float = self.step_count + self._plan.end_of(1)  # after a round of the usual length
         if plans_all and self.step_count < planned_end:
+            # The usual case. Skipping also brings the learning rate to where the others have it.
             self._skip(max(0, self._missed_steps(round)))
             end = planned_end
         elif not is_repeated:
+            # The site is ahead of the plan, or its trainer has fewer steps than the plan. This
+            # round is shortened, so that the later ones keep their steps.
             later_steps = self.planned_steps - planned_end
             end = min(end, total - later_steps)
         end = min(end, total)
         self._round_begin = self.step_count
+        # Only ``step`` notices that a round is due, so the end must lie ahead.
         self._round_end = max(int(end), self.step_count + 1)
 
     # --- rounds ------------------------------------------------------------------------------

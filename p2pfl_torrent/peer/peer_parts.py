@@ -143,25 +143,38 @@ class PeerParts:
         return self.model.apply_result(result, before or {}, on_report, is_scored=is_scored)
 
     def _update_unfinished(self, report: RoundReport) -> None:
-        """Store the training of a round that the schedule will give up, until that round ends."""
+        """Store the training of a round that the schedule will give up, until that round ends.
+
+        Call this before the result is applied, which replaces the training with the last average.
+        """
         if self._unfinished is None:
             return
         member = self.inner.member
+        # Only a schedule can resume the training, since it knows the checkpoint's step. The control
+        # variates are stored too: they were measured during the steps, and no model has them.
         if member.ending is not None and member.has_schedule:
             weights = member.weights_to_resume(self.model.copy())
             self._unfinished.save(member.round, {**weights, **self._controls})
+        # With overlap, a restarted site first ends the round before the stored one. The stored
+        # training is then that of the new round, and is still needed.
         elif report.next_round > report.round and not self._unfinished.has_round(member.round):
             self._unfinished.clear()
         self._controls = {}
 
     def kept_training(self) -> KeptTraining:
-        """Return where this site still has its training of the current round."""
+        """Return where this site still has its training of the current round.
+
+        A program loads its checkpoint either before the peer joins or afterwards. In the first
+        case, ``load_start`` has decided whether to keep it. In the second, the model has changed.
+        """
         round = self.inner.round
         if self.model.is_changed():
             is_in_model = self._has_kept_checkpoint or self._can_continue()
         else:  # a checkpoint from after the round was left open has only its start weights
             is_left_open = self._unfinished is not None and self._unfinished.has_round(round)
             is_in_model = self._has_kept_checkpoint and not is_left_open
+        # With overlap, a site trains the next round only after it has published this round's
+        # update.
         has_begun = self.has_published() or self.has_unfinished(round + 1)
         return KeptTraining(
             is_in_model=is_in_model,

@@ -454,14 +454,21 @@ class SwarmMember:
     async def exchange(
         self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float]
     ) -> ExchangeResult:
-        """Share an update and merge those of all members; see ``RoundRunner.run``."""
+        """Share an update and merge those of all members; see ``RoundRunner.run``.
+
+        If too few members remain, the round may stay open. ``ending`` then has the reason, if this
+        peer's rounds are over.
+        """
         started_at = trio.current_time()
-        self._resumed = None
+        self._resumed = None  # even if nobody took them, they are out of date after this round
         if self._decisions is not None:
+            # The metrics are averaged as part of the update. All members with the same aggregate
+            # therefore agree on the best round, and on when to stop.
             shared = metrics if self.life.is_drawn else {}
             arrays = {**arrays, **self._decisions.tensors(self.round, shared, num_samples)}
         if num_samples and self.life.is_drawn:
             self._outliers.record_update(self.round, arrays)
+        # Set first, because a lack of members deserves a warning only while this peer waits.
         self._is_exchanging = True
         try:
             self._warn_of_departures()
@@ -469,11 +476,15 @@ class SwarmMember:
                 result = await self._user_rounds.run(arrays, num_samples, metrics, started_at)
         finally:
             self._is_exchanging = False
+        # The watcher has set ``ending``. This peer may only be cut off, so it records and signs
+        # nothing that the others could contradict.
         if scope.cancelled_caught:
-            if not self.has_schedule:
+            if not self.has_schedule:  # a schedule issues this warning itself
                 warning = describe_open_round(Ending.GIVEN_UP, self.life.round, self.life.total)
                 self._local.feed.emit(WarningIssued(f"{FINAL_MODEL}: stranded", warning))
             return self.rounds.abandoned_result(metrics, started_at)
+        # A program with its own loop trains an open round again. A schedule would use up its steps
+        # that way, so it ends the rounds if no member is going to return.
         is_open = result.report.solo and result.report.next_round == result.report.round
         is_deserted = is_open and self.has_schedule and self._departures.are_final()
         self.ending = Ending.DESERTED if is_deserted else None

@@ -73,23 +73,39 @@ class Absences:
     def set_members(
         self, roster: RosterUpdated, activities: Mapping[PeerId, Activity], now: float
     ) -> None:
-        """Record the members that were lost, and forget those that will not return."""
-        facts, before, self._joined = self._facts, self._joined, roster.live
+        """Record the members that were lost, and forget those that will not return.
+
+        All members must arrive at the same absences. A peer that waits for fewer members than the
+        others closes the round without an update that they count, and gets another model.
+        """
+        facts = self._facts
+        before = self._joined
+        self._joined = roster.live
         if before.keys() != roster.live.keys():
             self._changed_at = now
         self._has_gathered |= len(before) >= facts.terms.client_num
+        # This comes before the new losses are recorded: a member that was live until it finished
+        # and left has not finished apart from this peer.
         is_patient_end = facts.round == facts.terms.total and patience_seconds(facts) > 0
         self.finished_apart = roster.finished & self._absences.keys() if is_patient_end else set()
         for member in sorted(before.keys() - roster.live.keys() - {facts.local}):
+            # A peer that goes while the swarm still gathers is not awaited. Once all have come, the
+            # others may be in round 1 already, and wait for it. Nobody waits for a stuck one.
             if (facts.round or self._has_gathered) and not _is_stuck(activities.get(member)):
                 absence = self._absences.get(member)
+                # A further loss keeps ``since``, so a member that keeps crashing gets the patience
+                # only once. An outage of this peer is not held against the member.
                 if absence is None or absence.is_own_outage:
                     absence = self._absences[member] = Absence(now, now)
-                absence.lost_at, absence.first_round = now, before[member]
+                absence.lost_at = now
+                absence.first_round = before[member]
                 absence.losses += 1
+        # This comes after the loop, which also records the members that have just left for good.
         self._forget(roster.revoked | (roster.left - roster.away - self.finished_apart))
         found = (each for member, each in self._absences.items() if member not in roster.live)
         recent = [each for each in found if now < each.lost_at + AGREEMENT_SECONDS]
+        # If more members have just vanished than remain, this peer is probably the one that is cut
+        # off. That excuses only a member's first loss.
         if len(recent) > len(roster.live):
             for absence in recent:
                 absence.is_own_outage = absence.losses == 1

@@ -118,17 +118,29 @@ class Pace:
         self._review(now)
 
     def go_on(self, members: Set[PeerId] | None) -> None:
-        """Record that the user wants to go on without some members; None for all missing ones."""
+        """Record that the user wants to go on without some members; None for all missing ones.
+
+        While enough members remain, this is only a vote, which the peer announces. It takes effect
+        when half of the live members agree, since a peer that went on alone would get another model
+        than those that wait.
+        """
         facts = self._facts
-        self.num_requests += 1
+        self.num_requests += 1  # which also ends the stay after the last round
+        # A member that trains is dismissed only by name, never as one of "all missing ones".
         self.absences.dismiss(members or frozenset())
         waived = facts.away if members is None else facts.away & members
         self.absences.waive(waived, self._reviewed_at)
+        # Counted after the waiver: these are the members for which the user still wants to wait.
         awaited = sum(not facts.absences[member].is_waived for member in facts.away)
+        # A request that names only live members must not end a wait for missing ones.
         is_missing = members is None or bool(members - facts.live.keys())
         if is_missing and facts.round and len(facts.live) + awaited < facts.terms.min_members:
+            # Too few would remain even if those return. No average is possible, so this peer needs
+            # no agreement to stop waiting.
             facts.is_wait_ended = True
         if is_missing and not awaited and (facts.round or self.absences.is_restored):
+            # A run that continues then stops waiting for its usual number of members. A new run
+            # still needs all of them.
             facts.waives_all = True
 
     def advance(

@@ -189,27 +189,44 @@ def decide(facts: Facts, goal: Goal, now: float) -> list[Wait]:
 
 
 def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
-    terms, owing, until = facts.terms, facts.owing(), training_ends_at(facts)
+    """Yield the waits for live members that announce work which this goal needs.
+
+    An announcement is only a claim, so the waits have limits even while the claim is repeated.
+    """
+    terms = facts.terms
+    owing = facts.owing()
+    until = training_ends_at(facts)
+    # The limit for transfers counts from the last training, or a long one would use it up.
     trained_at = until if owing else min(until, max(facts.owed_at, facts.away_at))
     if goal is Goal.SUM and not terms.is_set("train_timeout"):
+        # A program may call ``sum`` at any point of a round, so the limit counts from the call.
         until = max(facts.began_at, facts.away_at) + longest_wait(facts, Reason.TRAINING)
     elif goal is Goal.LEAVE:
+        # This peer has finished, so it stays for a day at most, however long a training may take.
         until = min(until, facts.began_at + MAX_WAIT)
     for member, activity in facts.activities.items():
-        is_training, is_behind = activity.task is Task.TRAINING, activity.round < facts.round
+        is_training = activity.task is Task.TRAINING
+        is_behind = activity.round < facts.round
         match goal:
             case Goal.CLOSE:
                 is_awaited = member in owing
+                # The transfers of a member in a later round add nothing to this one.
                 if activity.is_transferring and activity.round <= facts.round:
                     seconds = longest_wait(facts, Reason.TRANSFER)
                     yield Wait(member, Reason.TRANSFER, trained_at + seconds)
             case Goal.DEAL:
+                # A member that has trained and waits to deal still owes its update. If members
+                # waited for all that owe one, they would wait for each other.
                 is_awaited = (
                     member in owing and member != facts.local and (is_training or is_behind)
                 )
             case Goal.SUM:
+                # Any work counts, since the member may have to end a round before it gets to the
+                # sum.
                 is_awaited = activity.is_working and member not in facts.delivered
-            case Goal.LEAVE:  # nobody could distinguish a first training from a hang
+            case Goal.LEAVE:
+                # A member that is behind will need the final model. But a first training has no
+                # usual length, so nobody could distinguish it from a hang.
                 is_first_training = is_training and not activity.usual_seconds
                 is_awaited = is_behind and activity.is_working and not is_first_training
         if is_awaited:

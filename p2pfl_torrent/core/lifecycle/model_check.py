@@ -156,14 +156,20 @@ class ModelCheck:
         return answers
 
     def _latest_answer(self) -> float:
-        """Return until when a closed round may wait for answers."""
+        """Return until when a closed round may wait for answers.
+
+        With a deadline, the other members begin the next round on time. A peer that waits here
+        begins it late, and on a slow link it would then miss that round too.
+        """
         life = self._life
         clock = life.machine.state.clock
         if not life.round_terms.has_deadline or clock is None or clock.deadline is None:
-            return math.inf
+            return math.inf  # the others wait for this peer, and ``_ask`` has limits of its own
         own = life.machine.registry.find(self._local, life.round)
         if own is not None and own.arrived_late:  # so the others' deadline has passed already
             return life.closed_at
+        # Members that were asked during the exchange have had their time. Otherwise they get a
+        # moment more. It counts from the deadline, so a peer that is already late loses no more.
         return clock.deadline if self._early else clock.deadline + PATIENCE
 
     def _votes(self) -> tuple[Votes, Votes]:

@@ -184,13 +184,23 @@ class SumCall:
     # --- as the lead -------------------------------------------------------------------------
 
     async def _lead(self) -> None:
-        """Make one attempt to sum the values of the members that wait."""
-        attendance, requests = self._attendance, self._requests
-        waiting, offers = set(attendance.offers), earliest_call(attendance.offers)
+        """Make one attempt to sum the values of the members that wait.
+
+        A sum that cannot succeed gets a failed result, which is sent like any other, so that all
+        members agree on the outcome. If only this attempt fails, ``result`` stays None, and the
+        caller chooses the lead again. See "A sum" in docs/specs/sums.md.
+        """
+        attendance = self._attendance
+        requests = self._requests
+        # Members in a later call are left out, but need the result to move on to the next place.
+        waiting = set(attendance.offers)
+        offers = earliest_call(attendance.offers)
         owners, odd = split_by_fields(offers)
+        # If an earlier lead began to unmask, members are bound to its owners and refuse any others:
+        # two sums of different owners would reveal the values in which they differ.
         for bound_to in sorted({offers[owner].bound_to for owner in owners} - {()}):
             is_possible = set(bound_to) <= set(owners) and len(bound_to) >= self._least
-            owners = list(bound_to) if is_possible else owners  # an earlier lead began to unmask it
+            owners = list(bound_to) if is_possible else owners
         result = m.Result(
             place=self.place,
             is_failed=True,
@@ -203,7 +213,9 @@ class SumCall:
             odd_fields=offers[odd[0]].fields if odd else (),
             calls={peer: offers[peer].fingerprint for peer in sorted(offers)},
         )
+        # With masks, only members with values count, since the others hide nobody's values.
         counted = owners if owners and self._masking is not None else offers.keys() - odd
+        # Without a majority for one set of names and shapes, nobody can tell whose call is wrong.
         has_majority = not odd or len(owners) > len(odd)
         if len(counted) >= self._least and has_majority:
             try:
@@ -215,6 +227,8 @@ class SumCall:
             elif not attendance.is_hopeless(requests.now()):
                 await self._pause()
                 return
+        # Another lead's result may have arrived meanwhile, and other members have that one already.
+        # Otherwise this result also goes to the members that have come during the attempt.
         if self.result is None:
             self.result = result
             self._lacking = {*waiting, *attendance.offers} - {self._local}
