@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
@@ -10,46 +9,15 @@ from typing import Any, cast, get_args
 
 from p2pfl_torrent.config.config_schema import iterate_keys, key_types
 from p2pfl_torrent.config.open_keys import without_unset
+from p2pfl_torrent.config.unknown_keys import refuse_unknown_keys
 from p2pfl_torrent.config.value_conversion import coerce
-from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
+from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.quantities import QuantityKind, parse_quantity
 from p2pfl_torrent.core.user_input import parse_int
 
 _WITH_UNIT = re.compile(r"\s*[0-9.]+\s*[A-Za-zµμ%/]+\s*")
 
 _GROUPED_DIGITS = re.compile(r"\s*[1-9]\d{0,2}(\.\d{3})+\s*")
-
-_OTHER_NAMES = {
-    "federate.total_round_num": "rounds num_rounds n_rounds total_rounds num_server_rounds",
-    "federate.client_num": "clients num_clients n_clients peers num_peers num_supernodes num_sites",
-    "federate.min_members": "min_clients min_available_clients min_fit_clients min_peers",
-    "federate.sample": "fraction_fit fraction_train sample_client_num clients_per_round",
-    "federate.aggregator": "strategy aggregation algorithm",
-    "federate.secure_sums": "secure_aggregation secagg secure",
-    "bittorrent.timeout": "timeout deadline round_timeout exchange_timeout",
-    "chunk.compression": "codec quantization quantize compress",
-    "network.listen": "port listen_port host ip bind interface",
-    "network.bootstrap": "address addresses server server_address initial_peers seeds connect",
-    "network.announce": "public_ip public_address external_address external_ip advertise",
-    "network.uplink": "bandwidth upload_rate",
-    "security.allow": "allowlist whitelist allowed allowed_peers",
-    "security.invitation": "invite token password",
-    "privacy.max_epsilon": "epsilon target_epsilon budget",
-    "privacy.noise_multiplier": "noise sigma",
-    "privacy.clip_norm": "max_grad_norm clipping_norm",
-    "storage.state_dir": "checkpoint_dir checkpoints save_dir",
-    "storage.run_dir": "log_dir logdir logs output_dir",
-    "task.epochs": "local_epochs",
-    "task.lr": "learning_rate",
-}
-"""What fleets' files and other libraries call a key."""
-
-_EXPLAINED = {
-    "network.listen": ", as in /ip4/0.0.0.0/tcp/4001",
-    "bittorrent.timeout": " (a round's exchange), federate.train_timeout (its training) or "
-    "federate.join_timeout (the wait before round 1)",
-}
-"""What follows a suggested key whose name alone would leave a question."""
 
 
 def check_keys(root: type[Any], data: object) -> dict[str, Any]:
@@ -58,12 +26,14 @@ def check_keys(root: type[Any], data: object) -> dict[str, Any]:
     Keys may be nested, or dotted as in ``federate.mode``; in the result all are nested.
 
     Raises:
-        ConfigError: a key is unknown; the text suggests the most similar one.
+        ConfigError: keys are unknown, or a value is wrong.
     """
-    return _check_section(root, root, without_unset(data), "")
+    data = without_unset(data)
+    refuse_unknown_keys(root, data)
+    return _check_section(root, data, "")
 
 
-def _check_section(root: type[Any], kind: type[Any], data: object, prefix: str) -> dict[str, Any]:
+def _check_section(kind: type[Any], data: object, prefix: str) -> dict[str, Any]:
     if data is None:
         return {}  # an empty file, or a section in which all keys are comments
     if not isinstance(data, Mapping):
@@ -75,13 +45,9 @@ def _check_section(root: type[Any], kind: type[Any], data: object, prefix: str) 
     for written, value in data.items():
         name, _, inner = str(written).partition(".")
         path = f"{prefix}{name}"
-        if inner and not is_dataclass(hints.get(name)):
-            raise ConfigError(_unknown_key(root, f"{prefix}{written}"))
-        if name not in hints or name.startswith("_"):
-            raise ConfigError(_unknown_key(root, path))
         if is_dataclass(hints[name]):
             section = cast("type[Any]", hints[name])
-            value = _check_section(root, section, {inner: value} if inner else value, f"{path}.")
+            value = _check_section(section, {inner: value} if inner else value, f"{path}.")
             if twice := flatten(section, value).keys() & flatten(section, result.get(name, {})):
                 raise ConfigError(f"{path}.{min(twice)} is there twice: remove one.")
             result[name] = merge_keys(section, result.get(name, {}), value)
@@ -149,40 +115,6 @@ def merge_keys(
             inner = cast("type[Any]", hints[name])
             merged[name] = merge_keys(inner, first[name], second[name])
     return merged
-
-
-def _unknown_key(root: type[Any], path: str) -> str:
-    parent = path.rpartition(".")[0]
-    if any(key == parent for key, _, _ in iterate_keys(root)):
-        return f"{shorten(path)} is not a key: give {parent} its whole value."
-    hint = "see docs/reference/configuration.md."
-    if close := similar_key(root, path):
-        is_typo = close.rpartition(".")[0] == parent and _similar(
-            path.rpartition(".")[2], [close], 0.7
-        )
-        hint = f"did you mean {close}{'' if is_typo else _EXPLAINED.get(close, '')}?"
-    return f"{shorten(path)} is not a key; {hint}"
-
-
-def similar_key(root: type[Any], path: str) -> str:
-    """Return the key that an unknown one probably means; empty if none is close."""
-    parent, _, name = path.rpartition(".")
-    known = [known for known, _, _ in iterate_keys(root)]
-    beside = [key for key in known if key.rpartition(".")[0] == parent]
-    if not parent:  # the top level has only sections
-        beside = sorted({key.partition(".")[0] for key in known})
-    close = [key for key, names in _OTHER_NAMES.items() if name.replace("-", "_") in names.split()]
-    close = close or ([] if name in beside else [key for key in known if key.endswith(f".{name}")])
-    close = close or _similar(name, beside, 0.7) or _similar(name, known, 0.75)
-    close = close or [key for key in beside if key.startswith(f"{path}_")]
-    close = close or ([] if parent else difflib.get_close_matches(path, known, n=1, cutoff=0.6))
-    return close[0] if close else ""
-
-
-def _similar(name: str, keys: list[str], cutoff: float) -> list[str]:
-    """Return the keys whose last part is most like a name. Equal sections would make all alike."""
-    close = difflib.get_close_matches(name, {key.rpartition(".")[2] for key in keys}, 1, cutoff)
-    return [key for key in keys if key.rpartition(".")[2] in close]
 
 
 _WORDS = {

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
-from p2pfl_torrent.config.key_validation import similar_key
 from p2pfl_torrent.config.peer_config import DEFAULTS_VARIABLE, dotted, keys_from_environment
 from p2pfl_torrent.config.site_settings import name_arguments
+from p2pfl_torrent.config.unknown_keys import similar_key
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
