@@ -12,7 +12,7 @@ from p2pfl_torrent.config.yaml_file import parse_yaml
 from p2pfl_torrent.core.errors import quoted
 from testnet.faults import fault_checks
 from testnet.machine import Machine
-from testnet.plans import description, planning
+from testnet.plans import description, graph_checks, planning
 from testnet.plans.description import Fleet
 from testnet.plans.plan import Plan
 from testnet.programs import inputs
@@ -49,6 +49,9 @@ def make_plan(arguments: Namespace, fleet: Fleet, machine: Machine) -> Plan:
         TestnetError: the name, a fault or a path is wrong.
     """
     plan = planning.plan(fleet, machine, run_name(arguments, fleet))
+    plan = replace(
+        plan, not_enforced=(*plan.not_enforced, *graph_checks.find_graph_problems(fleet))
+    )
     return inputs.with_mounts(fault_checks.add_fault_problems(fleet, plan, machine), fleet.workload)
 
 

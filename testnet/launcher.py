@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -377,14 +378,13 @@ class FleetLauncher:
         return address
 
     def _configure_peers(self, bootstrap: str) -> None:
-        """Create each peer's key, and write the files from which it starts."""
+        """Store each peer's key, and write the files from which it starts."""
         from p2pfl_torrent.overlay.identity import Identity  # libp2p takes a second to load
-        from p2pfl_torrent.peer.peer_identity import identity_of
 
-        plan, workload = self.job.plan, self.job.workload
-        sites: dict[str, str] = {
-            peer.name: identity_of(self.run.state(peer.name)) for peer in plan.peers
-        }
+        plan = self.job.plan
+        workload = self.job.workload
+        states = {peer.name: self.run.state(peer.name) for peer in plan.peers}
+        sites = program_copy.store_keys(states, partial(self._log_and_print, "keys"))
         # Pooled training may start a single peer, whose settings are valid only for the full swarm.
         for number in range(len(sites), self.job.config.federate.client_num):
             sites[f"peer-{number + 1}"] = Identity.ephemeral().peer_id

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import hashlib
 import inspect
 import os
 import signal
@@ -60,6 +61,20 @@ def processor_clock() -> SkippingClock:
     So no answer is late on a busy machine, and a test can rely on the product's short time-outs.
     """
     return SkippingClock(time.thread_time)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _own_user_directory(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
+    """Keep the user's secret out of the tests, and give rehearsals the same keys in every run."""
+    from p2pfl_torrent.overlay.identity import Identity
+    from p2pfl_torrent.peer.rehearsal_keys import SECRET_FILE
+    from p2pfl_torrent.system.user_directory import user_directory
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("user")))
+        secret = Identity(hashlib.sha256(os.environ.get("TEST_KEYS", "").encode()).digest())
+        Identity.load_or_create(user_directory() / SECRET_FILE, secret)
+        yield
 
 
 def pytest_configure() -> None:

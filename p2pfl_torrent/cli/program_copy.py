@@ -10,7 +10,7 @@ import re
 import runpy
 import signal
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -48,15 +48,30 @@ def check_program(program: str, command: str) -> None:
     )
 
 
+def store_keys(states: Mapping[str, Path], warn: Callable[[str], None]) -> dict[str, str]:
+    """Give each copy the key of its number, and return the PeerIds by the copies' names.
+
+    Args:
+        states: each copy's state directory by its name, in the order of their numbers.
+        warn: is called if later runs will not have the same keys.
+    """
+    from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys  # libp2p takes a second to load
+
+    keys = RehearsalKeys.load()
+    if keys.warning:
+        warn(keys.warning)
+    return {name: keys.store(number, states[name]) for number, name in enumerate(states, 1)}
+
+
 def common_keys(sites: Mapping[str, str]) -> dict[str, Any]:
     """Return the keys that are replaced in all copies, given each copy's name and PeerId.
 
     The copies admit only each other, so that they never touch a real swarm, and so that secure sums
-    have their allowlist.
+    have their allowlist. If they use a custom graph, its number k is the k-th copy.
     """
     return {
         "swarm.sites": dict(sites), "swarm.site": "", "swarm.newcomer": False,
-        "federate.client_num": len(sites), "topology.members": [],
+        "federate.client_num": len(sites), "topology.members": list(sites.values()),
         "network.announce": [], "network.relay_nodes": [], "network.lan": False,
         "network.upnp": False,
         "security.admission": "allowlist", "security.allow": list(sites.values()),

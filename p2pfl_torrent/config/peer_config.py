@@ -98,7 +98,7 @@ class PeerConfig(Sections):
         if defaults := keys_from_environment(DEFAULTS_VARIABLE):
             data = merge_keys(cls, defaults, check_keys(cls, data))
         if overrides := keys_from_environment(OVERRIDES_VARIABLE):
-            data = merge_keys(cls, check_keys(cls, data), overrides)
+            data = _with_overrides(check_keys(cls, data), overrides)
         plain, config = _convert(cls, data)
         config = replace(config, _origin=given_in(plain))
         config = fill(config, aggregator_defaults(config.federate.aggregator))
@@ -337,6 +337,18 @@ def keys_from_environment(variable: str) -> dict[str, Any]:
     """Return the keys in the file that an environment variable names; none if it is not set."""
     file = os.environ.get(variable)
     return check_keys(PeerConfig, read_yaml(Path(file))) if file else {}
+
+
+def _with_overrides(keys: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys with the overrides, whose ``topology.members`` apply only to a custom graph.
+
+    A launcher always lists its copies there, since it cannot know which topology a program sets.
+    """
+    merged = merge_keys(PeerConfig, keys, overrides)
+    topology = merged.get("topology", {})
+    if "members" in overrides.get("topology", {}) and topology.get("type") != "custom":
+        merged["topology"] = {**topology, "members": []}
+    return merged
 
 
 def dotted(values: Mapping[str, object]) -> dict[str, object]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import posixpath
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import fmean, median, stdev
 
@@ -14,7 +14,7 @@ from p2pfl_torrent.fleetlog import ALONE, POOLED, NoRunError, read_run
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, score
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.run_summary import RunSummary
-from p2pfl_torrent.wording import counted
+from p2pfl_torrent.wording import counted, ranges
 
 SECONDS, BYTES = "seconds", "bytes"
 """Names of the values that every round has, beside its scores."""
@@ -43,6 +43,7 @@ class RunCurve:
         source: the name of its sweep, or else its own.
         training, fleet: ``training`` and ``settings`` of its ``FleetFile``.
         sites: the results of the peers that have finished the last round.
+        peer_ids: by the peers' labels.
     """
 
     name: str
@@ -54,6 +55,7 @@ class RunCurve:
     training: str
     fleet: Mapping[str, str]
     sites: Mapping[str, SiteResult]
+    peer_ids: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def is_baseline(self) -> bool:
@@ -146,7 +148,25 @@ def compare_runs(
         notes.append(
             "The runs have no scores: pass evaluate= to attach, join, Peer or the callback."
         )
+    if seeds := _seeds_with_other_keys(runs):
+        notes.append(
+            f"Runs with the same seed ({ranges(seeds)}) had other graphs and leads, since their "
+            "peers had other keys. Differences between them may come from that."
+        )
     return Comparison(_group(runs), scores, notes)
+
+
+def _seeds_with_other_keys(runs: Sequence[RunCurve]) -> set[int]:
+    """Return the seeds in whose federated runs a peer did not always have the same PeerId."""
+    first: dict[tuple[int, str], str] = {}
+    seeds = set()
+    for run in runs:
+        if run.seed is None or run.is_baseline:
+            continue
+        for label, peer_id in run.peer_ids.items():
+            if first.setdefault((run.seed, label), peer_id) != peer_id:
+                seeds.add(run.seed)
+    return seeds
 
 
 def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
@@ -179,7 +199,7 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
     }
     return RunCurve(
         name, fleet.seed, settings, rounds, is_complete, source, fleet.training, fleet.settings,
-        sites,
+        sites, {peer.label: peer.peer for peer in peers if peer.peer},
     )  # fmt: skip
 
 

@@ -12,13 +12,14 @@ import os
 import signal
 import sys
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
 from p2pfl_torrent.fleetlog import ALONE, POOLED, runs_root, write_sweep
 from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.wording import some_of
 from testnet import from_arguments, machine
 from testnet.commands import down, up
 from testnet.entry import interrupt
@@ -51,13 +52,21 @@ class Trial:
         except (OSError, ValueError, KeyError):
             return False
 
+    def peer_ids(self) -> dict[int, str]:
+        """Return the PeerIds of a finished trial by number, without peers that never joined."""
+        peers = json.loads(self.run.summary.read_bytes()).get("by_peer", [])
+        return {number: peer["peer_id"] for number, peer in enumerate(peers, 1) if peer["peer_id"]}
+
 
 def run(arguments: Namespace) -> int:
     """Run all trials that have not finished yet. A failed trial does not stop the others."""
     name, trials = plan_sweep(arguments)
     write_sweep(name, [trial.run.name for trial in trials])
     signal.signal(signal.SIGHUP, interrupt)
-    problems, checked_links = [], set()
+    if warning := describe_other_graphs(trials):
+        print(warning, flush=True)
+    problems = []
+    checked_links = set()
     for number, trial in enumerate(trials, 1):
         is_done = trial.has_finished()
         state = "has finished before" if is_done else "starts"
@@ -105,6 +114,27 @@ def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:
                 job = _as_baseline(job)
             trials[own.name] = Trial(", ".join(filter(None, [training, title])), job)
     return name, list(trials.values())
+
+
+def describe_other_graphs(trials: Sequence[Trial]) -> str:
+    """Return a warning about finished trials whose peers had other keys; "" if there are none."""
+    from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys  # libp2p takes a second to load
+
+    keys = RehearsalKeys.load()
+    others = [
+        str(place)
+        for place, trial in enumerate(trials, 1)
+        if trial.job.training not in (ALONE, POOLED)
+        and trial.has_finished()
+        and any(peer != keys.peer_id(number) for number, peer in trial.peer_ids().items())
+    ]
+    if not others:
+        return ""
+    runs = f"Run {others[0]}" if len(others) == 1 else f"Runs {some_of(others)}"
+    return (
+        f"{runs} had other graphs and leads than new runs of the same seed, since the peers had "
+        "other keys. To compare all settings on the same graphs, start again with another --name."
+    )
 
 
 def _as_baseline(job: FleetJob) -> FleetJob:

@@ -12,6 +12,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from testnet import units
 from testnet.plans.description import Fleet, swarm_config
+from testnet.plans.graph_checks import graph_changes
 from testnet.plans.plan import GpuShare, LinkShape, PeerPlan, Plan
 
 COLUMNS = ("peers", "device", "cores", "memory", "up", "down", "delay", "loss")
@@ -31,7 +32,9 @@ SHAPINGS = {
 
 def show(plan: Plan, fleet: Fleet, console: Console) -> None:
     """Print a plan. Peers with the same properties share a line."""
-    print_line, config, rounds = console.print, swarm_config(fleet, plan), fleet.known_rounds
+    print_line = console.print
+    config = swarm_config(fleet, plan)
+    rounds = fleet.known_rounds
     print_line(
         f"{plan.run}: {len(plan.peers)} peers on {plan.backend}, {config.topology_type()}, "
         f"{f'{rounds} rounds, ' if rounds else ''}seed {plan.seed}; links: {SHAPINGS[plan.shaping]}"
@@ -39,6 +42,8 @@ def show(plan: Plan, fleet: Fleet, console: Console) -> None:
         markup=False, soft_wrap=True,
     )  # fmt: skip
     print_line(_describe_workload(fleet, config), markup=False, soft_wrap=True)
+    if sentence := graph_changes(fleet).describe_made_mutual():
+        print_line(sentence, markup=False, soft_wrap=True)
     table = FittedTable(["memory", "cores"])
     for name in COLUMNS:
         table.add_column(name, no_wrap=True)

@@ -32,12 +32,17 @@ def lists_members(keys: Keys) -> bool:
     return bool(is_closed or keys.get("federate.secure_sums") or keys.get("topology.members"))
 
 
+def has_custom_graph(keys: Keys) -> bool:
+    """Return whether a configuration has a custom graph, whose number k must be ``peer-k``."""
+    return keys.get("topology.type") == "custom"
+
+
 def member_keys(workload: Workload, sites: Mapping[str, str]) -> dict[str, Any]:
     """Return the keys that name the peers and, unless a recipe's swarm is open, admit only them."""
     given = workload.given_keys(1)
+    members = list(sites.values()) if has_custom_graph(given) else []
     if not workload.program and not lists_members(given):
-        return {"swarm.sites": dict(sites)}
-    members = list(sites.values()) if given.get("topology.members") else []
+        return {"swarm.sites": dict(sites), "topology.members": members}
     return {**program_copy.common_keys(sites), "topology.members": members}
 
 
@@ -76,7 +81,7 @@ def peer_file(
         overrides={
             **workload.overrides(peer.number),
             **own,
-            **member_keys(workload, sites),
+            **program_copy.common_keys(sites),
             **parts,
         },
         environment={DATA_VARIABLE: data, **_environment(plan, peer, folder)},

@@ -157,8 +157,13 @@ def plan_for_engine(
             plan = replace(plan, shaping="none")
         plan = replace(plan, not_enforced=(*plan.not_enforced, why))
     workload = fleet.workload
-    plan, config = inputs.with_mounts(plan, workload), swarm_config(fleet, plan)
-    has_keys = workload.program or peer_files.lists_members(workload.given_keys(1))
+    plan = inputs.with_mounts(plan, workload)
+    config = swarm_config(fleet, plan)
+    given = workload.given_keys(1)
+    has_keys = (
+        workload.program or peer_files.lists_members(given) or peer_files.has_custom_graph(given)
+    )
+    # Not the keys of this user's other runs: the files contain them, and are passed on.
     identities = {peer.name: Identity.ephemeral() for peer in plan.peers if has_keys}
     sites = {name: identity.peer_id for name, identity in identities.items()}
     files = {

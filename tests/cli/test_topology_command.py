@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.core.membership.overlay_topology import seeded_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ManifestSeen
+from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.runlog import RunLogWriter, Sample
 
 SWARM = "federate: {{client_num: {peers}}}\ntopology: {{type: {type}, {more}}}\n"
@@ -154,3 +156,25 @@ def test_in_reduce_a_lossy_update_is_sent_twice(codec, times, tmp_path, capsys) 
     file.write_text(f"federate: {{client_num: 5, mode: reduce}}\nchunk: {{compression: {codec}}}")
     assert main(["topology", str(file)]) == 0
     assert f"a round costs each peer about {times} times the size" in capsys.readouterr().out
+
+
+def test_added_and_mutual_links_are_named(tmp_path, capsys):
+    graph = "custom_graph: {1: [2], 2: [1], 3: [4]}"
+    summary, added, *_ = shown(tmp_path, capsys, "--json", str(tmp_path / "graph.json"),
+                               type="custom", peers=4, more=graph)  # fmt: skip
+    assert summary.endswith("also where only one of its members lists it: 3-4.")
+    [[a, b]] = json.loads((tmp_path / "graph.json").read_text())["changes"]["added"]
+    assert a in (1, 2)
+    assert b in (3, 4)
+    assert f"is not connected, so the peers add a link, such as {a}-{b}." in added
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_named_sites_are_shown_with_their_numbers(is_listed, tmp_path, capsys):
+    sites = {name: Identity.ephemeral().peer_id for name in ("north", "east", "south", "west")}
+    members = list(sites.values()) if is_listed else []
+    more = f"custom_graph: {{1: [2, 3, 4]}}, members: {members}}}\nswarm: {{seed: 5, sites: {sites}"
+    lines = shown(tmp_path, capsys, type="custom", peers=4, more=more)
+    hub = "north" if is_listed else min(sites, key=lambda name: seeded_hash(5, sites[name]))
+    assert f"   1 ({hub}): 2, 3, 4" in lines
+    assert any("list the PeerIds in topology.members" in line for line in lines) != is_listed

@@ -49,6 +49,14 @@ def test_seeds_are_grouped_and_the_csv_equals_the_logs(tmp_path, capsys):
         assert b"chunk.compression=int8" in (out / f"accuracy-by-{across}.svg").read_bytes()
 
 
+def test_runs_of_one_seed_with_other_keys_are_noted(tmp_path, monkeypatch):
+    same = [a_run(tmp_path / codec, 1, codec) for codec in ("none", "int8")]
+    monkeypatch.setattr("tests.report.written_runs.peer_id", lambda k: f"12D3KooX{k:044d}")
+    assert not compare_runs([*same, a_run(tmp_path / "two", 2, "none")]).notes
+    [note] = compare_runs([*same, a_run(tmp_path / "old", 1, "topk")]).notes
+    assert note.startswith("Runs with the same seed (1) had other graphs")
+
+
 def test_unfinished_and_missing_runs_are_in_no_mean(tmp_path):
     whole, cut = (
         a_run(tmp_path / "a", 1, "none"),

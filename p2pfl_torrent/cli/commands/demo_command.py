@@ -9,12 +9,12 @@ import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from rich.console import Console
 
 from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcess, ChildProcesses
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
+from p2pfl_torrent.cli.commands.topology_command import build_overlay
 from p2pfl_torrent.cli.demo_result import (
     BaselineAccuracies,
     failure_reason,
@@ -22,6 +22,7 @@ from p2pfl_torrent.cli.demo_result import (
     print_results,
 )
 from p2pfl_torrent.cli.demo_swarm import demo_config, max_demo_seconds, topology_name
+from p2pfl_torrent.cli.program_copy import store_keys
 from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
 from p2pfl_torrent.cli.training_method import choose_training_method
 from p2pfl_torrent.cli.training_task import prepare_data
@@ -60,7 +61,7 @@ def run(arguments: Namespace) -> int:
     with open_run_directories("demo", run_dir or None, console, labels) as dirs:
         with ChildProcesses(dirs.run, {"TMPDIR": str(dirs.scratch)}) as group:
             with Display(swarm, console) as display:
-                processes = _start_processes(config, dirs, group, labels)
+                processes = _start_processes(config, dirs, group, labels, display)
                 _show_progress(processes, dirs, display, deadline)
             seconds = time.monotonic() - began
             baselines = _wait_for_baselines(processes, console, deadline, len(labels))
@@ -74,13 +75,20 @@ def run(arguments: Namespace) -> int:
 
 
 def _start_processes(
-    config: PeerConfig, dirs: RunDirectories, group: ChildProcesses, labels: Sequence[str]
+    config: PeerConfig,
+    dirs: RunDirectories,
+    group: ChildProcesses,
+    labels: Sequence[str],
+    display: Display,
 ) -> dict[str, ChildProcess]:
     """Start the bootstrap node, the peers and the baselines; return them by label."""
     bootstrap = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
     states = {label: dirs.scratch / f"state-{label}" for label in labels}
+    sites = store_keys(states, display.keep_line)
     if config.topology.type == "custom":
-        config = config.with_values(topology__members=_peer_ids(list(states.values())))
+        config = config.with_values(topology__members=list(sites.values()))
+        if added := build_overlay(config, 1).changes.describe_added():
+            display.keep_line(added)
     config = config.with_values(network__bootstrap=[bootstrap.next_line(FIRST_LINE_TIMEOUT)])
     file = dirs.run / CONFIG
     file.write_text(config.to_yaml(), encoding="utf-8")
@@ -95,13 +103,6 @@ def _start_processes(
     for label, trained in ((CENTRAL, ["0"]), (ALONE, parts)):
         processes[label] = group.start(label, "p2pfl_torrent.cli.baselines", str(file), *trained)
     return processes
-
-
-def _peer_ids(states: Sequence[Path]) -> list[str]:
-    """The PeerIds in the order of the peers' numbers, which a custom graph refers to."""
-    from p2pfl_torrent.peer.peer_identity import identity_of  # libp2p takes a second to load
-
-    return [identity_of(state) for state in states]
 
 
 def _show_progress(

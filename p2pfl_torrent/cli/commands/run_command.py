@@ -48,7 +48,9 @@ def run(arguments: Namespace) -> int:
         try:
             with ChildProcesses(dirs.run) as group, Display(swarm, console) as display:
                 node = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
-                files = _write_overrides(dirs, labels, node.next_line(FIRST_LINE_TIMEOUT))
+                states = {label: dirs.run / label / STATE for label in labels}
+                sites = program_copy.store_keys(states, display.keep_line)
+                files = _write_overrides(dirs, sites, node.next_line(FIRST_LINE_TIMEOUT))
                 for part, (label, file) in enumerate(zip(labels, files, strict=True), 1):
                     copies[label] = group.start(
                         label,
@@ -84,13 +86,10 @@ def _rejected_option(words: Sequence[str], failure: str) -> str:
     return next((o for o in OWN_OPTIONS if is_refusal and o in given and o in failure), "")
 
 
-def _write_overrides(dirs: RunDirectories, labels: Sequence[str], bootstrap: str) -> list[Path]:
+def _write_overrides(dirs: RunDirectories, sites: Mapping[str, str], bootstrap: str) -> list[Path]:
     """Write for each copy the keys that replace those of the program, and return the files."""
-    from p2pfl_torrent.peer.peer_identity import identity_of  # libp2p takes a second to load
-
-    sites = {label: identity_of(dirs.run / label / STATE) for label in labels}
-    files = [dirs.scratch / f"{label}.yaml" for label in labels]
-    for part, (label, file) in enumerate(zip(labels, files, strict=True), 1):
+    files = [dirs.scratch / f"{label}.yaml" for label in sites]
+    for part, (label, file) in enumerate(zip(sites, files, strict=True), 1):
         run_dir = dirs.run / label
         own = program_copy.own_keys(part, run_dir / STATE, run_dir, [LOOPBACK], bootstrap)
         overrides = {**program_copy.common_keys(sites), **own}

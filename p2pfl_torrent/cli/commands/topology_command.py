@@ -4,26 +4,29 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rich.console import Console
 
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
+from p2pfl_torrent.cli.custom_graph import GraphChanges, find_changes
 from p2pfl_torrent.cli.demo_swarm import topology_name
 from p2pfl_torrent.cli.exchange_estimate import (
     ExchangeEstimate,
     estimate_exchange,
     updates_received,
 )
-from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.membership.overlay_topology import diameter, neighbours, overlay_seed
+from p2pfl_torrent.core.membership.roster import first_roster
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.progress.display import create_console
 from p2pfl_torrent.progress.graph import Canvas, Edge, Point, node_positions
+from p2pfl_torrent.wording import printable
 
 MAX_DRAWN = 40  # peers; a drawing or list of more cannot be read in a terminal
 DRAWING_LINES = 22  # height of the drawing, which leaves space for some text in a terminal
@@ -42,6 +45,8 @@ class OverlayGraph:
         farthest: most hops between any two peers.
         models_received: by the peer with the most neighbours in a round, in sizes of an update.
         exchange: how long a round's exchange takes on the slowest link; None if not known.
+        sites: the names of the sites by their numbers, if the configuration determines these.
+        changes: how the overlay differs from a custom graph.
     """
 
     form: str
@@ -51,6 +56,8 @@ class OverlayGraph:
     neighbours: Mapping[int, Sequence[int]]
     models_received: float = 0.0
     exchange: ExchangeEstimate | None = None
+    sites: Mapping[int, str] = field(default_factory=dict)
+    changes: GraphChanges = field(default_factory=GraphChanges)
 
 
 def run(arguments: Namespace) -> int:
@@ -78,35 +85,51 @@ def run(arguments: Namespace) -> int:
 def build_overlay(config: PeerConfig, round: int) -> OverlayGraph:
     """Return the overlay of a round with ``client_num`` peers.
 
-    Meshes, rings, trees and groups depend on the PeerIds. Unless ``topology.members`` lists them,
+    Meshes, rings, trees and groups depend on the PeerIds. Unless the configuration lists them,
     numbers are used instead, so each peer's position is only an example.
     """
     terms = config.topology_terms()
-    members = terms.members or [str(n + 1) for n in range(config.federate.client_num)]
-    roster = [PeerId(member) for member in members]
+    roster = _known_roster(config) or [
+        PeerId(str(n + 1)) for n in range(config.federate.client_num)
+    ]
     found = neighbours(roster, terms, overlay_seed(config.swarm.seed, terms, round))
     number = {peer: place for place, peer in enumerate(roster, 1)}
+    by_number = {number[peer]: sorted(number[other] for other in found[peer]) for peer in roster}
+    names = SiteNames(config).by_id
     return OverlayGraph(
         topology_name(config),
         len(roster),
         sum(map(len, found.values())) // 2,
         diameter(found),
-        {number[peer]: sorted(number[other] for other in found[peer]) for peer in roster},
+        by_number,
+        sites={number[peer]: names[peer] for peer in roster if peer in names},
+        changes=find_changes(terms, by_number),
     )
+
+
+def _known_roster(config: PeerConfig) -> list[PeerId]:
+    """Return the PeerIds in the order of their numbers; none unless all are known."""
+    if config.topology.members:
+        return [PeerId(member) for member in config.topology.members]
+    if len(config.swarm.sites) != config.federate.client_num:
+        return []
+    return first_roster(map(PeerId, config.swarm.sites.values()), config.swarm.seed)
 
 
 def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Iterable[str]:
     counts = sorted(map(len, overlay.neighbours.values()))
     each = str(counts[0]) if counts[0] == counts[-1] else f"{counts[0]} to {counts[-1]}"
     when = f" in round {round}" if config.topology.redraw else ""
-    yield (
+    summary = (
         f"{overlay.form}{when}: {overlay.peers} peers, {overlay.links} links, {each} for each "
         f"peer; at most {overlay.farthest} {'hop' if overlay.farthest == 1 else 'hops'} apart."
     )
+    yield f"{summary} {overlay.changes.describe_made_mutual()}".rstrip()
+    if added := overlay.changes.describe_added(is_example=not _known_roster(config)):
+        yield added
     if overlay.exchange is not None:
         yield str(overlay.exchange)
-    if config.topology_type() in ("mesh", "ring", "tree", "groups"):
-        yield "In a real run, the PeerIds determine each peer's position."
+    yield from _describe_positions(overlay, config)
     # Checks and groups add to the cost of committees, by a share that differs from round to round.
     precision = "about" if MODES[config.federate.mode].has_committees else "up to"
     yield (
@@ -116,7 +139,24 @@ def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Itera
     )
     if overlay.peers <= MAX_DRAWN:
         for peer, others in overlay.neighbours.items():
-            yield f"{peer:>4}: {', '.join(map(str, others))}"
+            name = f" ({printable(overlay.sites[peer])})" if peer in overlay.sites else ""
+            yield f"{peer:>4}{name}: {', '.join(map(str, others))}"
+    elif overlay.sites:
+        yield "--json lists the number and the neighbours of each site."
+
+
+def _describe_positions(overlay: OverlayGraph, config: PeerConfig) -> Iterable[str]:
+    """Say what the positions of the peers depend on."""
+    kind = config.topology_type()
+    if not overlay.sites and kind in ("mesh", "ring", "tree", "groups"):
+        yield "In a real run, the PeerIds determine each peer's position."
+    elif overlay.sites and kind == "custom" and not config.topology.members:
+        yield (
+            "The sites have these numbers while all take part from round 1. To choose the numbers, "
+            "and to keep them when a site is late or leaves, list the PeerIds in topology.members."
+        )
+    elif overlay.sites and kind in ("mesh", "star", "tree", "groups"):
+        yield "The sites have these positions if all take part from round 1, and can be dialled."
 
 
 def _edges(overlay: OverlayGraph) -> list[Edge]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Iterable
 from operator import itemgetter
 
 from p2pfl_torrent.core.membership.failure_votes import FailureVotes
@@ -16,6 +17,11 @@ _Row = tuple[tuple[int, bytes], Member]
 """A member with its sort key, which is the round in which it joined and a hash of its id."""
 
 _SORT_KEY = itemgetter(0)
+
+
+def first_roster(peers: Iterable[PeerId], seed: int) -> list[PeerId]:
+    """Return the order in which ``Roster`` lists peers that have all joined in the same round."""
+    return sorted(peers, key=lambda peer: seeded_hash(seed, peer))
 
 
 class Roster:
