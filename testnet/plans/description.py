@@ -20,6 +20,7 @@ from testnet.plans.fleet_schema import FleetTable, read_toml
 from testnet.plans.plan import Plan
 from testnet.profiles import Profile
 from testnet.programs import peer_files
+from testnet.programs.own_methods import check_own_methods, own_methods
 from testnet.programs.workload import SET_BY_TESTNET, Workload, checked_keys
 from testnet.testnet_errors import DescriptionError
 
@@ -222,7 +223,8 @@ def swarm_config(fleet: Fleet, plan: Plan, bootstrap: str = "") -> PeerConfig:
 def peer_config(fleet: Fleet, run: str, bootstrap: str = "", number: int = 0) -> PeerConfig:
     """Return the configuration that all peers share, as far as it is known without a program.
 
-    If it lists PeerIds, these are placeholders for those that the launcher creates.
+    If it lists PeerIds, these are placeholders for those that the launcher creates. Where a
+    key names a method that the program registers, it has its default.
 
     Args:
         run: name of the swarm.
@@ -235,6 +237,9 @@ def peer_config(fleet: Fleet, run: str, bootstrap: str = "", number: int = 0) ->
     workload = fleet.workload
     given = workload.given_keys(number)
     keys = {"swarm.name": run, **_defaults(fleet), **peer_files.without_replaced(given)}
+    if workload.program:
+        for key in own_methods(given):
+            del keys[key]
     keys["federate.client_num"] = fleet.peers
     keys["network.bootstrap"] = [bootstrap] if bootstrap else []
     if peer_files.lists_members(given):
@@ -296,7 +301,9 @@ def _check_config(fleet: Fleet) -> None:
         )
     for number in range(sites + 1):
         config = peer_config(fleet, fleet.name, number=number)
-        if not fleet.workload.program:
+        if fleet.workload.program:
+            check_own_methods(fleet.workload.program, fleet.workload.given_keys(number))
+        else:
             configured_recipe(config.task)
 
 
