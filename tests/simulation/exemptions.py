@@ -14,7 +14,7 @@ def describe_exemptions(
     Args:
         runs: for each, the first reason for which each invariant was off, if it ever was.
     """
-    yield "Runs in which an invariant of waiting was switched off at any time:"
+    yield "Runs in which an invariant was switched off at any time:"
     for name in invariants:
         reasons = Counter(run[name] for run in runs if name in run)
         shares = ", ".join(f"{why} {count / len(runs):.1%}" for why, count in reasons.most_common())

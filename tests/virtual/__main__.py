@@ -8,7 +8,7 @@ import sys
 from tests.simulation.exemptions import describe_exemptions
 from tests.virtual.cases import draw_case
 from tests.virtual.checks import INVARIANTS
-from tests.virtual.deadline_cases import ONE_MODEL, draw_deadline_case
+from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
 from tests.virtual.runner import open_runner
 
 
@@ -36,6 +36,7 @@ def main() -> int:
                 f"{len(case.trainings)} sites, {case.program}, {outcome.seconds:.0f} s in "
                 f"{outcome.cpu_seconds:.1f} s, trace {outcome.trace}",
                 *outcome.problems,
+                *(f"not checked: {name} ({why})" for name, why in outcome.exemptions.items()),
                 *(f"not injected: {fault}" for fault in outcome.missed),
                 sep="\n  ",
                 flush=True,
@@ -43,9 +44,8 @@ def main() -> int:
             drawn, missed = drawn + len(case.faults), missed + len(outcome.missed)
             if outcome.problems:
                 failed.append(seed)
-    print(
-        *describe_exemptions([ONE_MODEL] if options.deadlines else INVARIANTS, exemptions), sep="\n"
-    )
+    invariants = DEADLINE_INVARIANTS if options.deadlines else INVARIANTS
+    print(*describe_exemptions(invariants, exemptions), sep="\n")
     print(f"{drawn - missed} of {drawn} faults were injected. Failed seeds: {failed or 'none'}")
     if failed and not options.log:
         kind = " --deadlines" if options.deadlines else ""

@@ -11,7 +11,11 @@ from tests.virtual.ledger import TENSORS
 VALUES = 4096
 MODEL_BYTES = 4 * VALUES * len(TENSORS)
 ROUNDS_TO_REUNITE = 3
-ONE_MODEL = "one model again"  # the only check that a case can switch off
+ONE_MODEL = "one model again"
+NOBODY_LOST = "no site is lost"
+DEADLINE_INVARIANTS = (ONE_MODEL, NOBODY_LOST)  # the checks that a run can switch off
+SLOW_FOR_GOOD = "a link is slow for good"
+FINAL_MODELS_DIFFER = "the final models differ"
 LAYERS = {"chunk.compression": "progressive", "chunk.progressive_share": 0.1}
 DELTA = {"chunk.compression": "int8", "chunk.delta": True}
 TOPK = {"chunk.compression": "topk", "chunk.topk_share": 0.2}

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import trio
 
-from p2pfl_torrent import RoundReport
+from p2pfl_torrent import RoundReport, WarningIssued
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.user_events import DeadlineSet
@@ -47,10 +47,13 @@ class DeadlineSite:
     Attributes:
         history: the peer's events, with their times.
         fast_since: when its link has stopped being slow; infinite while it is.
+        is_lost: whether it has ended a round alone, and then left the run.
+        final: the model with which it has left.
     """
 
     peer: ArrayPeer
     id: str
+    final: Weights
 
     def __init__(self, number: int, case: Case, ledger: Ledger) -> None:
         self.number = number
@@ -58,6 +61,7 @@ class DeadlineSite:
         self.history: list[tuple[float, object]] = []
         self.exchanges: list[Exchange] = []
         self.fast_since = 0.0
+        self.is_lost = False
         self._case = case
         self._ledger = ledger
         self._machine = network.add(Machine(f"198.18.{number}.1", case.rate, 0.02))
@@ -83,6 +87,12 @@ class DeadlineSite:
         async with run_peer(self.peer):
             self.layout = self.peer.member.layout
             await self._train()
+        self.final = self.peer.final_weights.weights
+
+    def warnings(self, topic: str) -> list[str]:
+        """Return the messages of the peer's warnings on a topic."""
+        issued = (event for _, event in self.history if isinstance(event, WarningIssued))
+        return [warning.message for warning in issued if warning.topic == topic]
 
     def deadline_of(self, round: int) -> float:
         """Return a round's deadline, with its extension; infinite if it had none."""
@@ -100,6 +110,7 @@ class DeadlineSite:
             result = await self.peer.exchange(weights, samples_of(self.number), {})
             self.peer.finished(result.report)
             if result.report.solo:  # the others have taken it for dead, and finished the run
+                self.is_lost = True
                 return
             weights = {name: np.array((result.weights or weights)[name]) for name in TENSORS}
             self.exchanges.append(Exchange(round, began_at, timeline.now, result.report, weights))

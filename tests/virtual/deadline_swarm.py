@@ -9,13 +9,20 @@ from collections.abc import Iterator
 import numpy as np
 import trio
 
-from p2pfl_torrent import RoundFinished, WarningIssued
+from p2pfl_torrent import RoundFinished
+from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
 from p2pfl_torrent.core.user_events import ChunkReceived
 from tests.virtual.cases import Case, Outcome
-from tests.virtual.deadline_cases import ONE_MODEL, ROUNDS_TO_REUNITE
+from tests.virtual.deadline_cases import (
+    FINAL_MODELS_DIFFER,
+    NOBODY_LOST,
+    ONE_MODEL,
+    ROUNDS_TO_REUNITE,
+    SLOW_FOR_GOOD,
+)
 from tests.virtual.deadline_site import DeadlineSite, Exchange
-from tests.virtual.ledger import TENSORS, Ledger
+from tests.virtual.ledger import TENSORS, Ledger, Weights
 from tests.virtual.world import network, timeline
 
 GRACE = 3.0  # seconds after the deadline
@@ -54,10 +61,11 @@ class DeadlineSwarm:
 
     def _problems(self) -> Iterator[str]:
         yield from self._check_one_model()
+        yield from self._check_lost_sites()
+        yield from self._check_final_model()
         for site in self._sites:
-            for _, event in site.history:
-                if isinstance(event, WarningIssued) and event.topic == OTHER_RESULT:
-                    yield f"{site.name} reports a fault: {event.message}"
+            for message in site.warnings(OTHER_RESULT):
+                yield f"{site.name} reports a fault: {message}"
             for call in site.exchanges:
                 for problem in (*_check_return(site, call), *self._check_counted(site, call)):
                     yield f"{site.name} in round {call.report.round}: {problem}"
@@ -71,11 +79,32 @@ class DeadlineSwarm:
                 calls[call.report.next_round - 1].append(call)
         fast = [n for n in sorted(calls) if min(call.began_at for call in calls[n]) > fast_since]
         if len(fast) < ROUNDS_TO_REUNITE:
-            self._exemptions[ONE_MODEL] = "a link was slow until the last rounds"
+            is_for_good = any(link.last is None for link in self._case.slow_links)
+            self._exemptions[ONE_MODEL] = SLOW_FOR_GOOD if is_for_good else "a link recovered late"
         for round in fast[ROUNDS_TO_REUNITE - 1 :]:
-            models = {b"".join(map(bytes, call.model.values())) for call in calls[round]}
+            models = {_to_bytes(call.model) for call in calls[round]}
             if len(models) > 1:
                 yield f"round {round} has ended with {len(models)} models"
+
+    def _check_lost_sites(self) -> Iterator[str]:
+        """Only a site with a slow link may be lost, and its user is warned."""
+        for site in self._sites:
+            if not site.is_lost:
+                continue
+            self._exemptions[NOBODY_LOST] = "a slow site has ended a round alone"
+            if not site.fast_since:
+                yield f"{site.name} is lost, although its link was never slow"
+            if not site.warnings(FINAL_MODEL):
+                yield f"{site.name} is lost, and has left without a warning about its model"
+
+    def _check_final_model(self) -> Iterator[str]:
+        """All sites that are not lost leave with one model, however slow their links are."""
+        holders = defaultdict(list)
+        for site in self._sites:
+            if not site.is_lost:
+                holders[_to_bytes(site.final)].append(site.name)
+        if len(holders) > 1:
+            yield f"{FINAL_MODELS_DIFFER}: {' | '.join(map(' '.join, holders.values()))}"
 
     def _check_counted(self, site: DeadlineSite, call: Exchange) -> Iterator[str]:
         """The model has all chunks that came in time, and those that the report lists."""
@@ -118,6 +147,10 @@ class DeadlineSwarm:
         for site in self._sites:
             text = text.replace(site.id, site.name)
         return sorted(text.splitlines())
+
+
+def _to_bytes(model: Weights) -> bytes:
+    return b"".join(model[name].tobytes() for name in TENSORS)
 
 
 def _check_return(site: DeadlineSite, call: Exchange) -> Iterator[str]:
