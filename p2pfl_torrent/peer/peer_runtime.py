@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 
@@ -33,7 +33,7 @@ class PeerRuntime:
         total: number of rounds of the run.
         is_networked: whether updates are exchanged at all.
         num_checkpoints: how many checkpoints to keep.
-        bytes_sent: as ``Runtime.bytes_sent``.
+        bytes_sent, downloaders: as the methods of ``Runtime``.
     """
 
     def __init__(
@@ -50,6 +50,7 @@ class PeerRuntime:
         state_fetcher: StateFetcher,
         emit: Callable[[PeerEvent], None],
         bytes_sent: Callable[[], int],
+        downloaders: Callable[[], Set[PeerId]],
         nursery: trio.Nursery,
     ) -> None:
         self._nursery = nursery
@@ -66,6 +67,7 @@ class PeerRuntime:
         self._state_fetcher = state_fetcher
         self._emit = emit
         self._bytes_sent = bytes_sent
+        self._downloaders = downloaders
         self._contained: dict[PeerId, tuple[bytes, ...]] = {}
 
     def now(self) -> float:
@@ -122,7 +124,12 @@ class PeerRuntime:
         return self._contained.get(member, ())
 
     async def fetch_state(
-        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
+        self,
+        holders: Callable[[], Sequence[PeerId]],
+        base_hash: bytes,
+        until: float,
+        *,
+        is_final: bool = False,
     ) -> dict[str, Array] | None:
         if self._start_weights is not None and self._start_weights.hash == base_hash:
             return self._start_weights.weights
@@ -130,7 +137,9 @@ class PeerRuntime:
             with suppress(StoreError):  # unless they were downloaded before a restart
                 return await trio.to_thread.run_sync(self._checkpoints.load, 0, base_hash)
         similar = None if self._start_weights is None else self._start_weights.weights
-        return await self._state_fetcher.fetch_from_all(holders, base_hash, until, similar)
+        return await self._state_fetcher.fetch_from_all(
+            holders, base_hash, until, similar, is_final=is_final
+        )
 
     async def fetch_by_patches(
         self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
@@ -139,6 +148,9 @@ class PeerRuntime:
 
     def bytes_sent(self) -> int:
         return self._bytes_sent()
+
+    def downloaders(self) -> Set[PeerId]:
+        return self._downloaders()
 
     # --- what is stored ----------------------------------------------------------------------
 

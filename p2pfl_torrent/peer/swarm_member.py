@@ -167,6 +167,7 @@ class SwarmMember:
             state_fetcher=sharing.fetcher,
             emit=self._emit,
             bytes_sent=self._bytes_sent,
+            downloaders=self.shared_files.downloaders,
             nursery=nursery,
         )
         self._accountant = PrivacyAccountant(local, plan, exchange.disk_writer)

@@ -13,7 +13,7 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED, Claim, Derivation
+from p2pfl_torrent.core.exchange.state_votes import FINAL_PATIENCE, MAX_ASKED, Claim, Derivation
 from p2pfl_torrent.core.exchange.waiting import Patience, transfer_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
@@ -209,9 +209,16 @@ class TrainingPeer(ABC):
     # --- weights from other members ----------------------------------------------------------
 
     async def fetch_state(
-        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
+        self,
+        holders: Callable[[], Sequence[PeerId]],
+        base_hash: bytes,
+        until: float,
+        *,
+        is_final: bool = False,
     ) -> dict[str, Array] | None:
         """See ``Runtime.fetch_state``. Tries one holder after the other."""
+        if is_final:
+            until = max(until, self.now() + FINAL_PATIENCE)
         for peer in holders():
             if self.now() < until:
                 state = await self._fetch_from(peer, base_hash, until)
@@ -253,6 +260,10 @@ class TrainingPeer(ABC):
     def bytes_sent(self) -> int:
         """See ``Runtime.bytes_sent``."""
         return self.node.machine.uploader.bytes_uploaded + self.node.state_bytes_sent
+
+    def downloaders(self) -> frozenset[PeerId]:
+        """See ``Runtime.downloaders``. A simulated download shows only in ``bytes_sent``."""
+        return frozenset()
 
     # --- the disk ----------------------------------------------------------------------------
 

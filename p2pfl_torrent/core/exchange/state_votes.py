@@ -14,6 +14,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
 
 MAX_EXTENSIONS = 100  # how many times its time-out a download of weights may take, if it progresses
+FINAL_PATIENCE = 120.0  # seconds for which the final model may pause: two pieces at 9 kbit/s
 ASK_PATIENCE = 10.0  # seconds to wait for a claim
 MAX_ASKED = 8  # members asked at once, a sufficient sample of a swarm of any size
 

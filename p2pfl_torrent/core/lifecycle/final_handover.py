@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, FINAL_PATIENCE, MAX_ASKED
 from p2pfl_torrent.core.exchange.waiting import Goal, Reason
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
@@ -17,6 +17,7 @@ from p2pfl_torrent.core.user_events import WaitingToLeave, WarningIssued
 
 FIRST_PAUSE, MAX_PAUSE = 0.1, 2.0  # seconds between two checks; the pause doubles each time
 QUIET_STAY = 15.0  # seconds; a shorter stay is not reported
+SLOW_ANSWER = 30.0  # seconds for a claim that waits behind chunks on a slow link
 FINAL_MODEL = "final model"  # the topic of the warning that others may have left with another
 
 
@@ -44,6 +45,7 @@ class FinalHandover:
         self._sample: Collection[PeerId] = ()  # members that are no neighbours, and have answered
         self._is_awaited = False  # whether a peer is joining, and so will need the weights
         self._progress: object = None  # what `_has_progressed` saw last
+        self._overdue: set[PeerId] = set()  # members whose last answer did not arrive in time
         self._requests_at_report = math.inf  # earlier requests to go on were meant for a round
 
     async def run(self, *, is_restart: bool) -> TakenState | None:
@@ -85,11 +87,14 @@ class FinalHandover:
             must_wait |= (
                 Reason.AWAY in reasons and not is_restart and self._life.round > self._life.total
             )
-            if idle >= linger or (self._is_done(others, is_restart=is_restart) and not must_wait):
+            limit = linger
+            if linger and self._has_slow_link(others):
+                limit = max(linger, FINAL_PATIENCE)
+            if idle >= limit or (self._is_done(others, is_restart=is_restart) and not must_wait):
                 self._warn_of_other_models(is_restart=is_restart)
                 return taken
             if self._runtime.now() >= began_at + QUIET_STAY:
-                self._report_once({*others, *(wait.member for wait in waits)}, linger - idle)
+                self._report_once({*others, *(wait.member for wait in waits)}, limit - idle)
             await self._runtime.sleep(pause)
             pause = min(MAX_PAUSE, 2 * pause)
 
@@ -137,13 +142,24 @@ class FinalHandover:
         )
 
     def _is_done(self, others: Collection[PeerId], *, is_restart: bool) -> bool:
-        """Whether no other member needs this peer any more."""
+        """Whether no other member needs this peer any more, and this peer needs none of them.
+
+        Members need not agree on this: each leaves by its own view, or after ``linger``.
+        """
+        # This comes first because a joining peer is not among the others. It may be a site that
+        # has missed the end, and this peer may be the only one that still has the model.
         if self._is_awaited:
             return False
+        # At the end of a run, no others means that they have left. After a restart it may mean
+        # that they are still starting, unless one was seen to train on: it serves them instead.
         if not others:
             return not is_restart or bool(self._ahead) or not self._lacks_members()
+        # Nobody will take over another's weights: each site has its own model, or none has the
+        # majority that a robust rule needs. The others need only this peer's update of the round.
         if not self._is_shared or self._common_model(is_restart=is_restart) is None:
             return all(peer in self._final for peer in others)
+        # To have finished is not enough. A member with other weights either downloads this peer's,
+        # or has those that this peer has yet to download.
         return all(self._final.get(peer) == self._life.base_hash for peer in others)
 
     async def _update_final_hashes(self, others: Collection[PeerId]) -> None:
@@ -152,7 +168,11 @@ class FinalHandover:
         if any(peer in self._final for peer in different):
             different = list(others)  # any of them may have taken over the other weights
         joining = self._life.membership.joining() - {self._life.membership.local}
-        claims = await self._runtime.ask_claims([*different, *sorted(joining)], ASK_PATIENCE)
+        patience = ASK_PATIENCE if self._overdue.isdisjoint(others) else SLOW_ANSWER
+        overdue_at = self._runtime.now() + ASK_PATIENCE
+        claims = await self._runtime.ask_claims([*different, *sorted(joining)], patience)
+        is_slow = self._runtime.now() >= overdue_at  # a member without a claim answers at once
+        self._overdue = set(different) - claims.keys() if is_slow else set()
         self._is_awaited = not joining.isdisjoint(claims)
         for peer, (round, base_hash) in claims.items():
             if round == self._life.round:
@@ -176,7 +196,7 @@ class FinalHandover:
         holders = [peer for peer, theirs in self._final.items() if theirs == final]
         contained = self._life.contained_at(holders)
         until = self._runtime.now() + self._life.round_terms.exchange_timeout
-        arrays = await self._runtime.fetch_state(holders.copy, final, until)
+        arrays = await self._runtime.fetch_state(holders.copy, final, until, is_final=True)
         if arrays is None:
             return None
         taken = TakenState(self._life.round, final, arrays, attested=True, contained=contained)
@@ -217,23 +237,44 @@ class FinalHandover:
         if not self._is_shared or not (others or (2 * holders <= count and not is_restart)):
             return
         cause = f"{others} left with another" if others else "the others may have another"
-        advice = (
-            "They were apart when the run ended. Start all peers again at the same time, and each "
-            "takes the model that most of them have."
+        message = (
+            f"This peer's final model may not be the swarm's: it is known to be that of {holders} "
+            f"of {count} members, and {cause}. {self._advice(is_restart=is_restart)}"
         )
-        if self._common_model(is_restart=is_restart) is None:
-            advice = (
+        self._runtime.emit(WarningIssued(FINAL_MODEL, message))
+
+    def _advice(self, *, is_restart: bool) -> str:
+        """Say why the members did not end with one model, as far as known here, and what to do."""
+        common = self._common_model(is_restart=is_restart)
+        if common is None:
+            return (
                 "No model has a majority, so with clipping or a robust rule each peer keeps its "
                 "own. Use the model of a site that you trust."
             )
-        message = (
-            f"This peer's final model may not be the swarm's: it is known to be that of {holders} "
-            f"of {count} members, and {cause}. {advice}"
+        if common != self._life.base_hash:
+            reason = "The download of their model did not finish: it stalled, or they left first."
+        elif not self._overdue.isdisjoint(self._others()):
+            reason = "The answers of running members did not arrive: a link is too slow or blocked."
+        else:
+            reason = "A site was cut off or behind when the others left, as on a slow link."
+        return (
+            f"{reason} Start all peers again at the same time, and each takes the model that most "
+            "of them have. Or copy the file that `p2pfl-torrent export` writes at one of those "
+            "sites. With a longer bittorrent.linger, sites wait longer for each other."
         )
-        self._runtime.emit(WarningIssued(FINAL_MODEL, message))
 
     def _has_progressed(self, others: Collection[PeerId]) -> bool:
         """Whether any member has come closer to the final model since the last call."""
         before = self._progress
-        self._progress = self._runtime.bytes_sent(), len(others), dict(self._final)
+        runtime = self._runtime
+        downloaders = runtime.downloaders() & set(others)
+        self._progress = runtime.bytes_sent(), len(others), dict(self._final), downloaders
         return before != self._progress
+
+    def _has_slow_link(self, others: Collection[PeerId]) -> bool:
+        """Whether bytes may be on their way to or from a member, although no progress is visible.
+
+        Bytes count as sent when the system accepts them, and a slow link delivers them much later.
+        A member that is merely frozen does not count for long, since it is declared dead.
+        """
+        return not self._overdue.union(self._runtime.downloaders()).isdisjoint(others)

@@ -197,7 +197,10 @@ class Lifecycle:
             arrays, contained = None, self.contained_at(holders)
             runtime.feed(ev.FetchingState(is_fetching=True))
             try:
-                arrays = await runtime.fetch_state(holders.copy, base_hash, until)
+                is_final = round > self.total
+                arrays = await runtime.fetch_state(
+                    holders.copy, base_hash, until, is_final=is_final
+                )
             finally:
                 if arrays is None:
                     runtime.feed(ev.FetchingState(is_fetching=False))
@@ -227,7 +230,10 @@ class Lifecycle:
                 return replace(taken, behind=gap)  # one member must not overrule a quorum
             if round >= self.total:
                 until = runtime.now() + patience
-                arrays = await runtime.fetch_state(holders.copy, base_hash, until)
+                is_final = round > self.total
+                arrays = await runtime.fetch_state(
+                    holders.copy, base_hash, until, is_final=is_final
+                )
             elif gap < last_gap:
                 arrays = await runtime.fetch_by_patches(holders.copy, base_hash, patience)
             if arrays is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -112,9 +112,18 @@ class Runtime(Protocol):
         ...
 
     async def fetch_state(
-        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
+        self,
+        holders: Callable[[], Sequence[PeerId]],
+        base_hash: bytes,
+        until: float,
+        *,
+        is_final: bool = False,
     ) -> dict[str, Array] | None:
-        """Download the weights with this hash; None if they do not arrive in time."""
+        """Download the weights with this hash; None if they do not arrive in time.
+
+        Args:
+            is_final: they are the result of the run, and get at least ``FINAL_PATIENCE``.
+        """
         ...
 
     async def fetch_by_patches(
@@ -125,6 +134,10 @@ class Runtime(Protocol):
 
     def bytes_sent(self) -> int:
         """Bytes of updates and weights that others have downloaded from this peer."""
+        ...
+
+    def downloaders(self) -> Set[PeerId]:
+        """The peers that are downloading weights from this peer now."""
         ...
 
     # --- rounds ------------------------------------------------------------------------------

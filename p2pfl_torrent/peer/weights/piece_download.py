@@ -14,13 +14,12 @@ from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.checkpoint_pieces import PieceList, PieceRequests, next_batch_size
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
-from p2pfl_torrent.peer.weights.download_progress import Progress
+from p2pfl_torrent.peer.weights.download_progress import MAX_SENDERS, Progress
 from p2pfl_torrent.peer.weights.shared_files import HASHED_AT_A_TIME
 from p2pfl_torrent.protocols import piece_protocol as protocol
 from p2pfl_torrent.store.partial_download import PartialDownload, ReadAt
 from p2pfl_torrent.store.store_errors import StoreError
 
-MAX_SENDERS = 12  # peers that are asked at a time, of which MAX_ASKED may be holders
 POLL_INTERVAL = 0.5  # seconds until a peer is asked again that had nothing to offer
 MAX_RETRY_DELAY = 8.0  # seconds until a peer that failed is asked again; the delay doubles
 PROGRESS_SHARE = 0.01  # of the file; a download that gains less has stalled
@@ -135,7 +134,8 @@ class PieceDownload:
         """Begin to download from some of these peers, until ``most`` of them are active."""
         excluded, now = self._active | self.rivals | self.corrupt, trio.current_time()
         due_at = {p: self._retries.get(p, (-math.inf, 0))[0] for p in peers if p not in excluded}
-        room = min(most - len(self._active.intersection(peers)), MAX_SENDERS - len(self._active))
+        unused = self._progress.max_senders - len(self._active)
+        room = min(most - len(self._active.intersection(peers)), unused)
         for peer in sorted(due_at, key=due_at.__getitem__)[: max(0, room)]:
             if due_at[peer] <= now:
                 self._active.add(peer)
@@ -207,6 +207,7 @@ class PieceDownload:
                     await _pause(changed)
                 wanted, changed = requests.wanted(now(), seconds, pending), self._changed
                 await protocol.request_pieces(stream, batch, wanted, count)
+                num_bytes = sum(pieces.span(index)[1] for index in pending[:arriving])
                 for index in pending[:arriving]:
                     data = await protocol.read_bytes(stream, pieces.span(index)[1])
                     if not pieces.matches(index, data):
@@ -217,6 +218,7 @@ class PieceDownload:
                 if arriving:
                     seconds = now() - began
                     count = next_batch_size(count, arriving, seconds, round_trip)
+                    self._progress.record_batch(num_bytes, seconds)
         finally:
             requests.release(pending)
 

@@ -92,11 +92,16 @@ class SharedFiles:
         self._rng = rng
         self._files: dict[bytes, SharedFile] = {}
         self._hashing = trio.Lock()
+        self._downloaders: list[PeerId] = []  # an entry for each open stream
 
     @property
     def has_takers(self) -> bool:
         """Whether any peer is catching up from this peer's files."""
         return self._hashing.locked() or any(each.is_needed for each in self._files.values())
+
+    def downloaders(self) -> set[PeerId]:
+        """Return the peers that have a file open."""
+        return set(self._downloaders)
 
     def chain(self, start: bytes, result: bytes) -> Sequence[Patch]:
         """As ``PieceSource.chain``."""
@@ -116,9 +121,11 @@ class SharedFiles:
         if len(shared.takers) < MAX_TAKERS:
             shared.takers.add(peer)
         shared.streams += 1
+        self._downloaders.append(peer)
         try:
             yield shared
         finally:
+            self._downloaders.remove(peer)
             shared.streams -= 1
             shared.closed_at = trio.current_time()
 

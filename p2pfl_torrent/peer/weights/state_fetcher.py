@@ -7,6 +7,7 @@ is right.
 
 from __future__ import annotations
 
+import math
 import random
 from bisect import bisect_right
 from collections import Counter
@@ -23,6 +24,7 @@ import trio
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
 from p2pfl_torrent.core.exchange.state_votes import (
     ASK_PATIENCE,
+    FINAL_PATIENCE,
     MAX_ASKED,
     MAX_EXTENSIONS,
     Derivation,
@@ -160,6 +162,7 @@ class StateFetcher:
         similar: Arrays | None = None,
         *,
         is_kept: bool = True,
+        is_final: bool = False,
     ) -> Weights | None:
         """Fetch the weights with this hash from several members at once; faster ones send more.
 
@@ -172,6 +175,8 @@ class StateFetcher:
             similar: weights that may have some of the pieces, beside this peer's checkpoints.
             is_kept: False for weights that only a merge needs. Their download can run beside
                 another, so it leaves no file, uses no patches, and does not wait for a full disk.
+            is_final: True for the result of the run. No round waits for it, and no later download
+                can replace it, so this one suits the slowest link rather than the fastest.
 
         Returns:
             The weights as views of a mapped file; None if no member has them, or they did not
@@ -180,12 +185,14 @@ class StateFetcher:
         Raises:
             StoreError: the disk fails.
         """
-        patience = deadline - trio.current_time()
+        patience = max(deadline - trio.current_time(), FINAL_PATIENCE if is_final else -math.inf)
         stored = downloads.downloaded_weights(self._directory).get(base_hash)
         weights = await self._load(stored, base_hash)
         if weights is None and is_kept:
-            weights = await self.fetch_by_patches(members, base_hash, patience, similar)
-        progress = Progress(patience, self._size, self._emit)
+            weights = await self.fetch_by_patches(
+                members, base_hash, patience, similar, is_final=is_final
+            )
+        progress = Progress(patience, self._size, self._emit, begins_with_one=is_final)
         deadline = progress.scope.deadline
         with progress.scope:
             while weights is None:
@@ -280,7 +287,13 @@ class StateFetcher:
     # --- patches -----------------------------------------------------------------------------
 
     async def fetch_by_patches(
-        self, members: Peers, base_hash: bytes, patience: float, similar: Arrays | None = None
+        self,
+        members: Peers,
+        base_hash: bytes,
+        patience: float,
+        similar: Arrays | None = None,
+        *,
+        is_final: bool = False,
     ) -> Weights | None:
         """As ``fetch_from_all``, but only by patches, and only if that takes fewer bytes.
 
@@ -295,9 +308,10 @@ class StateFetcher:
             missing.setdefault(*begun)
         direct = missing.pop(base_hash, self._size)
         # A single member can invent a chain, which must not delay the checkpoint for long.
-        patience = min(patience, max(CHAIN_PATIENCE, self._size / MAX_EXTENSIONS / MIN_CHAIN_RATE))
+        least = FINAL_PATIENCE if is_final else CHAIN_PATIENCE
+        patience = min(patience, max(least, self._size / MAX_EXTENSIONS / MIN_CHAIN_RATE))
         for start, lacking in missing.items():
-            progress = Progress(patience, self._size, self._emit)
+            progress = Progress(patience, self._size, self._emit, begins_with_one=is_final)
             with progress.scope:
                 chain, holders = await self._ask_chain(members, start, base_hash, direct - lacking)
                 if not chain:

@@ -77,7 +77,7 @@ class FakeRuntime:
         return ()
 
     async def fetch_state(
-        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float
+        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float, **_: bool
     ) -> dict[str, Array] | None:
         return WEIGHTS if base_hash in self.given else None
 
@@ -281,7 +281,7 @@ async def test_a_slow_download_follows_the_swarm(
     [(2, [1_000_000, 4], 3), (2, [19, 1], 0), (2, [19], 0), (4, [19], 0), (1, [4], 3)],
 )
 async def test_one_of_several_members_cannot_postpone_a_newcomer(num_members, claimed, behind):
-    async def fetch_slowly(holders, base_hash, until):
+    async def fetch_slowly(holders, base_hash, until, **_):
         runtime.time += 30.0
         runtime.claims = {OTHERS[k]: (round, b"later") for k, round in enumerate(claimed)}
         return WEIGHTS if base_hash == bytes([1]) else None

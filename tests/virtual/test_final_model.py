@@ -1,0 +1,62 @@
+"""A site on a slow link leaves with the common model, or is told why not and how to get it."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.virtual.cases import Case, SlowLink
+from tests.virtual.ledger import TENSORS
+from tests.virtual.runner import open_runner
+
+pytestmark = pytest.mark.slow
+
+MESH = {"federate.mode": "swarm", "topology.type": "mesh"}
+REDUCE = {"federate.mode": "reduce"}
+
+
+@pytest.fixture(scope="module")
+def run():
+    with open_runner() as run:
+        yield run
+
+
+def slow_case(settings, kilobytes, kbits):
+    """Three rounds with a deadline of 10 s, in which the last of four sites is slow."""
+    return Case(
+        trainings=(2, 2, 2, 2),
+        rounds=3,
+        settings={"bittorrent.timeout": 10, **settings},
+        values=1000 * kilobytes // (4 * len(TENSORS)),
+        rate=2.5e6,
+        slow_links=(SlowLink(3, 125 * kbits, 1, None),),
+    )
+
+
+def final_models(outcome):
+    return dict(re.findall(r"(s\d) ROUND \d+: [\w ]+, model (\w+)", "\n".join(outcome.log)))
+
+
+def last_event_at(outcome, site):
+    return max(float(line.split()[0]) for line in outcome.log if line.split()[1] == site)
+
+
+@pytest.mark.parametrize(
+    ("settings", "kilobytes", "kbits"),
+    [(MESH, 150, 64), (REDUCE, 150, 32), (MESH, 600, 64)],
+    ids=["a piece takes longer than the deadline", "reduce", "many pieces"],
+)
+def test_a_slow_site_leaves_with_the_common_model(settings, kilobytes, kbits, run):
+    outcome = run(slow_case(settings, kilobytes, kbits))
+    models = final_models(outcome)
+    assert len(models) == 4
+    assert len(set(models.values())) == 1
+    assert any("s3" in line and "has taken theirs" in line for line in outcome.log)
+
+
+def test_a_link_that_carries_nothing_does_not_keep_the_others(run):
+    outcome = run(slow_case(MESH, 150, 0.1))
+    [ended_at] = (float(line.split()[0]) for line in outcome.log if "s0 ROUND 3" in line)
+    assert last_event_at(outcome, "s0") < ended_at + 100
+    assert any(line.split()[1] == "s3" and "p2pfl-torrent export" in line for line in outcome.log)
