@@ -25,7 +25,7 @@ from safetensors.torch import load_file, save_file
 
 from p2pfl_torrent import ManifestSeen, Peer, Site, attach
 from scripts.record_studies import SITES, site_settings
-from scripts.record_swarms import PATIENCE, command, merged, pack, small_model, train
+from scripts.record_swarms import PATIENCE, Sections, command, merged, pack, small_model, train
 
 ROUNDS = 3
 TOTAL_STEPS = 6
@@ -37,16 +37,26 @@ def checkpoint_of(number: int) -> Path:
     return Path(f"checkpoint-{number}.safetensors")
 
 
-def run_loops(stops: Callable[[int, Site], bool] = lambda number, site: False) -> list[Site]:
+def has_open_round() -> bool:
+    """Whether a site has stored its training of a round that has stayed open."""
+    return any(Path().glob("state-*/open-round/*/*"))
+
+
+def run_loops(
+    stops: Callable[[int, Site], bool] = lambda number, site: False, keys: Sections | None = None
+) -> list[Site]:
     """Run the sites of the working directory from their checkpoints, on free ports.
 
     Site n has n samples, and lowers all weights by n + s in step s.
 
     Args:
         stops: called after each checkpoint; whether the site with this number leaves its loop.
+        keys: replace those of the sites' files.
     """
     addresses: list[str] = []
-    listens, have_joined = threading.Event(), threading.Barrier(len(SITES))
+    listens = threading.Event()
+    # A site finishes an open round within ``attach``, so the others must not wait for its return.
+    have_joined = threading.Barrier(1 if has_open_round() else len(SITES))
 
     def on_address(address: str) -> None:
         addresses.append(address)
@@ -63,7 +73,7 @@ def run_loops(stops: Callable[[int, Site], bool] = lambda number, site: False) -
         network = {"listen": ["/ip4/127.0.0.1/tcp/0"], "announce": [], "bootstrap": addresses[:1]}
         site = attach(
             model,
-            config=merged(site_settings()[number - 1], {"network": network}),
+            config=merged(site_settings()[number - 1], {"network": network}, keys or {}),
             num_samples=number,
             total_steps=TOTAL_STEPS,
             steps_done=done,
@@ -117,7 +127,25 @@ def run_until_killed() -> None:
     run_loops(stops)
 
 
-LOOPS = {"loop-closed": run_until_closed, "loop-killed": run_until_killed}
+def run_until_stranded() -> None:
+    """Let site 1 finish its training of round 2, which stays open: the others have left halfway."""
+    halfway = threading.Barrier(len(SITES))
+
+    def stops(number: int, site: Site) -> bool:
+        if site.steps_done == RECORDED_STEPS:
+            halfway.wait(PATIENCE)
+            return number != 1
+        return site.is_finished
+
+    run_loops(stops, {"federate": {"absence_timeout": 3, "wait_timeout": 3}})
+    assert has_open_round()
+
+
+LOOPS = {
+    "loop-closed": run_until_closed,
+    "loop-killed": run_until_killed,
+    "loop-stranded": run_until_stranded,
+}
 
 
 def record(run: Callable[[], None], archive: Path, sites: str = "abc") -> None:

@@ -21,9 +21,11 @@ import tarfile
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
+from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import trio
@@ -43,6 +45,9 @@ PATIENCE = 60.0  # seconds; the machine may be busy
 RECORDED_ROUNDS = 3
 TOTAL_ROUNDS = 6
 DAYS = 36_500  # validity of the invitations, so that the tests do not expire
+SLOW_RATE = 2000  # bytes per second
+
+peer_number: ContextVar[int] = ContextVar("peer_number")
 
 Sections = Mapping[str, Mapping[str, Any]]
 BeforeExchange = Callable[[AsyncPeer, int], Awaitable[None]]
@@ -72,6 +77,13 @@ MESH: Sections = {
     "federate": {"mode": "auto", "client_num": 5},
     "topology": {"type": "mesh", "connections": 2},
 }
+CUT_MESH: Sections = {
+    **MESH,
+    "bittorrent": {"timeout": 10},
+    "chunk": {"progressive_share": 0.25},
+}
+"""Recorded as ``cut-mesh``: the first peer misses updates in round 2, and rebases in round 3."""
+
 SWARMS: Mapping[str, Sections] = {
     "plain": {"federate": {"client_num": 3}},
     "invited": {"security": {"admission": "invitation"}},
@@ -189,6 +201,7 @@ async def run_swarm(
         listens.set()
 
     async def take_part(number: int) -> None:
+        peer_number.set(number)
         place = folder / str(number)
         storage = {"state_dir": str(place / "state"), "run_dir": str(place / "run")}
         own: dict[str, dict[str, Any]] = {"storage": storage, "network": {"bootstrap": addresses}}
@@ -228,11 +241,13 @@ async def run_swarm(
 
 
 def record(name: str, archive: Path) -> None:
-    """Run the fleet, or one of ``SWARMS`` for some rounds, and pack its directories."""
+    """Run the fleet, or a swarm for some rounds, and pack its directories."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         if name == "fleet":
             run_fleet(folder)
+        elif name == "cut-mesh":
+            run_with_slow_link(folder)
         else:
             run_and_stop(name, folder)
         pack(folder, archive)
@@ -278,6 +293,32 @@ def run_and_stop(name: str, folder: Path) -> None:
         assert victim.exitcode == -signal.SIGKILL
     else:
         trio.run(run_swarm, folder, RECORDED_ROUNDS)
+
+
+def run_with_slow_link(folder: Path) -> None:
+    """Run ``CUT_MESH`` for some rounds. From round 2 on, the first peer receives slowly."""
+    (folder / "swarm.yaml").write_text(yaml.safe_dump(merged(COMMON, CUT_MESH)), encoding="utf-8")
+    read = os.readv  # with which peers read their sockets
+    is_slow = False
+    free_at = 0.0
+
+    async def slow_down(peer: AsyncPeer, round: int) -> None:
+        nonlocal is_slow
+        is_slow = round >= 2
+
+    def read_slowly(socket: int, buffers: list[memoryview]) -> int:
+        nonlocal free_at
+        if not is_slow or peer_number.get() != 1:
+            return read(socket, buffers)
+        if trio.current_time() < free_at:
+            raise BlockingIOError
+        count = read(socket, [buffers[0][: SLOW_RATE // 10]])
+        free_at = trio.current_time() + count / SLOW_RATE
+        return count
+
+    with mock.patch.object(os, "readv", read_slowly):
+        reports = trio.run(run_swarm, folder, RECORDED_ROUNDS, slow_down)
+    assert any(owner.is_rebased for report in reports[0] for owner in report.owners)
 
 
 def command(*arguments: str | Path) -> str:
@@ -333,7 +374,7 @@ def main(arguments: list[str]) -> None:
     """Record the named swarms, by default all."""
     folder = Path(arguments[0])
     folder.mkdir(parents=True, exist_ok=True)
-    for name in arguments[1:] or (*SWARMS, "fleet"):
+    for name in arguments[1:] or (*SWARMS, "cut-mesh", "fleet"):
         record(name, folder / f"{name}.tar.xz")
 
 

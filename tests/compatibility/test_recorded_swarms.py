@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
+from p2pfl_torrent import RoundFinished
 from p2pfl_torrent.peer.export.model_export import export_model
 from p2pfl_torrent.peer.export.model_record import verify_files
+from p2pfl_torrent.runlog import read_events
 from scripts.record_swarms import RECORDED_ROUNDS, SWARMS, TOTAL_ROUNDS, run_swarm
-from tests.compatibility.archives import FORMATS, unpack
+from tests.compatibility.archives import FORMATS, each_recorded, unpack
 
 # Protected swarms get advice on their settings, such as that two of three sites can read the third.
 ADVISED = pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
@@ -96,3 +98,31 @@ async def test_what_a_swarm_with_layers_has_stored_counts_at_most_once(
     after = mean_weight(state_dirs[0], TOTAL_ROUNDS)
     assert trained < before / 0.9, "the recorded layers must have left out a good part"
     assert 1.01 * trained <= after <= 0.99 * before
+
+
+@pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")  # that the models differ
+@each_recorded("cut-mesh.tar.xz")
+async def test_a_mesh_that_a_deadline_has_cut_gets_one_model_again(
+    path: Path, tmp_path: Path, processor_clock
+) -> None:
+    state_dirs = sorted(unpack(path, tmp_path).glob("*/state"))
+    events = [logged.event for logged in read_events(tmp_path / "1" / "run")]
+    *_, last = (event.report for event in events if isinstance(event, RoundFinished))
+    assert last.closed_by == "deadline"
+    assert any(owner.is_rebased for owner in last.owners)
+    before = [mean_weight(each, RECORDED_ROUNDS) for each in state_dirs]
+    assert before[0] != before[1]
+
+    reports = await run_swarm(tmp_path, TOTAL_ROUNDS)
+    rounds = list(range(RECORDED_ROUNDS + 1, TOTAL_ROUNDS + 1))
+    assert [[report.round for report in of_peer] for of_peer in reports] == [rounds] * len(reports)
+    assert len({of_peer[-1].model_hash for of_peer in reports}) == 1
+
+    # Peer n lowers all weights by n + round in each round, and has n samples.
+    numbers = range(1, len(state_dirs) + 1)
+    trained = -sum(n * (n + round) for n in numbers for round in rounds) / sum(numbers)
+    assert mean_weight(state_dirs[0], TOTAL_ROUNDS) == pytest.approx(before[1] + trained, rel=0.02)
+    for state_dir in state_dirs[:2]:
+        model = state_dir.with_name("model.safetensors")
+        verified = verify_files(model, export_model(state_dir, model).record)
+        assert len(verified.confirmed_by) == len(reports)
