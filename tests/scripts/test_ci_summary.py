@@ -37,6 +37,35 @@ def test_an_image_without_an_engine_is_skipped(tmp_path: Path) -> None:
     assert summary_of(".ci/engine image", PATH=path, TMPDIR=str(tmp_path)) == "skipped 0"
 
 
+@pytest.mark.parametrize("on_github", [True, False])
+@pytest.mark.parametrize("is_mounted", [True, False])
+def test_only_a_container_on_github_gets_an_engine_of_its_own(on_github, is_mounted, tmp_path):
+    """An engine answers at the usual socket; in that container, it is the host's."""
+    programs = {
+        "mountpoint": "true" if is_mounted else "false",
+        "debootstrap": "false",
+        "dockerd": 'echo "$@" >"$TMPDIR/started"',
+        "docker": '[ -z "$DOCKER_HOST" ] || grep -qse "--host $DOCKER_HOST" "$TMPDIR/started"',
+    }
+    for name, script in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    variables = {
+        "PATH": f"{tmp_path}:{os.environ['PATH']}",
+        "TMPDIR": str(tmp_path),
+        "DOCKER_HOST": "",
+        "GITHUB_ACTIONS": "true" if on_github else "",
+    }
+    assert summary_of(".ci/engine base", **variables) == "ok 0"
+    host = subprocess.check_output([ROOT / ".ci/engine", "host"], env=variables, text=True).strip()
+    if on_github and is_mounted:
+        assert host.startswith(f"unix://{tmp_path}/")
+        assert (tmp_path / "started").read_text() == f"--host {host}\n"
+    else:
+        assert not host
+        assert not (tmp_path / "started").exists()
+
+
 @pytest.mark.thorough
 def test_an_environment_that_cannot_be_built_is_skipped(tmp_path: Path) -> None:
     without_tools = shlex.join(["env", f"PATH={tmp_path}", sys.executable])
