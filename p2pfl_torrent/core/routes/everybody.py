@@ -95,6 +95,8 @@ class EverybodyRoute(Route):
 
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
         chunks = self.chunks_fetched_by(peer, manifest.owner, manifest.round)
+        if self.exchange.policy.picker.selection == "random":  # the baseline must not follow ranks
+            return list(chunks)
         return sorted(chunks, key=manifest.ranks.__getitem__, reverse=True)
 
     def streams_work(self, since: float) -> bool:

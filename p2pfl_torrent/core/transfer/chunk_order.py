@@ -71,7 +71,9 @@ class ChunkOrder:
     def add_update(self, manifest: Manifest, ages: Sequence[int] | None) -> None:
         """Add an update; ``ages`` are the rounds since each of the owner's chunks was merged."""
         if manifest.priorities:
-            self._scores[manifest.update] = _Scores(manifest.priorities, manifest.priorities)
+            is_random = self._policy.selection == "random"
+            in_layers = self._draw_layer_order(manifest) if is_random else manifest.priorities
+            self._scores[manifest.update] = _Scores(in_layers, in_layers)
             return
         entries = manifest.entries
         if manifest.has_averages:  # few of its entries have a file, and none has a rank
@@ -93,6 +95,18 @@ class ChunkOrder:
         if self._policy.in_order:
             tie_breaks.sort(reverse=True)
         self._scores[manifest.update] = _Scores(priority, tie_breaks)
+
+    def _draw_layer_order(self, manifest: Manifest) -> list[float]:
+        """Priorities that keep the order of the layers, but draw that of the chunks in each.
+
+        A layer is useless without those before it.
+        """
+        layers = manifest.num_layers + 1  # the exact files come last
+        return [
+            (later_layers + drawn) / layers
+            for later_layers in reversed(range(layers))
+            for drawn in self._draw_tie_breaks(len(manifest.ranks))
+        ]
 
     def _draw_tie_breaks(self, chunks: int) -> list[float]:
         """Numbers between 0 and 1 in random order, one in each of as many equal intervals."""

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from p2pfl_torrent.core.peers import PeerId
-from tests.core.picker_pictures import picker
+from p2pfl_torrent.core.transfer.picker import Picker, PickerPolicy
+from tests.core.picker_pictures import Scene, picker
+from tests.core.transfer import test_layered_manifests as layered
 
 P1 = PeerId("p1")
 
@@ -125,3 +129,24 @@ def test_importance_decides_among_the_rarest_chunks_if_their_owner_may_be_too_sl
         scene.picker.set_deadline_pressure(0.0)
         chosen.add(scene.take("owner0", 1))
     assert chosen == set(first)
+
+
+def order_of_layers(selection: str, seed: int) -> list[tuple[int, int]]:
+    """Return the layer and the rank of each file of an update, in the order of the requests."""
+    manifest = layered.update([10, 20, 30, 0, 0, 0, 0, 0], ranks=(0, 1))
+    policy = PickerPolicy(selection=selection, random_first=0, active_requests=1)
+    scene = Scene(Picker(layout=layered.LAYOUT, policy=policy, rng=Random(seed)), [manifest])
+    scene.picker.add_update(manifest)
+    files = map(int, scene.holder("p0", "******").take("p0", 6))
+    return [(file // 2, manifest.entries[file].rank) for file in files]
+
+
+@pytest.mark.parametrize("selection", ["importance", "rarest_first"])
+def test_in_each_layer_the_important_chunks_come_first(selection: str) -> None:
+    assert order_of_layers(selection, 0) == [(0, 1), (0, 0), (1, 1), (1, 0), (2, 1), (2, 0)]
+
+
+def test_the_random_selection_keeps_the_order_of_the_layers_but_not_that_of_the_ranks() -> None:
+    orders = {tuple(order_of_layers("random", seed)) for seed in range(60)}
+    assert {tuple(layer for layer, _ in order) for order in orders} == {(0, 0, 1, 1, 2, 2)}
+    assert len(orders) == 2**3
