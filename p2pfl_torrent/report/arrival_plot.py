@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 MAX_ROWS = 24  # most updates to draw
 MAX_COLUMNS = 48  # most chunks to draw of each update; of more, only every second, third ...
+LEAD_IF_SORTED = 0.5  # of the important half, as a share of an update, if all of it comes first
 
 
 def plot_arrivals(run: RunSummary) -> Plot | None:
@@ -29,7 +30,8 @@ def plot_arrivals(run: RunSummary) -> Plot | None:
     number = peer.arrivals[0][1].round
     report = peer.rounds[number].report
     rows = sorted(chunks.items(), key=lambda each: run.name_of(each[0]))[:MAX_ROWS]
-    total = max(max(ranks) for _, ranks in rows) + 1
+    highest_rank = max(max(ranks) for _, ranks in rows)
+    total = max([highest_rank + 1, *(owner.total for owner in report.owners)])
     every = max(1, -(-total // MAX_COLUMNS))
 
     def draw(figure: Figure) -> None:
@@ -39,7 +41,8 @@ def plot_arrivals(run: RunSummary) -> Plot | None:
         axes = figure.add_subplot()
         for row, (_, ranks) in enumerate(rows):
             for column, rank in enumerate(ranks[::every]):
-                step = min(len(RANKS) - 1, rank * len(RANKS) // total)
+                more_important = total - 1 - rank  # chunks; rank 0 is the least important
+                step = more_important * len(RANKS) // total
                 axes.add_patch(
                     Rectangle(
                         (column * every + 0.5, row - 0.42),
@@ -76,7 +79,7 @@ def plot_arrivals(run: RunSummary) -> Plot | None:
 def _effect_of_importance(chunks: dict[str, list[int]]) -> str:
     """Say whether the more important half of the chunks arrived earlier on average."""
     places = [
-        (place / (len(ranks) - 1), rank < sorted(ranks)[len(ranks) // 2])
+        (place / (len(ranks) - 1), rank >= sorted(ranks)[len(ranks) // 2])
         for ranks in chunks.values()
         if len(ranks) > 1
         for place, rank in enumerate(ranks)
@@ -89,11 +92,11 @@ def _effect_of_importance(chunks: dict[str, list[int]]) -> str:
     chance = 1.75 / math.sqrt(len(places))  # three standard deviations for a random order
     if lead > chance:
         return "The more important half arrived earlier."
-    return (
-        "Importance made no difference."
-        if lead > -chance
-        else "The less important half arrived earlier."
-    )
+    if lead < -chance:
+        return "The less important half arrived earlier."
+    if chance > LEAD_IF_SORTED:
+        return "These are too few chunks to tell whether importance made a difference."
+    return "Importance made no difference."
 
 
 def _peer_to_plot(peers: Iterable[PeerSummary]) -> PeerSummary | None:

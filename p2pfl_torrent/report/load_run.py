@@ -58,7 +58,24 @@ def load_run(directory: Path) -> RunSummary:
         raise NoRunError(
             f"{directory} has no events yet, so there is nothing to report: try again later."
         )
+    _mark_early_ends(run)
     return run
+
+
+def _mark_early_ends(run: RunSummary) -> None:
+    """Give a reason to the peers that left in order, but before the others' last round.
+
+    Their logs say "finished", like those of the others.
+    """
+    reached = {
+        label: peer.last_report.next_round for label, peer in run.peers.items() if peer.last_report
+    }
+    furthest = max(reached.values(), default=1)
+    for label, peer in run.peers.items():
+        # A restarted peer may have come back only for the final model.
+        is_early = reached.get(label, 1) < furthest and peer.round and not peer.was_restarted
+        if is_early and peer.stopped is not None and peer.stopped[1] == "finished":
+            peer.stopped = peer.stopped[0], "its training ended before that of the others"
 
 
 def _accumulate_counts(samples: Iterable[Sample]) -> Iterator[Sample]:
@@ -222,4 +239,6 @@ class _PeerLogReader:
 
 def _is_better_to_plot(report: RoundReport, than: RoundReport | None) -> bool:
     """Whether to plot this round's arrivals: prefer incomplete rounds, then later ones."""
+    if report.late:  # its peer took the others' result, so the report counts none of its chunks
+        return False
     return than is None or report.completeness <= than.completeness

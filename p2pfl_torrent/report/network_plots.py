@@ -104,7 +104,7 @@ def plot_connect_times(run: RunSummary) -> Plot | None:
     return Plot(
         "connections",
         "Time to connect",
-        f"The peers had {counted(len(edges), 'edge')}. Opening one took {duration(median)} in the "
-        f"median; the slowest took {duration(seconds[-1])}.",
+        f"The peers opened {counted(len(edges), 'edge')} in all, also while they joined. Opening "
+        f"one took {duration(median)} in the median; the slowest took {duration(seconds[-1])}.",
         draw,
     )

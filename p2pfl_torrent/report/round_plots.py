@@ -55,7 +55,7 @@ def _plot_shared(run: RunSummary, file: str, name: str) -> Plot:
         axes.set_ylabel(name)
         set_round_axis(axes, [number for number, _ in run.rounds()])
 
-    caption = "The mean of what all members passed to exchange, weighted like the model."
+    caption = "The mean of the values that the members shared, weighted like the model."
     return Plot(file, f"Shared {name}", caption, draw)
 
 

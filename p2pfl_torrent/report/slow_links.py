@@ -141,7 +141,23 @@ def _find_cause_of_missing_data(by_peer: Mapping[str, PeerRound]) -> Iterator[Sl
         ):
             yield peer, SENT, 0.0, cut
     elif 2 * len(cut) > len(by_peer) >= MIN_PEERS:
-        yield "", RECEIVED, 0.0, cut
+        isolated = _find_isolated_peer(by_peer)
+        yield isolated, RECEIVED, 0.0, [by_peer[isolated]] if isolated else cut
+
+
+def _find_isolated_peer(by_peer: Mapping[str, PeerRound]) -> str:
+    """Return the peer that lacks updates while the others lack only its own; empty if none does.
+
+    Its link is then so full that even the announcement of its update has not come through.
+    """
+    gaps = [
+        {own.owner, receiver}
+        for receiver, done in by_peer.items()
+        for own in done.incomplete_owners
+        if own.status in ("partial", "missing")
+    ]
+    involved = (peer for peer in by_peer if all(peer in gap for gap in gaps))
+    return next((peer for peer in involved if gaps and was_cut_short(by_peer[peer])), "")
 
 
 def _find_slow_links(by_peer: Mapping[str, PeerRound]) -> Iterator[SlowLinkInRound]:
