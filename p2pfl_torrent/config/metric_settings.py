@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.shared_metrics import MAX_METRIC_NAME, MetricTerms
@@ -33,3 +35,17 @@ def check_metrics(config: Sections) -> None:
     if not best and (federate.patience or federate.greater_is_better):
         key = "patience" if federate.patience else "greater_is_better"
         raise ConfigError(f"federate.{key} is set, but federate.best_metric is not: set that too.")
+
+
+def metric_warnings(config: Sections) -> Iterator[str]:
+    """Yield a warning if ``federate.patience`` seems to have been taken for validations."""
+    federate = config.federate
+    patience = federate.patience
+    every = federate.evaluate_every
+    if 0 < patience < every and federate.best_metric != "loss":  # which is shared in every round
+        yield (
+            f"federate.patience is {patience} and counts rounds, but federate.evaluate_every is "
+            f"{every}, so the first validation without a better score ends the run. To wait for "
+            f"{patience} {'validation' if patience == 1 else 'validations'}, set federate.patience "
+            f"to {patience * every} at every site."
+        )

@@ -17,7 +17,7 @@ from p2pfl_torrent.config.auto_mode import choose
 from p2pfl_torrent.config.combination_checks import check_config
 from p2pfl_torrent.config.config_schema import ChunkSection
 from p2pfl_torrent.config.key_validation import check_keys, merge_keys, readable_error
-from p2pfl_torrent.config.metric_settings import metric_terms
+from p2pfl_torrent.config.metric_settings import metric_terms, metric_warnings
 from p2pfl_torrent.config.open_keys import (
     AUTO,
     aggregator_defaults,
@@ -441,6 +441,7 @@ def config_warnings(config: PeerConfig) -> Iterator[str]:
     yield from unread_keys(config, make_aggregator(config.federate.aggregator))
     yield from yielded_corrections(config)
     yield from learning_warnings(config)
+    yield from metric_warnings(config)
     yield from privacy_warnings(config)
     yield from _robustness_warnings(config)
     if problem := missing_members(config):  # round 1 still begins after federate.join_timeout

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from dataclasses import dataclass, replace
 
@@ -33,6 +34,13 @@ class StepPlan:
     def round_of(self, step: int) -> int:
         """Return the round that has this step: 0 for step 0, ``rounds`` + 1 beyond the last."""
         return bisect_left(range(self.rounds + 1), step, key=self.end_of)
+
+    def with_added_round(self) -> StepPlan:
+        """Return the plan with one more round, of at least the usual length."""
+        rounds = self.rounds + 1
+        if self.steps_per_round is None:
+            return replace(self, total=math.ceil(self.total * rounds / self.rounds), rounds=rounds)
+        return replace(self, total=rounds * self.steps_per_round, rounds=rounds)
 
     def ends_round(self, step: int) -> bool:
         """Whether this step is the last of a round."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.resumption import Weights, decide_resumption
@@ -56,6 +57,11 @@ class Training:
         counts_epochs: whether ``total`` is a number of epochs times ``epoch``.
         converts_steps: whether ``step`` is right even if the epochs have changed their length.
         validates: whether the trainer may validate at the end of a round.
+        validation_steps: between two of the trainer's own validations; infinite if it makes none,
+            or not at regular steps.
+        adds_validations: whether the callback makes the trainer validate when the swarm needs that.
+        how_to_share: how the program comes to have a metric that can be shared, as a sentence
+            without its full stop.
         is_stopping: whether the trainer will end because of a signal or a time limit. It is called
             in another thread.
     """
@@ -72,6 +78,9 @@ class Training:
     counts_epochs: bool = False
     converts_steps: bool = False
     validates: bool = False
+    validation_steps: float = math.inf
+    adds_validations: bool = False
+    how_to_share: str = "Let the trainer validate at the end of a round"
     is_stopping: Callable[[], bool] = lambda: False
 
 
@@ -150,6 +159,7 @@ class ExchangeSchedule(ABC):
         else:
             self._stored = self._link.load_plans()
         self._link.set_phase(TrainerPhase.RUNNING)
+        self._link.set_advice(self._advice())
         self._result_warnings = self._link.result_warnings
         try:
             self.peer.schedule_link.use_optimizer(training.optimizer, trains=self._num_samples != 0)
@@ -164,6 +174,10 @@ class ExchangeSchedule(ABC):
     @abstractmethod
     def _make_plan(self) -> StepPlan:
         """Return the plan for ``_training``; ConfigError if that does not fit the rounds."""
+
+    @abstractmethod
+    def _advice(self) -> Advice:
+        """Return the phrases with which the peer's advice fits this caller."""
 
     @abstractmethod
     def _check_late_start(self, round: int) -> None:
@@ -185,6 +199,8 @@ class ExchangeSchedule(ABC):
             self._resume_round()
         if start.round > self._plan.rounds:
             self._check_added_steps()
+        else:
+            self._check_added_rounds(start.round)
         if not self.is_over:
             self._print_plan()
 
@@ -244,6 +260,20 @@ class ExchangeSchedule(ABC):
                 f"This run has ended after step {done}, so steps {done + 1} to {plan.total} belong "
                 "to no round, and will not count. To train them, "
                 f"{how_to_set_rounds(math.ceil(plan.rounds * plan.total / done))}."
+            )
+            self._link.print(message)  # many programs hide warnings
+            self._result_warnings.append(message)
+
+    def _check_added_rounds(self, round: int) -> None:
+        """Warn if a finished run is resumed with more rounds, but with no more steps."""
+        if self._stored is None:
+            return
+        old = self._stored.current
+        if round > old.rounds and self._first_step >= self._plan.total == old.total:
+            lengthen = self._advice().lengthen_training
+            message = (
+                f"This site had done all its {old.total} steps, so it has trained nothing after "
+                f"round {old.rounds}. To train on, raise federate.total_round_num again{lengthen}."
             )
             self._link.print(message)  # many programs hide warnings
             self._result_warnings.append(message)

@@ -14,6 +14,7 @@ from flwr.supercore.corestate.utils import context_from_bytes, context_to_bytes
 from flwr.supercore.task_identity import TaskIdentity
 
 from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.integrations.caller_advice import FOR_FLOWER
 from p2pfl_torrent.integrations.flower_metrics import COUNT, Metrics, weighted_means
 from p2pfl_torrent.learning.tensor_module import Tensors, as_module
 from p2pfl_torrent.peer.entry_point import join
@@ -48,6 +49,7 @@ def run_client_app(
     if not any(tensor.is_floating_point() for tensor in tensors.values()):
         tensors = {key: tensor.double() for key, tensor in tensors.items()}  # as FedAvg's result
     with join(as_module(tensors), **options) as peer:
+        peer.schedule_link.set_advice(FOR_FLOWER)
         node_id = int.from_bytes(
             hashlib.sha256(peer.statistics().peer.encode()).digest()[:7], "big"
         )

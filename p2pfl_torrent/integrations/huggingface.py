@@ -20,6 +20,7 @@ from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.peer import DistributedPeer, Peer
 
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
+HOW_TO_SHARE = "Give the trainer an eval_strategy, and name a result of it, such as eval_loss"
 
 
 class HuggingFaceCallback(TrainerCallback):
@@ -111,6 +112,9 @@ class HuggingFaceCallback(TrainerCallback):
             uses_deepspeed=bool(args.deepspeed or getattr(args, "deepspeed_plugin", None)),
             counts_epochs=args.max_steps <= 0,
             validates=args.eval_strategy != "no",
+            validation_steps=_validation_steps(args, state, epoch),
+            adds_validations=_shares_validations(self._schedule),
+            how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, args),
         )
         self._schedule.begin(training)
@@ -161,8 +165,7 @@ class HuggingFaceCallback(TrainerCallback):
             # epochs and validations would no longer end with the rounds.
             control.should_save = True
         elif schedule.shares_validation and args.eval_strategy != "no":
-            shared = schedule.config.federate.shared_metrics
-            is_needed = any(name.startswith("eval_") for name in shared)
+            is_needed = _shares_validations(schedule)
             control.should_evaluate |= is_needed and not _validates_epoch(args, state)
 
     def on_evaluate(
@@ -221,6 +224,17 @@ class HuggingFaceCallback(TrainerCallback):
             self._schedule.end(is_stopped=self._sigterm.poll())
         finally:
             self._sigterm.close()
+
+
+def _shares_validations(schedule: TrainerSchedule) -> bool:
+    return any(name.startswith("eval_") for name in schedule.config.federate.shared_metrics)
+
+
+def _validation_steps(args: TrainingArguments, state: TrainerState, epoch: float) -> float:
+    """Return ``Training.validation_steps``."""
+    if args.eval_strategy == "steps":
+        return float(state.eval_steps)  # unlike the argument, it is never a share of all steps
+    return epoch if args.eval_strategy == "epoch" else math.inf
 
 
 def _validates_epoch(args: TrainingArguments, state: TrainerState) -> bool:

@@ -27,6 +27,7 @@ RAISE_MAX_TIME = (
     "Lightning's max_time is used up, and its checkpoints count the time of all starts together. "
     "Raise max_time (or the Timer's duration), and resume from the last checkpoint."
 )
+HOW_TO_SHARE = "Log it in validation_step, and let val_check_interval end with a round"
 
 
 class LightningCallback(Callback):
@@ -112,6 +113,8 @@ class LightningCallback(Callback):
             counts_epochs=is_by_epochs,
             converts_steps=True,
             validates=trainer.enable_validation,
+            validation_steps=_validation_steps(trainer),
+            how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, trainer),
         )
         self._loss = RunningLoss()
@@ -242,6 +245,17 @@ def _count_samples(trainer: Trainer) -> SampleCount | None:
     loader, batches = trainer.train_dataloader, trainer.num_training_batches
     copies = getattr(trainer, "distributed_sampler_kwargs", None) or {}
     return count_samples(loader, ranks=copies.get("num_replicas", 1), batches=batches)
+
+
+def _validation_steps(trainer: Trainer) -> float:
+    """Return ``Training.validation_steps``."""
+    batches = getattr(trainer, "val_check_batch", None)  # no number if it validates by time
+    if not trainer.enable_validation or not isinstance(batches, int):
+        return math.inf
+    epochs = trainer.check_val_every_n_epoch
+    if epochs is None or (epochs == 1 and trainer.num_training_batches % batches == 0):
+        return batches
+    return epochs * batches if batches == trainer.num_training_batches else math.inf
 
 
 def _batches_in(trainer: Trainer, steps: float) -> float:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
+from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
+from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.integrations.round_counts import check_plan
 from p2pfl_torrent.integrations.validation_check import ValidationCheck
@@ -61,6 +63,7 @@ class LoopSchedule(ExchangeSchedule):
         self._peer_plan = peer if isinstance(peer, PeerPlan) else None
         self._plan = StepPlan(total, rounds, steps_per_round, num_samples)
         check_plan(self._plan, "loop", "raise total_steps")
+        self._has_total = total_steps is not None
         self._has_left = self._has_undone = False
         self._can_resume = has_checkpoints and bool(self.config.storage.state_dir)
         self._calls = 0  # of `step`
@@ -93,6 +96,9 @@ class LoopSchedule(ExchangeSchedule):
 
     def _make_plan(self) -> StepPlan:
         return self._plan
+
+    def _advice(self) -> Advice:
+        return advice_for_loop(self._plan, has_total=self._has_total, joins=self._joins)
 
     def _step_to_resume(self, round: int) -> int:
         """Go back to the round's start if the loop has counted on to its end without the swarm."""

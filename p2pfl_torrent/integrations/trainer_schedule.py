@@ -9,16 +9,23 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
+from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.number_conversion import as_float
 from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import CallbackArguments, PeerSource
+from p2pfl_torrent.integrations.caller_advice import advice_for_trainer
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.integrations.round_counts import (
     DEFAULT_ROUNDS,
     check_plan,
     default_rounds,
     how_to_set_rounds,
+)
+from p2pfl_torrent.integrations.validation_rhythm import (
+    describe_mismatch,
+    rounds_between_validations,
 )
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
@@ -75,6 +82,24 @@ class TrainerSchedule(ExchangeSchedule):
             raise SystemExit(128 + signal.SIGTERM) from None
         self._link.set_away(is_away=False)
         self._link.hold_reports(is_on=training.validates)
+        if not self.is_over:
+            self._check_validations()
+
+    def _check_validations(self) -> None:
+        """Warn if ``federate.evaluate_every`` does not fit the trainer's own validations."""
+        training = self._training
+        steps = training.validation_steps
+        mismatch = describe_mismatch(
+            self._plan, steps, self.config.federate, adds_validations=training.adds_validations
+        )
+        if mismatch is None:
+            return
+        if not training.adds_validations:  # or the peer would warn of the same cause again
+            self._link.expect_metrics_every(rounds_between_validations(self._plan, steps))
+        warn_user(SiteNames(self.config).in_text(mismatch))
+
+    def _advice(self) -> Advice:
+        return advice_for_trainer(self._training.how_to_share, joins=self._joins)
 
     def _make_plan(self) -> StepPlan:
         training = self._training

@@ -189,7 +189,7 @@ class ArrayPeer:
     def close(self, reason: str) -> None:
         """Report that this peer has stopped, and why."""
         if self._member is not None:
-            note_farewell(describe_farewell(self._member.life))
+            note_farewell(self.feed.advice.in_text(describe_farewell(self._member.life)))
             self._member.life.stop()
         self.feed.emit(Left(reason))
 
@@ -276,8 +276,9 @@ class ArrayPeer:
             message = (
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "
-                "federate.total_round_num at every peer, along with the loop's length. To start "
-                "over, give every peer a new storage.state_dir, and copy its identity.key into it."
+                f"federate.total_round_num at every peer{self.feed.advice.lengthen_training}. To "
+                "start over, give every peer a new storage.state_dir, and copy its identity.key "
+                "into it."
                 f"{stays if linger else ''}"
             )
             warn_user(SiteNames(self.config).in_text(message))

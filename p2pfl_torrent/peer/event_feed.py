@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
@@ -85,11 +86,13 @@ class EventFeed:
 
     Attributes:
         warnings: keeps the events `WarningIssued` until the user's thread issues them.
+        advice: the phrases that fit the way in which the program drives its peer.
     """
 
     def __init__(self, names: SiteNames | None = None) -> None:
         self._with_names = str if names is None else names.in_text
         self.warnings = UserWarnings()
+        self.advice = FOR_ROUNDS
         self._subscriptions: list[Subscription] = []
         self._lock = threading.Lock()
         self._ended = False
@@ -112,7 +115,7 @@ class EventFeed:
             is_urgent: issue a warning at once, as the user's thread may be blocked for long.
         """
         if isinstance(event, WarningIssued):
-            event = replace(event, message=self._with_names(event.message))
+            event = replace(event, message=self._with_names(self.advice.in_text(event.message)))
             if not self.warnings.add(event, is_urgent=is_urgent):
                 return
         log_event(event, self._with_names)

@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 
 import trio
 
+from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.resumption import KeptTraining
@@ -62,6 +63,16 @@ class ScheduleLink:
         self._origins.trainer = phase
         if self._parts is not None:
             self._parts.inner.member.has_schedule = phase is not TrainerPhase.ENDED
+
+    def set_advice(self, advice: Advice) -> None:
+        """Word the peer's advice with these phrases from now on."""
+        if self._parts is not None:
+            self._parts.inner.feed.advice = advice
+
+    def expect_metrics_every(self, rounds: int) -> None:
+        """As ``SwarmMember.expect_metrics_every``."""
+        if self._parts is not None:
+            self._parts.inner.member.expect_metrics_every(rounds)
 
     def print(self, text: str) -> None:
         """Print a line at rank 0, if progress is shown."""

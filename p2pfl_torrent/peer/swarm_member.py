@@ -535,6 +535,11 @@ class SwarmMember:
                 local.feed.emit(WarningIssued("outgrown", message))
         return report
 
+    def expect_metrics_every(self, rounds: int) -> None:
+        """As ``JointDecisions.expect_gaps``, if the swarm shares metrics."""
+        if self._decisions is not None:
+            self._decisions.expect_gaps(rounds)
+
     def report_round(self, report: RoundReport) -> None:
         """Report a finished round to the user. Call this when the model has its result."""
         is_after_end = (

@@ -120,7 +120,8 @@ async def test_a_last_round_without_an_average_keeps_what_was_learned(tmp_path):
     first, *_ = await sites.run(linear(), samples=lambda number, round: 10 * (number < 2))
 
     torch.testing.assert_close(first.final, first.trained[2])
-    assert sites.warned("had no update, as after exchange(0) or a restart, and fedmedian needs 3")
+    cause = "had no update, as with num_samples 0 or after a restart, and fedmedian needs 3"
+    assert sites.warned(cause)
     assert sites.warned("The last round has no average")
 
 

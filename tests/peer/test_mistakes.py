@@ -102,9 +102,7 @@ async def test_other_terms_or_another_model(
 
 def test_missing_arguments() -> None:
     assert "check include and exclude" in failure(ConfigError, config(chunk__exclude=["*"]))
-    assert "reset: give the Peer your optimizer" in failure(
-        ConfigError, config(federate__on_merge="reset")
-    )
+    assert "reset: pass your optimizer" in failure(ConfigError, config(federate__on_merge="reset"))
 
 
 @pytest.mark.parametrize(

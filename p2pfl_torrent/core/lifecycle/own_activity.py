@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
+from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.waiting import (
@@ -268,7 +269,7 @@ class OwnActivity:
             self.note_work()
         if min(waited, now - self._worked_at + INTERVAL) >= allowed:
             cause = f"has given no sign of work for {allowed / 60:.0f} minutes"
-            advice = "If it does work, call peer.progress now and then, or set"
+            advice = f"If it does work, {FOR_ROUNDS.report_work}, or set"
         elif allowed < math.inf and waited >= MAX_WAIT:
             cause, advice = "has kept them waiting for a day", "To wait longer, set"
         else:

@@ -120,7 +120,7 @@ def _check_gradients(config: ChunkSection, method: str, gradients: GradientSourc
     if required and gradients is None:
         by = f" (which uses {required[0]})" if method == "adaptive" else ""
         raise ConfigError(
-            f"chunk.importance_method is {method}{by}: give the Peer gradient statistics, as "
+            f"chunk.importance_method is {method}{by}: pass gradient statistics, as "
             "gradients=GradientStats(model, optimizer)."
         )
     wants_samples = "snip" in required and not config.importance_config.snip.use_cached

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.round_report import RoundReport
@@ -43,6 +44,7 @@ class JointDecisions:
         evaluate_every: int,
     ) -> None:
         self._evaluate_every = evaluate_every
+        self._longest_gap = evaluate_every  # rounds without a mean that are no reason to warn
         self._is_weighted = is_weighted
         self._is_masked = is_masked
         self._scores: dict[int, float] = {}  # this site's, of the best round and the last
@@ -52,6 +54,10 @@ class JointDecisions:
         self._emit = emit
         self._standing = Standing({})
         self._missing_for = dict.fromkeys(terms.shared_metrics, 0)  # rounds since the last mean
+
+    def expect_gaps(self, rounds: int) -> None:
+        """Do not warn of a metric that is shared only every so many rounds."""
+        self._longest_gap = max(self._evaluate_every, rounds)
 
     def tensors(self, round: int, metrics: Mapping[str, float], samples: int) -> dict[str, Array]:
         """Return the tensors to add to this peer's update of a round."""
@@ -96,7 +102,7 @@ class JointDecisions:
         means = self._standing.means
         for name in self._terms.shared_metrics:
             self._missing_for[name] = 0 if name in means else self._missing_for[name] + 1
-            if self._missing_for[name] > self._evaluate_every:  # a score is shared a round later
+            if self._missing_for[name] > self._longest_gap:  # a score is shared a round later
                 self._emit(WarningIssued(f"metric {name}", self._explain_missing(name, report)))
         self._warn_of_other_scorers(report.next_round - 1)
         if report.round == 1:
@@ -106,18 +112,20 @@ class JointDecisions:
     def _explain_missing(self, name: str, report: RoundReport) -> str:
         start = f"No site has shared the metric {name!r}"
         advice = (
-            "Pass it to exchange, or let the trainer validate at the end of a round. Set "
-            "federate.evaluate_every to the number of rounds between two validations."
+            f"{FOR_ROUNDS.share_metric}. Set federate.evaluate_every to the number of rounds "
+            "between two validations."
         )
         if self._is_masked or report.lacking or report.untouched or name in report.metrics:
             start = f"The metric {name!r} has had no mean"
-            advice = "A site whose update counts must pass a finite value to exchange."
+            advice = (
+                f"A site whose update counts must share a finite value. {FOR_ROUNDS.share_metric}."
+            )
         if self._is_masked:
             advice += (
                 f" With secure sums, the sites that pass it need {MIN_MASKED_SHARE:.1%} of all "
                 "samples; peer.sum has no such limit."
             )
-        rounds = self._evaluate_every + 1
+        rounds = self._longest_gap + 1
         return f"{start} for {rounds} rounds, so nothing is decided by it. {advice}"
 
     def _warn_if_never_scored(self) -> None:

@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 
 from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
+from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
@@ -64,15 +65,17 @@ Evaluate = Callable[[Module], Mapping[str, float]]
 
 CHANGED = (
     "The model was changed after the last exchange, so it differs from the swarm's. To end with "
-    "the swarm's model, leave the loop right after exchange, and train further outside the block."
+    f"the swarm's model, {FOR_ROUNDS.stop_between_rounds}, and train further "
+    f"{FOR_ROUNDS.after_leaving}."
 )
 DISCARDED = (
     "The model was changed after the last exchange. Epsilon does not cover that, so the swarm's "
-    "last weights were loaded again. To keep such changes, make them outside the block."
+    f"last weights were loaded again. To keep such changes, make them {FOR_ROUNDS.after_leaving}."
 )
 NOT_AVERAGED = (
     "The last round has no average, so the model holds this site's own training, and differs from "
-    "the other sites' models. Start all peers again, with more rounds if none is left."
+    "the other sites' models. Start all peers again. If no round is left, start them "
+    f"{FOR_ROUNDS.add_round}."
 )
 
 
@@ -114,16 +117,12 @@ class LocalModel:
         if make_aggregator(aggregator).has_controls != (controls is not None):
             raise ConfigError(
                 f"federate.aggregator is {aggregator}: with scaffold, and only with it, pass "
-                "controls=Scaffold(model, optimizer) to the Peer."
+                "controls=Scaffold(model, optimizer)."
             )
         if config.federate.on_merge == "reset" and optimizer is None:
-            raise ConfigError(
-                "federate.on_merge is reset: give the Peer your optimizer, as optimizer=..."
-            )
+            raise ConfigError("federate.on_merge is reset: pass your optimizer, as optimizer=...")
         if config.chunk.norm_policy == "recalibrate" and calibration is None:
-            raise ConfigError(
-                "chunk.norm_policy is recalibrate: give the Peer batches, as calibration=..."
-            )
+            raise ConfigError("chunk.norm_policy is recalibrate: pass batches, as calibration=...")
         if evaluate is not None:
             check_evaluate(evaluate)
         for warning in config_warnings(config):

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import trio
 
+from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.errors import ConfigError, UpdateError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -82,8 +83,8 @@ def describe_farewell(life: Lifecycle) -> str:
         )
     return (
         f"This site is away, so the others wait up to {duration(seconds)} for it: start it again. "
-        "To go on without it, they create a file named go-on in their state directories. A loop "
-        "with attach that is done for good calls site.close() before sys.exit()."
+        "To go on without it, they create a file named go-on in their state directories."
+        f"{FOR_ROUNDS.leave_for_good}"
     )
 
 

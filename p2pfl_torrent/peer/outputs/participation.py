@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
+from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.record import Record
@@ -35,8 +36,8 @@ def participation(
     if slow and terms.has_deadline and not terms.sample and life.round > life.total:
         message = (
             f"The last round lacks {named(slow)}, so the final model may have forgotten "
-            "what it had learned there. To mend that, start all peers again with one more round, "
-            "and with time-outs that the slowest site can meet."
+            "what it had learned there. To mend that, start all peers again "
+            f"{FOR_ROUNDS.add_round}, and with time-outs that the slowest site can meet."
         )
         yield WarningIssued("last round", message)
 

@@ -85,8 +85,8 @@ def _problems(
         )
         yield (
             "too few with data",
-            f"nothing was averaged, because {named(names)} had no update, as after exchange(0) "
-            f"or a restart, and {rule} needs {terms.least_updates()}. "
+            f"nothing was averaged, because {named(names)} had no update, as with num_samples 0 "
+            f"or after a restart, and {rule} needs {terms.least_updates()}. "
             f"Train at more sites in each round{advice}.",
         )
     elif report.untouched == num_chunks:
@@ -109,7 +109,7 @@ def _problems(
         yield (
             "unconfirmed weights",
             "this peer caught up with weights that no quorum of the members has confirmed. "
-            "Compare report.model_hash with the other sites.",
+            "Compare the model_hash in this round's report with that at the other sites.",
         )
 
 

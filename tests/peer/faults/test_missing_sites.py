@@ -19,7 +19,7 @@ from tests.peer.swarms import TEST_TIMEOUT, until
 async def test_a_secure_sum_names_the_site_without_data(tmp_path):
     run = Sites(tmp_path, 3, SECURE)
     await run.run(nn.Linear(8, 8), samples=lambda number, round: 0 if number == 2 else 10)
-    cause = "had no update, as after exchange(0) or a restart, and a secure sum needs 3"
+    cause = "had no update, as with num_samples 0 or after a restart, and a secure sum needs 3"
     assert len(run.warned(f"because {run.ids[2]} {cause}")) == 2
     assert len(run.warned(f"because this site {cause}")) == 1
     assert not run.warned("bittorrent.timeout")

@@ -75,7 +75,7 @@ def test_a_registered_method_ranks_the_chunks(
 
 def test_a_scorer_for_gradients_needs_statistics() -> None:
     layout = cut_model(describe(nn.Linear(8, 8)), num_chunks=2, block_size=4096)
-    with pytest.raises(ConfigError, match="give the Peer gradient statistics"):
+    with pytest.raises(ConfigError, match="pass gradient statistics"):
         ImportanceScorer(PeerConfig().chunk, "snip", layout, random.Random(1), None)
 
 
