@@ -816,7 +816,7 @@ class NetworkSection:
     )
     relay: bool = local_key(
         False,
-        "relay for members that cannot be dialled and have this peer in `bootstrap`",
+        "relay for members that cannot reach each other and have this peer in `bootstrap`",
         "a site carries no traffic of others unless it agrees to",
     )
     relay_nodes: list[str] = local_key(

@@ -88,7 +88,8 @@ class PeerRuntime:
         return self._connection.neighbourhood.others()
 
     def neighbours(self) -> list[PeerId]:
-        return [peer for peer in self.others() if peer in self._exchange.edges]
+        edges = self._exchange.edges
+        return [peer for peer in self.others() if peer in edges and edges[peer].open]
 
     def set_ready(self, round: int) -> None:
         self._connection.membership.set_ready(round)

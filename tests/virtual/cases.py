@@ -58,6 +58,15 @@ class SlowLink:
 
 
 @dataclass(frozen=True)
+class BlockedPair:
+    """No packet passes between two sites while the first is in the rounds ``first`` to ``last``."""
+
+    sites: tuple[int, int]
+    first: int
+    last: int | None = None
+
+
+@dataclass(frozen=True)
 class Case:
     """A run of several sites.
 
@@ -67,6 +76,7 @@ class Case:
             defaults of ``join`` and different start weights, and most get a new port at each start.
         settings: further keys for all sites.
         hidden: the sites that nobody can dial. If there are any, a bootstrap node relays.
+        relays: for each site with ``network.relay``, whether it gets that only for its restarts.
         calls_sum: whether the program calls ``sum`` before each training.
         values: in each of the model's tensors.
         rate: the bytes per second of the slowest possible link.
@@ -83,6 +93,8 @@ class Case:
     uses_init: bool = True
     settings: dict[str, Any] = field(default_factory=dict)
     hidden: tuple[int, ...] = ()
+    blocked: tuple[BlockedPair, ...] = ()
+    relays: dict[int, bool] = field(default_factory=dict)
     calls_sum: bool = False
     values: int = 512
     rate: float = 1e6

@@ -41,6 +41,7 @@ class Machine:
         rate: bytes per second, in each direction.
         delay: seconds from the machine to the middle of the network.
         is_hidden: whether a firewall drops connection attempts from outside.
+        blocked: the addresses to and from which a firewall drops all packets.
     """
 
     ip: str
@@ -48,12 +49,14 @@ class Machine:
     delay: float
     is_hidden: bool = False
     is_online: bool = True
+    blocked: set[str] = field(default_factory=set)
     uplink_free_at: float = 0.0
     downlink_free_at: float = 0.0
     listeners: dict[int, Socket] = field(default_factory=dict)
 
     def reaches(self, other: Machine) -> bool:
-        return other is self or (self.is_online and other.is_online)
+        is_blocked = other.ip in self.blocked or self.ip in other.blocked
+        return other is self or (self.is_online and other.is_online and not is_blocked)
 
 
 class Network(trio.abc.SocketFactory):

@@ -66,6 +66,7 @@ class Site:
     """
 
     config: PeerConfig
+    next_config: PeerConfig  # for its restarts
     peer: ArrayPeer
 
     def __init__(
@@ -151,6 +152,7 @@ class Site:
             self.lost_secrets.add(self.round)
         self._waits.terminals[self.id] = Terminal(self._live, self._go_on)
         self._program = self._make_program(self)
+        self.config = self.next_config
         self._process = Process(self.machine.ip, self.case.longest_job)
         self._ended = trio.Event()
         self.enter("joining")

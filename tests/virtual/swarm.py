@@ -93,9 +93,22 @@ class Swarm:
                 sources = [keys]
             if node is not None:
                 sources.append({"network.bootstrap": [node], "network.announce": []})
-            site.config = combine_sources(*sources, case.settings)
+            site.config = site.next_config = combine_sources(*sources, case.settings)
+            if site.number in case.relays:
+                site.next_config = combine_sources(*sources, case.settings, {"network.relay": True})
+                if not case.relays[site.number]:
+                    site.config = site.next_config
+
+    def _set_firewalls(self) -> None:
+        for pair in self._case.blocked:
+            site, other = (self._sites[number] for number in pair.sites)
+            if pair.first <= site.round <= (pair.last or site.round):
+                site.machine.blocked.add(other.machine.ip)
+            else:
+                site.machine.blocked.discard(other.machine.ip)
 
     def _note_phase(self) -> None:
+        self._set_firewalls()
         is_transfer = all(site.phase != "training" for site in self._sites)
         for fault, due in self._due.items():
             site = self._sites[fault.site]

@@ -275,6 +275,7 @@ class FinalHandover:
         """Whether bytes may be on their way to or from a member, although no progress is visible.
 
         Bytes count as sent when the system accepts them, and a slow link delivers them much later.
-        A member that is merely frozen does not count for long, since it is declared dead.
+        A member that is frozen or cut off does not count for long, since its connection ends.
         """
-        return not self._overdue.union(self._runtime.downloaders()).isdisjoint(others)
+        slow = self._overdue.intersection(self._runtime.neighbours())
+        return not slow.union(self._runtime.downloaders()).isdisjoint(others)

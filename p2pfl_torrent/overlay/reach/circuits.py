@@ -173,6 +173,18 @@ class Circuits:
                 await trio.sleep(CROSSING_TIMEOUT)
             raise DialError(f"through {relay}: {error}") from error
 
+    async def add_circuit(self, peer: str, relay: str) -> None:
+        """Open a circuit through a connected relay, unless the peer has one or is opening one.
+
+        Unlike a dial, this does not rely on a direct connection: that may have fallen silent.
+
+        Raises:
+            DialError: the relay or the peer refused, or did not answer.
+        """
+        connections = self._host.network.open_connections(ID.from_base58(peer))
+        if peer not in self._inbound and not any(path_of(conn).relay for conn in connections):
+            await self._open(relay, peer)
+
     async def _open(self, relay: str, peer: str) -> None:
         with _listed(peer, self._outbound):
             stream, answer = await self._request_circuit(relay, peer)

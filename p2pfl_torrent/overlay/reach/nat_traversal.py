@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -25,7 +26,7 @@ from p2pfl_torrent.overlay.addresses import (
     without_loopback,
 )
 from p2pfl_torrent.overlay.bounded_swarm import path_of
-from p2pfl_torrent.overlay.connection.dialing import MAX_ADDRESSES
+from p2pfl_torrent.overlay.connection.dialing import MAX_ADDRESSES, DialError, happy_eyeballs
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.reach.circuits import Circuits
 from p2pfl_torrent.overlay.reach.hole_punching import HolePuncher
@@ -62,7 +63,9 @@ class NatTraversal:
         self._forwarded: tuple[str, ...] = ()
         self._nursery = nursery
         self._check = ReachabilityCheck(host, nodes)
-        self._reservations = RelayReservations(host, relays or nodes, self._changed)
+        self._relays = relays or nodes
+        self._reservations = RelayReservations(host, self._relays, self._changed)
+        self._needs_detour = False
         self._reserving: trio.CancelScope | None = None
         self._puncher = HolePuncher(host, nursery) if host.addrs() else None
         self._has_verdict = False
@@ -120,6 +123,29 @@ class NatTraversal:
             self._check.mapped_port = endpoint[1]
         self._changed()
 
+    def set_needs_detour(self, is_needed: bool) -> None:
+        """Set whether to reserve at relays for a member whose path to this peer is blocked.
+
+        That changes no announced address: all other members go on dialling this peer directly.
+        """
+        self._needs_detour = is_needed
+        self._update_reservations()
+
+    async def open_detour(self, peer: str) -> None:
+        """Connect to a peer through a configured relay, beside any direct connection.
+
+        Raises:
+            DialError: no relay has carried a circuit to it.
+        """
+        if not self._reservations.relays:
+            raise DialError("no configured node relays")
+        # The peer may have chosen other relays than this one has.
+        relays = dict.fromkeys((*self._reservations.relays, *self._relays))
+        connected = [relay for relay in relays if relay != peer and self._host.path_to(relay)]
+        failures = await happy_eyeballs(connected, partial(self.circuits.add_circuit, peer))
+        if failures is not None:
+            raise DialError("; ".join(failures))
+
     async def wait_for_first_result(self) -> None:
         """Begin to test, with the nodes that are connected by now, and wait for ``has_result``.
 
@@ -157,13 +183,17 @@ class NatTraversal:
 
     def _set_verdict(self, verdict: Verdict) -> None:
         self.verdict, self._has_verdict = verdict, True
-        if verdict.needs_relay and self._reserving is None:
+        self._update_reservations()
+        self._changed()
+
+    def _update_reservations(self) -> None:
+        is_needed = self.verdict.needs_relay or self._needs_detour
+        if is_needed and self._reserving is None:
             self._reserving = trio.CancelScope()
             self._nursery.start_soon(self._reserve, self._reserving)
-        elif not verdict.needs_relay and self._reserving is not None:
+        elif not is_needed and self._reserving is not None:
             self._reserving.cancel()
             self._reserving = None
-        self._changed()
 
     async def _reserve(self, scope: trio.CancelScope) -> None:
         with scope:

@@ -20,13 +20,16 @@ class Reconnection:
 
     Args:
         banned_for: returns the seconds until a peer's ban ends.
+
+    Attributes:
+        connections: knows which connections are silent, while ``run`` runs.
     """
 
     def __init__(
         self, host: Host, membership: MembershipDriver, banned_for: Callable[[PeerId], float]
     ) -> None:
         self._host, self._membership = host, membership
-        self._connections = SilentConnections(host)
+        self.connections = SilentConnections(host)
         self._schedule = ReconnectSchedule(membership.machine, lambda peer: banned_for(peer) > 0)
 
     async def run(self) -> None:
@@ -35,14 +38,14 @@ class Reconnection:
             while True:
                 await trio.sleep(CHECK_INTERVAL)
                 if not self._schedule.is_paused:
-                    self._connections.check()
+                    self.connections.check()
                 if member := self._schedule.begin_attempt(trio.current_time()):
                     nursery.start_soon(self._reconnect, member)
 
     async def _reconnect(self, member: PeerId) -> None:
         addrs = self._membership.machine.addrs(member)
         with suppress(DialError), trio.move_on_after(DIAL_TIMEOUT):
-            if self._connections.is_silent(member):
+            if self.connections.is_silent(member):
                 await self._host.connector.dial(member, addrs)
             else:
                 await self._host.connect(member, addrs, DIAL_TIMEOUT)

@@ -36,6 +36,7 @@ from p2pfl_torrent.peer.adapters import HostDialer, open_stream
 from p2pfl_torrent.peer.joining.refusals import warn_of_other_key
 from p2pfl_torrent.peer.joining.swarm_discovery import HostMemberNetwork
 from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.network.blocked_paths import BlockedPaths
 from p2pfl_torrent.peer.network.connectivity import Connectivity
 from p2pfl_torrent.peer.network.gossip_topics import GossipTopics
 from p2pfl_torrent.peer.network.neighbourhood import Neighbourhood
@@ -131,6 +132,8 @@ class SwarmConnection:
         self._nursery.start_soon(self.connectivity.close_unused)
         reconnection = Reconnection(self._local.host, self.membership, self.exchange.banned_for)
         self._nursery.start_soon(reconnection.run)
+        paths = BlockedPaths(self._local, self.exchange, self.membership, reconnection.connections)
+        self._nursery.start_soon(paths.run)
         self._nursery.start_soon(self._topics.run_publisher)
         self._nursery.start_soon(self._topics.run_subscriptions, self.exchange, self.membership)
         await self._nursery.start(self.exchange.run)  # type: ignore[arg-type]  # trio's protocol
