@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
+from typing import TypeVar
 
 MAX_NAMED = 5  # most peers to name; of more, only their number is given
 MAX_RANGES = 8  # most ranges of numbers to list
+
+_Id = TypeVar("_Id", bound=str)
 
 
 def printable(text: str) -> str:
@@ -185,3 +188,29 @@ def describe_average(kind: str, depths: Sequence[float]) -> list[str]:
     """Return phrases for an average's kind, if it is known, and how much of the updates it has."""
     phrases = [f"{kind} average"] if kind else []
     return [*phrases, *([describe_depths(depths)] if min(depths, default=1.0) < 1 else [])]
+
+
+def describe_weak_links(
+    from_other_model: Mapping[_Id, int],
+    cut_off: Mapping[_Id, int],
+    silent: Mapping[_Id, int],
+    name_of: Callable[[str], str],
+) -> str:
+    """Describe these counts of the event ``Participation``; "" if all are empty."""
+    kinds = (
+        ("{} trained from another model in {}", from_other_model),
+        ("the link of {} carried no update in time in {}", cut_off),
+        ("nothing arrived from {} in the last {}, as if the site or its link were down", silent),
+    )
+    clauses = []
+    for clause, rounds in kinds:
+        if not rounds:
+            continue
+        most = max(rounds.values())
+        worst = [name_of(site) for site, count in rounds.items() if count == most]
+        fewer = {name_of(site): count for site, count in rounds.items() if count < most}
+        text = clause.format(some_of(worst), counted(most, "round"))
+        if fewer:
+            text += f" ({some_of(list(fewer))} in up to {max(fewer.values())})"
+        clauses.append(text)
+    return ", and ".join(clauses)

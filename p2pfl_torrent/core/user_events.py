@@ -519,10 +519,21 @@ class Participation:
     Attributes:
         rounds: in the run's record, those before a restart included.
         counted: for each member, the number of these rounds in which it has counted.
+        from_other_model: for a member that began rounds with another model than most members, the
+            number of those rounds. What it has learned in them may be missing, even if it counted.
+        cut_off: for a running member whose link carried no update in time, to it or from it, the
+            number of those rounds.
+        silent: for a member that does not answer, the number of last rounds in which nothing has
+            arrived from it. It may be down, or its link may carry nothing.
+        advice: what would help these members; "" if there are none.
     """
 
     rounds: int
     counted: dict[PeerId, int]
+    from_other_model: dict[PeerId, int] = field(default_factory=dict)
+    cut_off: dict[PeerId, int] = field(default_factory=dict)
+    silent: dict[PeerId, int] = field(default_factory=dict)
+    advice: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,6 +51,7 @@ class ProgressOutput:
         self._events = inner.feed.subscribe() if is_on else None
         self._names = SiteNames(inner.config).by_id
         self._reported: set[str] = set()  # advice
+        self._absent: set[str] = set()
         self._rounds = RoundLines(
             lambda: inner.member.life.total, is_networked=inner.config.bittorrent.enable
         )
@@ -88,7 +89,7 @@ class ProgressOutput:
             self._handle_events(progress, time.monotonic() - began)
 
         with open_status_line() as line:
-            progress = PeerProgress(line, activity, self._rounds, self._names)
+            progress = PeerProgress(line, activity, self._rounds, self._names, self._absent)
             thread = threading.Thread(target=run, args=(progress,), name="progress", daemon=True)
             try:
                 with suppress(RuntimeError):  # early Python 3.12 starts no thread at exit
@@ -118,7 +119,7 @@ class ProgressOutput:
         """Print the line of a round now; its event may reach the feed only later."""
         if self._events is not None and (is_complete or not self._inner.holds(report)):
             with open_status_line() as line:
-                progress = PeerProgress(line, "", self._rounds, self._names)
+                progress = PeerProgress(line, "", self._rounds, self._names, self._absent)
                 self._handle_events(progress, 0.0)
                 progress.handle_event(RoundFinished(report), 0.0)
 

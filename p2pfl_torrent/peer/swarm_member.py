@@ -584,23 +584,28 @@ class SwarmMember:
         self.life.end_training()
         if self.life.is_networked and (self.was_finished or self._last_report is not None):
             with self.life.activity.call(Task.LEAVING):
-                await self._hand_over()
+                overdue = await self._hand_over()
             await self.keeper.complete()
             sites = self._local.config.swarm.sites.values()
-            for event in participation(self.life, self.keeper.record, sites):
+            for event in participation(self.life, self.keeper.record, sites, overdue):
                 self._local.feed.emit(event)
         if self.life.round > self.life.total:
             self._sharing.delete_patches()
         return await self.leave()
 
-    async def _hand_over(self) -> None:
-        """Stay until the others have finished this peer's last round, and adopt their model."""
+    async def _hand_over(self) -> set[PeerId]:
+        """Stay until the others have finished this peer's last round, and adopt their model.
+
+        Returns:
+            As ``FinalHandover.overdue``.
+        """
         handover = FinalHandover(self.life, needs_majority=self.plan.needs_majority)
         taken = await handover.run(is_restart=self._had_final_model)
         if taken is not None and self._last_report is not None:
             self._has_adopted = True
             report = replace(self._last_report, model_hash=taken.base_hash.hex(), attested=True)
             self._local.feed.emit(RoundFinished(report))
+        return handover.overdue()
 
     async def leave(self, error: BaseException | None = None) -> None:
         """Announce that this peer leaves, and why. Takes two seconds at most."""

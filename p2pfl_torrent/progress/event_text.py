@@ -13,6 +13,7 @@ from p2pfl_torrent.wording import (
     describe_scores,
     describe_shared,
     describe_unsummed,
+    describe_weak_links,
     duration,
     milliseconds,
     rate,
@@ -145,7 +146,9 @@ def _describe_participation(event: events.Participation, name_of: NameOf) -> str
         names = [name_of(member) for member, count in event.counted.items() if count == number]
         who = "every site" if len(names) == len(event.counted) > 1 else some_of(names)
         parts.append(f"{who} counted in {number}")
-    return f"of {counted(event.rounds, 'round')}, {'; '.join(parts)}"
+    text = f"of {counted(event.rounds, 'round')}, {'; '.join(parts)}"
+    losses = describe_weak_links(event.from_other_model, event.cut_off, event.silent, name_of)
+    return f"{text}, but {losses}. {event.advice}".rstrip() if losses else text
 
 
 def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
@@ -269,6 +272,9 @@ def describe_shortcomings(report: events.RoundReport, name_of: NameOf) -> list[s
     if report.completeness < 1 and not report.alone:
         viability = " and viable" if report.viable else " and not viable"
         parts.append(f"{report.completeness:.0%} complete{'' if report.late else viability}")
+    timely = (each for each in report.owners if each.merged and each.trained_round == report.round)
+    if rebased := sorted(name_of(each.owner) for each in timely if each.is_rebased):
+        parts.append(f"{some_of(rebased)} had trained from another model")
     if report.doubtful:
         parts.append("too few updates for the aggregator's guarantee")
     if report.untouched:

@@ -33,6 +33,7 @@ class PeerProgress:
         idle: the status while no event or snapshot gives a better one.
         rounds: shared by all calls.
         names: the sites' names by PeerId.
+        absent: the members whose absence was printed; shared by all calls.
     """
 
     def __init__(
@@ -41,7 +42,9 @@ class PeerProgress:
         idle: str,
         rounds: RoundLines,
         names: Mapping[str, str] | None = None,
+        absent: set[str] | None = None,
     ) -> None:
+        self._absent_members = set() if absent is None else absent
         self._names = names or {}
         self._line, self._idle, self._rounds = line, idle, rounds
         self._wait: events.WaitingForMembers | events.StateProgress | None = None
@@ -59,7 +62,9 @@ class PeerProgress:
             case events.WaitingForMembers():
                 self._wait, self._wait_began = event, seconds
                 is_printed = bool(event.advice) or not self._line.is_live
+                self._absent_members.update(event.missing)
             case events.WaitingForAbsent():
+                self._absent_members.update(event.causes)
                 self._absent = event, seconds + event.in_seconds
             case events.DeadlineSet() | events.RoundClosed():
                 self._absent = None
@@ -78,11 +83,15 @@ class PeerProgress:
                 self._line.print(describe_event(brief, self._name_of) or "")
                 for text in textwrap.wrap(event.choice, WIDTH, subsequent_indent="  "):
                     self._line.print(text)
+            case events.MemberChanged(change="returned" | "joined"):
+                # A member also returns from a mere suspicion, which is not printed.
+                is_printed = event.change == "returned" and event.member in self._absent_members
+                self._absent_members.discard(event.member)
             case events.MemberChanged():
                 is_awaited = isinstance(self._wait, events.WaitingForMembers)
-                is_printed = event.change in ("dead", "returned") or (
-                    event.change == "left" and is_awaited
-                )
+                is_printed = event.change == "dead" or (event.change == "left" and is_awaited)
+                if is_printed:
+                    self._absent_members.add(event.member)
             case events.EdgeChanged():
                 is_printed = event.change == "unreachable"
         if is_printed:

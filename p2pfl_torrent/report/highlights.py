@@ -9,6 +9,7 @@ from itertools import chain, islice
 from statistics import median
 
 from p2pfl_torrent.core.exchange.exchange_time import least_timeout
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models, score
 from p2pfl_torrent.report.plotting import format_bit_rate
 from p2pfl_torrent.report.round_attendance import (
@@ -31,9 +32,11 @@ from p2pfl_torrent.wording import (
     describe_privacy_loss,
     describe_rounds,
     describe_unsummed,
+    describe_weak_links,
     duration,
     in_rounds,
     named,
+    printable,
     score_title,
     size,
     some_of,
@@ -90,6 +93,7 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
     kinds = (
         _learning(run),
         _models(run),
+        _weak_links(run),
         (sentence for name in run.score_names() for sentence in _harmed_sites(run, name)),
         _secure_sums(run),
         _attacks(run),
@@ -115,6 +119,7 @@ def highlights(run: RunSummary) -> list[str]:
     return [
         *_learning(run),
         *_models(run),
+        *_weak_links(run),
         *_earlier_models(run),
         *islice(describe_warnings(run, POOR_MODEL), MAX_SENTENCES),
         *_mode(run),
@@ -280,6 +285,23 @@ def _models(run: RunSummary) -> Iterator[str]:
             yield f"All {count} peers that finished round {last} hold the same model."
     elif count > 1:
         yield f"After round {last} the peers hold {len(hashes)} different models."
+
+
+def _weak_links(run: RunSummary) -> Iterator[str]:
+    """Name the sites whose training has counted for less than it seems, as the peers did last."""
+    from_other_model: Counter[PeerId] = Counter()
+    cut_off: Counter[PeerId] = Counter()
+    silent: Counter[PeerId] = Counter()
+    advice = ""
+    # A peer may lack the signatures of a slow site, so the highest count is the best.
+    for event in filter(None, (peer.participation for peer in run.peers.values())):
+        from_other_model |= Counter(event.from_other_model)
+        cut_off |= Counter(event.cut_off)
+        if 2 * len(event.silent) < len(event.counted):  # or that peer was cut off itself
+            silent |= Counter(event.silent)
+        advice = event.advice or advice
+    if losses := describe_weak_links(from_other_model, cut_off, silent, run.name_of):
+        yield f"Some training may have been lost: {losses}. {printable(advice)}".rstrip()
 
 
 def _earlier_models(run: RunSummary) -> Iterator[str]:

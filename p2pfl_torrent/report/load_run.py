@@ -166,6 +166,8 @@ class _PeerLogReader:
             case events.EdgeChanged() if event.seconds is not None:
                 peer.neighbours.add(event.neighbour)
                 peer.connect_seconds.add(event.seconds)
+            case events.Participation():
+                peer.participation = event
             case events.ChoiceMade():
                 peer.choices.append(event)
             case events.LinksObserved() if event.uplink:

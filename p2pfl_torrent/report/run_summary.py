@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
-from p2pfl_torrent.core.user_events import ChoiceMade, ChunkReceived
+from p2pfl_torrent.core.user_events import ChoiceMade, ChunkReceived, Participation
 from p2pfl_torrent.fleetlog import FleetEvent, FleetFile
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, RunHistory
 from p2pfl_torrent.runlog import Sample
@@ -119,6 +119,7 @@ class PeerSummary(PeerHistory):
         uplinks: the bit/s at which other members have received from it, by round.
         altered_blocks: number of altered blocks, by sender.
         warnings: the first message of each topic.
+        participation: its last count of the rounds; None until it has ended its rounds.
         was_restarted: whether it has joined again after it had begun a round.
     """
 
@@ -136,6 +137,7 @@ class PeerSummary(PeerHistory):
     uplinks: dict[int, float] = field(default_factory=dict)
     altered_blocks: Counter[str] = field(default_factory=Counter)
     warnings: dict[str, str] = field(default_factory=dict)
+    participation: Participation | None = None
     was_restarted: bool = False
 
 

@@ -11,10 +11,17 @@ from torch import nn
 from tqdm import tqdm
 
 from p2pfl_torrent import AsyncPeer, Peer, PeerConfig
+from p2pfl_torrent.core.round_report import OwnerReport
 from p2pfl_torrent.progress.peer_progress import PeerProgress
 from p2pfl_torrent.progress.round_lines import RoundLines
 from p2pfl_torrent.progress.status_line import StatusLine, open_status_line
-from p2pfl_torrent.statistics import MemberChanged, RoundFinished, StateProgress, WaitingForMembers
+from p2pfl_torrent.statistics import (
+    MemberChanged,
+    Participation,
+    RoundFinished,
+    StateProgress,
+    WaitingForMembers,
+)
 from tests.progress.swarms import IDS, report, snapshot
 
 
@@ -60,6 +67,33 @@ def test_the_wait_for_members_counts_down_in_one_line(kind):
     progress.show_status(None, 0.0)
     progress.show_status(None, 40.0)
     assert screen(stream) == ["waits up to 60 s for 2 more members: 1 of 3 are here"]
+
+
+def test_a_return_is_printed_only_after_an_absence_was():
+    stream, absent = io.StringIO(), set()
+    for change in ("suspected", "returned", "dead", "returned", "suspected", "returned"):
+        call = PeerProgress(StatusLine(stream), "", RoundLines(lambda: 5), {"id": "east"}, absent)
+        call.handle_event(MemberChanged("id", change), 0.0)
+    assert screen(stream) == ["east is considered dead: it answers no member", "east is back", ""]
+
+
+def test_the_last_line_says_what_the_count_of_rounds_hides():
+    names = {"n": "north", "s": "south", "e": "east"}
+    progress = PeerProgress(StatusLine(stream := io.StringIO()), "", RoundLines(lambda: 9), names)
+    counts = dict.fromkeys(names, 9)
+    progress.handle_event(Participation(9, counts, {"s": 1, "e": 7}, {"e": 2}, {}, "Do so."), 0.0)
+    assert screen(stream)[0] == (
+        "of 9 rounds, every site counted in 9, but east trained from another model in 7 rounds "
+        "(south in up to 1), and the link of east carried no update in time in 2 rounds. Do so."
+    )
+
+
+def test_a_rounds_line_names_a_site_that_trained_from_another_model():
+    progress = shown_on(stream := io.StringIO())
+    owner = OwnerReport("east", 1, 10, 10.0, 4, 0, 4, "complete", 1.0, is_rebased=True)
+    finished = replace(report(1), owners=(owner,))
+    progress.handle_event(RoundFinished(finished), 0.0)
+    assert "east had trained from another model" in screen(stream)[1]
 
 
 def test_a_missing_site_is_named_while_others_still_download_the_model():

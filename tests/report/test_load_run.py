@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.core.round_report import PrivacyLoss
-from p2pfl_torrent.core.user_events import Left, RoundFinished
+from p2pfl_torrent.core.user_events import Left, Participation, RoundFinished
 from p2pfl_torrent.fleetlog import FAULTS, FleetEvent, NoRunError
 from p2pfl_torrent.report.highlights import findings, headline, highlights
 from p2pfl_torrent.report.html_page import create_plots
@@ -30,6 +30,17 @@ def test_a_run_without_problems(tmp_path: Path) -> None:
     learnt, same = highlights(run_summary)
     assert learnt.startswith("Accuracy was 0.642 after round 1 and 0.816 after round 3; the peers'")
     assert same == "All 4 peers hold the same model after round 3."
+
+
+def test_a_site_that_trained_from_another_model_is_a_finding(tmp_path: Path) -> None:
+    directory = write_run(tmp_path, Written())
+    counts = {peer_id(number): 3 for number in range(1, 5)}
+    with RunLogWriter(directory / "peers/peer-1/run", clock=lambda: BEGAN) as log:
+        log.write(Participation(3, counts, {peer_id(4): 2}, advice="Wait longer."), BEGAN + 40)
+    assert (
+        "Some training may have been lost: peer-4 trained from another model in 2 rounds. "
+        "Wait longer."
+    ) in findings(load_run(directory))[0]
 
 
 def test_missing_updates_are_described(tmp_path: Path) -> None:

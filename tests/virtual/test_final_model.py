@@ -53,10 +53,15 @@ def test_a_slow_site_leaves_with_the_common_model(settings, kilobytes, kbits, ru
     assert len(models) == 4
     assert len(set(models.values())) == 1
     assert any("s3" in line and "has taken theirs" in line for line in outcome.log)
+    [count] = (line for line in outcome.log if "s0 Participation" in line)
+    assert re.search(r"from_other_model={[^}]*'s3': 2", count)
+    assert not any(" path to " in line for line in outcome.log)
 
 
-def test_a_link_that_carries_nothing_does_not_keep_the_others(run):
+def test_a_link_that_carries_nothing_is_named_and_does_not_keep_the_others(run):
     outcome = run(slow_case(MESH, 150, 0.1))
     [ended_at] = (float(line.split()[0]) for line in outcome.log if "s0 ROUND 3" in line)
     assert last_event_at(outcome, "s0") < ended_at + 100
+    assert any("s0 Participation" in line and "silent={'s3': 3}" in line for line in outcome.log)
+    assert any(line.split()[1] == "s3" and "link may carry nothing" in line for line in outcome.log)
     assert any(line.split()[1] == "s3" and "p2pfl-torrent export" in line for line in outcome.log)

@@ -98,6 +98,10 @@ class FinalHandover:
             await self._runtime.sleep(pause)
             pause = min(MAX_PAUSE, 2 * pause)
 
+    def overdue(self) -> set[PeerId]:
+        """Return the connected members whose last answers did not arrive in time."""
+        return self._overdue.intersection(self._runtime.neighbours())
+
     def _report_once(self, members: Collection[PeerId], seconds: float) -> None:
         """Report the wait for those of these members that are not known to have the model."""
         life = self._life
@@ -277,5 +281,4 @@ class FinalHandover:
         Bytes count as sent when the system accepts them, and a slow link delivers them much later.
         A member that is frozen or cut off does not count for long, since its connection ends.
         """
-        slow = self._overdue.intersection(self._runtime.neighbours())
-        return not slow.union(self._runtime.downloaders()).isdisjoint(others)
+        return not self.overdue().union(self._runtime.downloaders()).isdisjoint(others)

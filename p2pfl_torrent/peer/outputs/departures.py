@@ -126,11 +126,18 @@ class Departures:
             what = "does not answer" if farewell is None else (_FAILURES | _OTHERS)[farewell]
             effect = f" Nothing is averaged until {needed} members run." if waits else ""
             advice = f" {STOP_TOGETHER}" if farewell is Farewell.ENDED else ""
+            if farewell is None and self._has_lost_all():
+                advice = " No other site answers either, so this site's link may carry nothing."
             message = (
                 f"In round {life.round}, {member} {what}.{effect}{advice} That site's output has "
                 f"the details; start it again.{self._how_to_return()}"
             )
             yield WarningIssued(f"{member} {what}", message)
+
+    def _has_lost_all(self) -> bool:
+        """Whether several members have fallen silent, and none is left."""
+        membership = self._life.membership
+        return len(membership.dead() - membership.revoked()) > 1 and len(membership.roster()) <= 1
 
     def _how_to_return(self) -> str:
         """Give this peer's address, without which the first site would begin a new swarm."""

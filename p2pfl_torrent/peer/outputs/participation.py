@@ -1,11 +1,12 @@
-"""Says at the end of a run in how many rounds each member has counted."""
+"""Says at the end of a run in how many rounds each member has counted, and how well."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from p2pfl_torrent.core.advice import FOR_ROUNDS
+from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.record import Record
@@ -14,19 +15,41 @@ from p2pfl_torrent.wording import named
 
 
 def participation(
-    life: Lifecycle, record: Record, named_sites: Iterable[str]
+    life: Lifecycle, record: Record, named_sites: Iterable[str], overdue: Collection[PeerId]
 ) -> Iterator[Participation | WarningIssued]:
     """Yield the counts, and a warning if the final model lacks a member that counts only at times.
 
     They come from the record, which also has the rounds that this peer has missed.
+
+    Args:
+        overdue: the members that are connected, but whose answers no longer arrive in time.
     """
     is_shared = life.machine.route.has_common_model
     rounds = [_counted(record, round, is_shared) for round in sorted(record.digests())]
     counts = Counter(member for counted in rounds for member in counted)
     if not counts:
         return
-    members = sorted({*counts, *life.last_members, *map(PeerId, named_sites)})
-    yield Participation(len(rounds), {member: counts[member] for member in members})
+    membership = life.membership
+    joined = {PeerId(each.peer) for each in membership.member_table if each.joined_round}
+    lost = (joined & membership.dead()) - membership.revoked()
+    members = sorted({*counts, *life.last_members, *lost, *map(PeerId, named_sites)})
+    from_other_model: Counter[PeerId] = Counter()
+    cut_off: Counter[PeerId] = Counter()
+    if is_shared:
+        for round in record.digests():
+            cut_off.update(_cut_off(record, round))
+            if round < life.round - 1:  # nobody has trained from the result of the last round
+                from_other_model.update(_with_other_model(record, round))
+    unanswered = sorted(lost.union(overdue))
+    silent = {member: count for member in unanswered if (count := _silent_rounds(record, member))}
+    yield Participation(
+        len(rounds),
+        {member: counts[member] for member in members},
+        dict(sorted(from_other_model.items())),
+        dict(sorted(cut_off.items())),
+        silent,
+        _advice(life.round_terms) if from_other_model or cut_off or silent else "",
+    )
     slow = [
         "this site" if member == life.machine.local else member
         for member, activity in sorted(life.pace.last_activities.items())
@@ -48,3 +71,51 @@ def _counted(record: Record, round: int, is_shared: bool) -> set[PeerId]:
     common = max(entries, key=lambda each: len(record.signers(round, each.model_hash))).model_hash
     chosen = (each for each in entries if each.model_hash == common or not is_shared)
     return {member for each in chosen for member in each.counted}
+
+
+def _with_other_model(record: Record, round: int) -> set[PeerId]:
+    """Return the members that have not ended a round with its most common model.
+
+    If no model has more signers than all others, there is no common one, and these are all.
+    """
+    models = {each.entry.model_hash for each in record.entries(round)}
+    common, *others = sorted((record.signers(round, each) for each in models), key=len)[::-1]
+    if others and len(others[0]) == len(common):
+        return common.union(*others)
+    return set().union(*others) - common
+
+
+def _cut_off(record: Record, round: int) -> set[PeerId]:
+    """Return the running members whose links have carried no update of a round in time.
+
+    A member that only trains too long is not among them: it receives the others' updates, or takes
+    over their model.
+    """
+    signers: set[PeerId] = set()
+    connected: set[PeerId] = set()  # they have received an update or a model, or delivered one
+    for signed in record.entries(round):
+        owners = set(signed.entry.counted)
+        for signer in (each.signer for each in signed.signatures):
+            signers.add(signer)
+            if owners - {signer} or not signed.entry.start_hash:
+                connected |= {signer, *owners}
+    # If nobody has averaged anything, the cause may be another, such as a round without data.
+    return signers - connected if connected else set()
+
+
+def _silent_rounds(record: Record, member: PeerId) -> int:
+    """Count the rounds after the last one that a member has signed, or in which it has counted."""
+    heard = (
+        signed.entry.round
+        for signed in record
+        if member in (*signed.entry.counted, *(each.signer for each in signed.signatures))
+    )
+    last = max(heard, default=0)
+    return sum(round > last for round in record.digests())
+
+
+def _advice(terms: RoundTerms) -> str:
+    loss = "The common model may lack what only such a site knows."
+    if terms.is_set("exchange_timeout"):
+        return f"{loss} Check that site and its link, or raise bittorrent.timeout at every peer."
+    return f"{loss} Check that site and its link, or raise federate.absence_timeout at every peer."

@@ -166,7 +166,7 @@ def _missing_updates(
         yield (
             "absent members",
             f"the average lacks members that were not running: {named(absent)}. The model does "
-            "not learn from their data until they are started.",
+            "not learn from their data until they are started, or their links work again.",
         )
     if invalid := {each.owner for each in others if each.status == "refused"}:
         yield (

@@ -1,0 +1,55 @@
+"""What the count at the end of a run reads from the record."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from p2pfl_torrent.core.record.entries import Entry, Signature, SignedEntry
+from p2pfl_torrent.core.record.record import Record
+from p2pfl_torrent.peer.outputs.participation import participation
+
+COMMON, OWN, TAKEN = "common", "own", "taken"
+
+
+def count(rounds, dead=()):
+    """Each round has entries of (signers, model, counted); the sites are a, b and c."""
+    record = Record(b"swarm")
+    for round, entries in enumerate(rounds, 1):
+        for signers, model, counted in entries:
+            start = b"" if model == TAKEN else bytes(32)
+            result = (COMMON if model == TAKEN else model).encode().ljust(32)
+            entry = Entry(round, start, result, result, tuple(counted), ())
+            record.add(SignedEntry(entry, tuple(Signature(each, "", b"") for each in signers)))
+    life = SimpleNamespace(
+        round=len(rounds) + 1,
+        last_members="abc",
+        machine=SimpleNamespace(route=SimpleNamespace(has_common_model=True)),
+        membership=SimpleNamespace(
+            member_table=[SimpleNamespace(peer=each, joined_round=1) for each in "abc"],
+            dead=lambda: frozenset(dead),
+            revoked=frozenset,
+        ),
+        round_terms=SimpleNamespace(is_set=lambda key: True),
+    )
+    return next(participation(life, record, (), ()))
+
+
+@pytest.mark.parametrize(
+    ("entries", "from_other_model", "cut_off"),
+    [
+        pytest.param([("abc", COMMON, "abc")], {}, {}, id="undisturbed"),
+        pytest.param([("ab", COMMON, "abc"), ("c", OWN, "ac")], {"c": 2}, {}, id="slow downlink"),
+        pytest.param([("ab", COMMON, "ab"), ("c", OWN, "c")], {"c": 2}, {"c": 3}, id="no link"),
+        pytest.param([("ab", COMMON, "ab"), ("c", TAKEN, "")], {}, {}, id="slow training"),
+        pytest.param([("a", COMMON, "ab"), ("b", OWN, "ab")], {"a": 2, "b": 2}, {}, id="a tie"),
+    ],
+)
+def test_three_like_rounds(entries, from_other_model, cut_off):
+    event = count([entries] * 3)
+    assert (event.from_other_model, event.cut_off, event.silent) == (from_other_model, cut_off, {})
+    assert bool(event.advice) == bool(from_other_model)
+
+
+def test_a_lost_site_is_silent_from_the_round_after_its_last():
+    event = count([[("abc", COMMON, "abc")], *[[("ab", COMMON, "ab")]] * 2], dead="c")
+    assert event.silent == {"c": 2}
