@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import trio
 
 from p2pfl_torrent.core.membership.local_health import OVERLOADED
-from p2pfl_torrent.core.membership.statements import LEFT
+from p2pfl_torrent.core.membership.statements import LEFT, MemberRecord
 from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
@@ -82,8 +82,7 @@ class BlockedPaths:
 
     def _check(self, member: PeerId, nursery: trio.Nursery) -> None:
         record = self._membership.member_table.get(member)
-        is_open = record is not None and record.status != LEFT and not is_hidden(record.multiaddrs)
-        if record is None or not is_open or self._has_direct_path(member):
+        if record is None or not self._expects_path(record) or self._has_direct_path(member):
             ended = self._outages.pop(member, None)
             if ended is not None and ended.detour is not None:
                 ended.detour.cancel()
@@ -103,6 +102,11 @@ class BlockedPaths:
         if outage.detour is None and (relay or outage.blocked_checks >= RELAY_AFTER):
             outage.detour = trio.CancelScope()
             nursery.start_soon(self._keep_detour, member, outage.detour)
+
+    def _expects_path(self, record: MemberRecord) -> bool:
+        """Whether this peer should be able to dial a member, and wants to."""
+        is_banned = self._exchange.banned_for(PeerId(record.peer)) > 0
+        return record.status != LEFT and not is_hidden(record.multiaddrs) and not is_banned
 
     def _has_direct_path(self, member: PeerId) -> bool:
         path = self._host.path_to(member)
