@@ -18,8 +18,9 @@ import p2pfl_torrent.overlay  # noqa: F401 - on Python 3.14, libp2p cannot be im
 from tests.example_counts import scaled
 from tests.skipping_clock import SkippingClock
 
+pytest_plugins = ["tests.levels"]
 if sys.platform == "win32":
-    pytest_plugins = ["tests.environments.windows_skips"]
+    pytest_plugins.append("tests.environments.windows_skips")
 
 # No deadline, as a busy machine can be slow. In CI, hypothesis tries the same examples every time,
 # so that a failure is always caused by the change.

@@ -34,9 +34,8 @@ jobs:
       - run: make check
       - run: make test
 
-  all:
-    name: All tests
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+  debian:
+    name: The first level for a change, otherwise all tests
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     # .ci/run expects Debian and root. Its tests create network namespaces and start a Docker engine.
@@ -59,4 +58,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run --all
+      - if: github.event_name == 'push' || github.event_name == 'pull_request'
+        run: .ci/run
+      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        run: .ci/run --all

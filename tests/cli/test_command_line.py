@@ -240,6 +240,7 @@ def test_an_invalid_address_is_an_error(capsys: pytest.CaptureFixture[str]) -> N
     assert "/dns4/meet.example.org" in failure(["bootstrap", "--announce", "meet.org"], capsys)
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 def test_paths_are_printed_even_if_the_encoding_lacks_their_characters(tmp_path: Path) -> None:
     folder = tmp_path / "Süd 病院"
@@ -282,6 +283,7 @@ except OSError:
 """
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 def test_names_and_paths_mean_the_same_in_an_ascii_locale(tmp_path: Path) -> None:
     folder = tmp_path / "Zürich 🧪"

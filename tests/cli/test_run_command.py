@@ -66,6 +66,7 @@ def test_a_failing_program_is_shown_with_its_arguments_and_traceback(capsys) -> 
     assert "peer-1 failed: ValueError: ['mine.py', '--data', 'd/1', '--peers', '7']" in shown.err
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("words", "sentence"),
@@ -83,6 +84,7 @@ def test_a_program_that_is_no_peer_gets_a_sentence(words: str, sentence: str, ca
     assert sentence in capsys.readouterr().err
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_an_option_of_run_after_the_program_is_pointed_out(capsys) -> None:
     Path("mine.py").write_text("import argparse\nargparse.ArgumentParser().parse_args()")

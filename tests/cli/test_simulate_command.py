@@ -60,6 +60,7 @@ def test_an_unknown_scenario_is_an_error(capsys: pytest.CaptureFixture[str]) -> 
     assert "did you mean churn?" in capsys.readouterr().err
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("options", [[], ["--peers", "6", "--group-size", "3"], ["--secure-sums"]])
 def test_it_takes_the_mode_auto(options: list[str], capsys: pytest.CaptureFixture[str]) -> None:

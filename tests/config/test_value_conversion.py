@@ -77,6 +77,7 @@ def test_numpy_numbers_and_paths_are_accepted(tmp_path: Path) -> None:
     assert built.checked().storage.state_dir == str(tmp_path)
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("values", "expected"),

@@ -192,6 +192,7 @@ async def test_a_connection_without_hello_times_out(autojump_clock: MockClock) -
     assert not exchange.edges
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 async def test_edges_of_disconnected_non_members_are_removed(autojump_clock: MockClock) -> None:
     _, exchange = make_exchange()
@@ -217,6 +218,7 @@ def total_control_bytes(exchange: ExchangeDriver) -> int:
     return statistics.bytes_control_down
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 async def test_the_traffic_of_removed_edges_stays_counted(autojump_clock: MockClock) -> None:
     _, exchange = make_exchange()

@@ -185,6 +185,7 @@ def with_different_seeds(layout):
     return whole(model)["0.weight"].tolist(), " ".join(str(each.message) for each in caught)
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("layout", ["replicas", "ddp", "hsdp"])
 def test_joining_makes_copies_equal_and_names_those_that_differed(layout):
     (first, warned), *others = in_ranks(LAYOUTS[layout][0], with_different_seeds, layout)

@@ -209,6 +209,7 @@ def test_an_async_peer_warns_of_a_moving_average(monkeypatch):
     assert "moving average (AveragedModel) is not exchanged" in messages[0]
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.parametrize("trainer", ["huggingface", "lightning"])
 @pytest.mark.parametrize(("interval", "keeps_best"), [(1, True), (2, True), (1, False)])

@@ -136,6 +136,7 @@ both_trainers = pytest.mark.parametrize("trainer", ["huggingface", "lightning"])
 both_forms = pytest.mark.parametrize("joins", [False, True], ids=["peer", "configuration"])
 
 
+@pytest.mark.first_level
 @both_trainers
 @both_forms
 @pytest.mark.parametrize(("save_at", "first"), [(2, 8), (10, 10), (-1, 8)])
@@ -152,6 +153,7 @@ def test_a_restarted_site_has_the_swarms_weights_step_and_rate(
     assert (back.rounds, back.warnings) == ([3, 4], "")
 
 
+@pytest.mark.first_level
 @both_trainers
 @both_forms
 @pytest.mark.parametrize("save_at", [-1, 6])

@@ -179,6 +179,7 @@ def huggingface(program, options):
     ).train()
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("train", [loop, lightning, huggingface])
 def test_a_round_trains_as_the_program_does_alone(train, kind, tmp_path, monkeypatch):
@@ -197,6 +198,7 @@ def test_a_round_trains_as_the_program_does_alone(train, kind, tmp_path, monkeyp
     assert federated.hooks() == hooks_left
 
 
+@pytest.mark.first_level
 @pytest.mark.skipif(torch.__version__ < "2.9", reason="only processor time shows such work there")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("first_watched", [0, 1])

@@ -68,6 +68,7 @@ def two_other_sites(before_exchange=lambda round: None):
         thread.join(TEST_TIMEOUT)
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     ("kind", "stop"),
     [
@@ -86,6 +87,7 @@ def test_a_job_that_is_stopped_in_every_round_loses_no_training(kind, stop, own,
     assert not error_output._farewell
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     ("kind", "stop"),
     [("huggingface", "terminate"), ("lightning", "terminate"), ("lightning", "run_out_of_time")],
@@ -113,6 +115,7 @@ def test_a_stop_ends_the_wait_for_the_first_round(kind, own, tmp_path, monkeypat
     assert not job.run().model.weight.any()
 
 
+@pytest.mark.first_level
 @all_kinds
 @pytest.mark.parametrize("rounds", [0, 1, 2])
 def test_the_others_go_on_without_a_job_that_ends_early(kind, rounds, own, tmp_path):
@@ -139,6 +142,7 @@ def trained(job):
     return [report.round for report in job.run().site.reports], job.model.weight[0].item()
 
 
+@pytest.mark.first_level
 @all_kinds
 @pytest.mark.parametrize("round", [1, 2, 3])
 @pytest.mark.parametrize("batches", [4, 7], ids=["same data", "more data"])
@@ -180,6 +184,7 @@ def test_the_rounds_of_a_swarms_file_divide_the_trainers_steps(kind, tmp_path):
     assert trained(Job(kind, tmp_path, ALONE | {"peer": [file, {}]})) == ([1, 2, 3, 4, 5], 12)
 
 
+@pytest.mark.first_level
 @both_trainers
 @pytest.mark.parametrize(
     ("first", "rounds", "warns"),
@@ -246,6 +251,7 @@ def run_with_partners(job, others, keys, round=None, step=None, *, is_for_good=F
     assert not any(each.exception() for each in partners)
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     ("kind", "last", "options"),
     [("loop", 3, ""), ("huggingface", 2, ""), ("lightning", 2, "--secure-sums")],
@@ -266,6 +272,7 @@ def test_a_job_that_is_left_alone_loses_no_training(kind, last, options, tmp_pat
     assert not list(tmp_path.glob("state-a/open-round/*/*"))
 
 
+@pytest.mark.first_level
 @all_kinds
 def test_a_job_that_is_stranded_again_and_again_loses_no_training(kind, tmp_path, monkeypatch):
     """Round 1 ends within an epoch, round 4 with an epoch, and round 6 is the last."""

@@ -72,6 +72,7 @@ def test_a_loop_that_can_resume_gets_its_true_step_and_then_an_error(monkeypatch
     assert load_file("model.safetensors")["weight"] == 2
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("cause", ["no steps_done", "left for good", "go-on"])
 def test_any_other_loop_runs_to_its_end_and_can_save_the_last_average(cause, monkeypatch):
     monkeypatch.setattr(stored_absences, "INTERVAL", 0.1)
@@ -104,6 +105,7 @@ def test_a_checkpoint_that_is_ahead_gets_advice_and_the_others_wait(monkeypatch)
     assert "the others wait" in farewells[0]
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     ("damage", "final"),
     [
@@ -166,6 +168,7 @@ def train_both(keys, checkpoints, *, fails_in=None):
     return at_once(lambda: program(0, "a"), lambda: program(1, "b"))[0]
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     "keys",
     [

@@ -60,6 +60,7 @@ def wait_for_leaver(events):
     next(each for each in events if isinstance(each, MemberChanged) and each.change == "left")
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     ("last", "is_for_good", "has_published"),
     [
@@ -126,6 +127,7 @@ def test_go_on_ends_the_rounds_of_a_peer_that_is_alone(overlap):
     assert any("ends its rounds" in each for each in messages)
 
 
+@pytest.mark.first_level
 def test_nobody_waits_for_a_site_that_has_left_and_it_gets_the_model_later():
     init("a", "b", "c")
     in_round = threading.Barrier(2, timeout=TEST_TIMEOUT)

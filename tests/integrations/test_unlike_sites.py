@@ -122,6 +122,7 @@ def test_a_site_that_only_validates_needs_no_optimizer():
     assert not [each for each in together(second)[1] if "not corrected" in each]
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["frozen", "outside the optimizer", "without weights"])
 def test_a_trained_layer_does_not_silence_the_warning_about_another(kind):

@@ -406,6 +406,7 @@ def compiled(model: nn.Module) -> nn.Module:
 
 
 # torch's compiler imports parts of torch that are deprecated.
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:`torch.jit.script:DeprecationWarning")
 @pytest.mark.parametrize(

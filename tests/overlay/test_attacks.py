@@ -60,6 +60,7 @@ async def an_attacked_host(limits: GossipLimits | None = None) -> AsyncIterator[
         yield AttackedHost(host, gossip, member, members_gossip, received)
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", ATTACKS)
 async def test_host_survives_attack_and_serves_other_peers(name: str) -> None:

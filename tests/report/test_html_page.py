@@ -53,6 +53,7 @@ class Checked(HTMLParser):
             self.open.pop()
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_the_page_is_valid_and_needs_no_other_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

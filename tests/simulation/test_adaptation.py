@@ -42,6 +42,7 @@ def choices(run, peer, subject):
     return {each.round: each for each in events(run, peer, ChoiceMade) if each.subject == subject}
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("error", [5, 1 / 5])
 def test_from_round_3_on_a_wrong_probe_no_longer_counts(error):
@@ -80,6 +81,7 @@ def test_known_uplinks_keep_a_busy_lead_from_fetching_exact_files(probe, is_wast
     assert bool(events(run, "0", LinksObserved)[0].unused_bytes) == is_wasted
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_links_stay_busy_while_leads_average_and_checkers_check(monkeypatch):
     def exchange_seconds(job_seconds):

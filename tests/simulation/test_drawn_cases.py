@@ -89,6 +89,7 @@ def test_drift_is_corrected_with_secure_sums_and_an_outer_step():
     assert run(case).violation == ""
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("name", FOUND)
 def test_a_seed_that_has_failed_passes(name):
     assert run(FOUND[name]).violation == ""

@@ -111,6 +111,7 @@ def is_about_a_sum(event):
     return isinstance(event, WarningIssued) and event.topic.startswith("sum ")
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(16))
 def test_a_sum_is_that_of_its_call_or_its_site_is_told(monkeypatch, seed):
@@ -129,6 +130,7 @@ def test_a_sum_is_that_of_its_call_or_its_site_is_told(monkeypatch, seed):
             assert total[statement.row, list(callers[round, stage, statement.row])].all()
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_sites_that_make_the_same_calls_are_never_warned(monkeypatch, seed):
@@ -137,6 +139,7 @@ def test_sites_that_make_the_same_calls_are_never_warned(monkeypatch, seed):
     assert {total[statement.row].sum() for *_, statement, _, total in run.outcomes} == {SITES}
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4))
 def test_named_sums_that_some_sites_leave_out_do_not_disturb_the_others(monkeypatch, seed):

@@ -21,6 +21,7 @@ def dismiss(sites, *peers):
     sites.wait(30)
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("options", [{}, {"mode": "swarm"}, {"makes_sums": True}])
 def test_half_of_the_sites_go_on_without_one_that_trains_by_naming_it(options):
     sites = Consortium(4, **ONE_SLOW_SITE | options)

@@ -70,6 +70,7 @@ class SmallLearner(Learner):
     shape = (32, 512)
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("odd_groups", [1, 3])
 @pytest.mark.parametrize(
@@ -152,6 +153,7 @@ def test_a_slow_trainer_does_not_cost_its_group_the_round():
     assert all(node.closed_at[1] < 0.8 * WINDOW for p, node in run.world.nodes.items() if p != LEAD)
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("late_group", [0, 1])
 @pytest.mark.parametrize("seconds", [0.9 * WINDOW, 1.5 * WINDOW])

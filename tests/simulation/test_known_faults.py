@@ -35,6 +35,7 @@ def three_sites(scenario, seed, faults, *, rounds=3, chunks=2, **options):
     )
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.xfail(raises=KnownFault, strict=True, reason="the remaining sites wait too long")
 @pytest.mark.parametrize(

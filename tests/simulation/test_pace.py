@@ -250,6 +250,7 @@ def test_an_update_counts_although_its_owner_already_sits_out_the_next_round():
     assert SimulatedRun(case).run().violation == ""
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", [200072, 200286], ids=["missed the draw", "skips a round"])
 def test_a_site_that_returns_from_an_outage_causes_no_time_out(seed):
@@ -259,11 +260,13 @@ def test_a_site_that_returns_from_an_outage_causes_no_time_out(seed):
     assert all(each.closed_at.get(2, 0.0) < latest for each in run.network.nodes.values())
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 def test_a_site_that_returns_after_the_run_does_not_wait_for_members_that_have_finished():
     assert SimulatedRun(Case("pace", 4, 3, 200211, draws_settings=True)).run().violation == ""
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_a_site_that_drew_itself_from_a_part_of_the_members_counts():
     assert SimulatedRun(Case("pace", 4, 3, 200602, draws_settings=True)).run().violation == ""

@@ -348,6 +348,7 @@ def test_in_the_mode_swarm_only_the_slow_owner_signs_a_shallow_update():
     assert slowest < 0.02 < min(others)
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_in_the_mode_swarm_a_slow_downlink_leaves_the_others_updates_deep_enough():
     links = [Link(FAST, FAST)] * 3 + [Link(FAST, 2 * CRAWLING)]
@@ -388,6 +389,7 @@ def test_averages_of_another_group_do_not_show_that_an_update_has_not_counted():
     assert run(case).violation == ""
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "changes"),
@@ -414,6 +416,7 @@ def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once()
     assert any(e.owner == "4" != e.source for e in received)
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_an_owner_that_lacks_averages_at_the_deadline_does_not_send_its_change_again():
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": 0.1, "bittorrent.timeout": 30.0}
@@ -426,6 +429,7 @@ def test_an_owner_that_lacks_averages_at_the_deadline_does_not_send_its_change_a
     assert 4 * np.vdot(run.models["0"]["w"], change) / np.vdot(change, change) < 1.1
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_a_restarted_delegate_knows_that_its_copy_has_counted():
     changes = PROGRESSIVE | {"privacy.clip_norm": 10.0, "privacy.noise_multiplier": 0.05}
@@ -435,6 +439,7 @@ def test_a_restarted_delegate_knows_that_its_copy_has_counted():
     assert run(case).violation == ""
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_an_update_has_counted_although_the_manifest_of_its_groups_copy_is_unknown():
     case = Case("partition", 5, 4, 254, mode="reduce", group_size=3, changes=PROGRESSIVE)

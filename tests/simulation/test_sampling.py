@@ -52,6 +52,7 @@ def test_a_dead_member_does_not_stall_a_round(mode, is_drawn):
         assert len(owners(process)[-1]) == 3
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["auto", "swarm"])
 @pytest.mark.parametrize("survivors", [0, 1])
@@ -69,6 +70,7 @@ def test_a_round_ends_although_too_few_drawn_members_are_left_for_a_quorum(mode,
         assert len(owners(process)[-1]) == 3
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_a_drawn_member_that_has_lost_its_update_with_its_disk_goes_on():
     case = Case(

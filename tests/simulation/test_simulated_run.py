@@ -49,12 +49,14 @@ def test_no_invariant_is_broken_with_groups(scenario: str) -> None:
     assert not result.violation
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", [28, 283, 310])
 def test_a_peer_that_took_over_weights_learns_which_updates_they_contain(seed: int) -> None:
     assert not run(Case("churn", peers=12, rounds=4, seed=seed)).violation
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     "case",
@@ -69,6 +71,7 @@ def test_a_peer_asks_for_the_round_again_when_finished_members_come_back() -> No
     assert not run(Case("farewell", 5, 4, 202, draws_settings=True)).violation
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_finished_peers_that_start_again_do_not_swap_their_models() -> None:
     assert not run(Case("farewell", 5, 4, 286, draws_settings=True)).violation
@@ -83,6 +86,7 @@ def finished_processes(case: Case):
     return sorted(finished, key=lambda process: process.closed_at.get(case.rounds, math.inf))
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", [2, 18, 21])
 def test_peers_that_come_back_at_the_end_get_the_final_model(seed: int) -> None:
@@ -99,6 +103,7 @@ def test_a_peer_that_ends_with_another_model_is_warned() -> None:
         assert any("final model may not be" in str(event) for event in process.events)
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_no_update_counts_twice_if_only_distant_members_have_the_same_weights(
     monkeypatch: pytest.MonkeyPatch,
@@ -142,6 +147,7 @@ def test_a_stream_keeps_its_order_when_a_partition_ends() -> None:
     assert [each for each in received if each in (first, second)] == [first, second]
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_a_peer_that_finds_too_few_members_at_the_end_takes_their_final_model() -> None:
     cuts = ("12.09 cut 0.15 11.28", "12.72 cut 0.735 15.35", "15.69 cut 0.852 23.59")
@@ -170,6 +176,7 @@ def test_a_group_gets_start_weights_that_its_own_delegate_has_only_fetched() -> 
     assert not run(case).violation
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_no_request_stays_open_on_a_link_that_was_very_slow() -> None:
     assert not run(Case("slow", peers=7, rounds=4, seed=21)).violation
@@ -186,6 +193,7 @@ def test_a_peer_requests_no_chunks_after_the_last_round() -> None:
     assert downloader.requests_sent == requests
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_a_deadline_that_passes_while_a_peer_is_frozen_is_no_violation() -> None:
     assert not run(Case("churn", peers=12, rounds=4, seed=802)).violation
@@ -266,6 +274,7 @@ def test_several_processes_give_the_same_results_as_one() -> None:
     assert several.seeds == 4
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_a_peer_that_was_frozen_may_wait_for_one_that_died_meanwhile() -> None:
     texts = ("14.38 crash 0.09 2.32", "16.7 gone 0.022 0.0", "17.66 freeze 0.468 22.61")
@@ -320,6 +329,7 @@ def test_finished_peers_that_start_again_take_the_model_that_most_had() -> None:
     assert {network.process(peer).life.base_hash for peer in network.nodes} == {mode(before)}
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_neighbours_in_a_large_swarm_do_not_keep_a_final_model_of_their_own() -> None:
     assert not run(Case("hub", peers=12, rounds=4, seed=3)).violation

@@ -50,6 +50,7 @@ def test_a_member_may_die_at_any_moment_of_a_round(kind: str) -> None:
     assert sizes == {3, 4}
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_too_few_members_wait_for_the_others_instead_of_training_alone() -> None:
     run = SimulatedRun(secure(5, 6, Fault(9.0, "crash", 0.9, 60.0), Fault(9.1, "crash", 0.9, 60.0)))

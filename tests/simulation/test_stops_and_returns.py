@@ -96,6 +96,7 @@ def test_a_member_that_stopped_a_round_earlier_does_not_delay_the_restart() -> N
     assert all(sites.counted(name, 3) == set(sites.names) for name in sites.names)
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_eight_members_restart_in_any_order_and_all_count_in_the_next_round(seed: int) -> None:
@@ -107,6 +108,7 @@ def test_eight_members_restart_in_any_order_and_all_count_in_the_next_round(seed
     assert all(sites.counted(name, 3) == set(sites.names) for name in sites.names)
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 def test_a_member_that_is_cut_off_for_hours_waits_and_then_catches_up() -> None:
     sites = Sites(3, rounds=20, scenario="hour")

@@ -53,6 +53,7 @@ def misprint(monkeypatch, change):
     monkeypatch.setattr(VirtualPeer, "emit", wrong)
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("go_on_after", [None, 40])
 @pytest.mark.parametrize("name", WAITS)
 def test_the_limit_or_the_advice_ends_a_wait(name, go_on_after):

@@ -129,6 +129,7 @@ def begun(run: RunDir, round: int) -> Callable[[], bool]:
     return found
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.quiet
 def test_a_fleet_runs_to_its_end_and_its_logs_agree(
@@ -238,6 +239,7 @@ def test_a_killed_launcher_leaves_a_run_that_down_removes(
     assert f"{run.name}: nothing is left of it" in capsys.readouterr().out
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.quiet
 def test_a_second_down_lets_the_first_one_finish(

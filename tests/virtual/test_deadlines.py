@@ -59,6 +59,7 @@ def test_a_site_that_is_lost_for_good_is_counted(run):
     assert outcome.exemptions.keys() == {ONE_MODEL, NOBODY_LOST}
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("codec", [LAYERS, DELTA, TOPK], ids=["layers", "delta", "topk"])
 def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
     outcome = run(deadline_case(4, (SlowLink(3, 3000, 1, 1),), {"topology.type": "ring", **codec}))
@@ -66,20 +67,24 @@ def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
     assert any("(rebased)" in line for line in outcome.log)
 
 
+@pytest.mark.first_level
 def test_a_site_that_has_fallen_behind_has_the_common_model_within_three_rounds(passes):
     passes(draw_deadline_case(16))
 
 
+@pytest.mark.first_level
 def test_a_site_with_a_full_link_keeps_its_deadline(passes):
     passes(draw_deadline_case(134), ends_apart=True)
 
 
+@pytest.mark.first_level
 def test_a_slow_site_that_just_misses_every_deadline_counts_in_every_next_round(passes):
     case = deadline_case(4, (SlowLink(3, 8000, 1, None),), {**LAYERS, "bittorrent.timeout": 10})
     outcome = passes(replace(case, trainings=(2, 2, 2, 13), rounds=5))
     assert sum("s0 ROUND" in line and "s3:late " in line for line in outcome.log) == 4
 
 
+@pytest.mark.first_level
 def test_a_slow_site_rebases_its_own_late_update_as_the_others_do(passes):
     links = (SlowLink(3, 8000, 1, None), SlowLink(2, 2000, 1, 1))
     case = deadline_case(5, links, {**LAYERS, "bittorrent.timeout": 10})
@@ -89,11 +94,13 @@ def test_a_slow_site_rebases_its_own_late_update_as_the_others_do(passes):
     assert merges["s3"] == merges["s0"]
 
 
+@pytest.mark.first_level
 @pytest.mark.xfail(reason="while it waits for members, two requests time out on a link of 1 kB/s")
 def test_a_site_that_has_lost_all_members_keeps_its_deadline(run):
     assert not run(draw_deadline_case(7009)).problems
 
 
+@pytest.mark.first_level
 @pytest.mark.xfail(reason="each download of the model makes the site miss the next deadline of 4 s")
 def test_a_site_that_lags_by_a_round_catches_up(run):
     assert not run(draw_deadline_case(7150)).problems

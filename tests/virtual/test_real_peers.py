@@ -39,6 +39,7 @@ def test_a_seed_passes(seed, run):
     assert not run(draw_case(seed)).problems, f"see python -m tests.virtual --seed {seed} --log"
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("name", FOUND)
 def test_a_case_that_has_failed_passes(name, run):
     assert not run(FOUND[name]).problems
@@ -55,6 +56,7 @@ def test_a_case_repeats_in_another_process(run):
     assert first.trace == second.trace != other.trace
 
 
+@pytest.mark.first_level
 def test_a_case_with_threads_repeats(passes):
     case = Case((1, 8), faults=(Fault("interrupt", 0, 1, "waiting", 0.1, 3),), program="trainer")
     assert passes(case).trace == passes(case).trace
@@ -86,6 +88,7 @@ def test_a_site_counts_in_the_first_and_the_last_round_that_it_left(kind, traini
     passes(Case(trainings, faults=faults))
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     ("trainings", "round", "delay", "settings"),
     [
@@ -157,6 +160,7 @@ def test_a_restart_is_not_taken_for_a_slow_link(passes):
     assert not [line for line in outcome.log if "too slow even for all layers" in line]
 
 
+@pytest.mark.first_level
 def test_a_lead_that_cannot_open_a_sum_in_time_is_not_blamed(passes):
     settings = SECURE | {"federate.train_timeout": 17.4, "bittorrent.timeout": 30}
     faults = (Fault("outage", 2, 1, "transfer", 0.039, 2.5),)

@@ -87,6 +87,7 @@ def test_a_peer_left_behind_misses_its_round_during_the_exchange(gossip: bool) -
     catch_up(world, "abch")
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("published", [False, True])
 @pytest.mark.parametrize("gossip", [True, False])

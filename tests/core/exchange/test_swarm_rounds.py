@@ -481,6 +481,7 @@ def test_a_round_does_not_wait_for_chunks_that_cannot_arrive_by_the_deadline() -
     assert world.picture("a", 1)["b"] == "########"
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_several_slow_holders_together_can_deliver_a_chunk_in_time() -> None:
     """Seven holders have the only chunk of b. Each alone is too slow to deliver it to a."""

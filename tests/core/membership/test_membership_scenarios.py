@@ -162,6 +162,7 @@ def test_a_new_member_learns_of_the_dead_without_reporting_them() -> None:
     assert "a" not in network.changes("k").split()
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_a_lossy_network_converges(seed: int) -> None:
@@ -174,6 +175,7 @@ def test_a_lossy_network_converges(seed: int) -> None:
     assert network.largest < 16_384
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_forty_members_notice_ten_deaths() -> None:
     names = "".join(chr(ord("A") + i) for i in range(50))

@@ -306,6 +306,7 @@ def test_from_the_second_round_on_each_peer_gets_a_manifest_once() -> None:
     assert manifests_sent(world, 2) == 8 * 7
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_duplicates_end_again_after_a_peer_had_to_request_a_manifest() -> None:
     """A manifest was late on its usual path. After that, it arrives by two paths for a while."""

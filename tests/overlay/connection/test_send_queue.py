@@ -113,6 +113,7 @@ async def test_control_frames_go_first_and_streams_take_turns(autojump_clock: Mo
     assert queue.bytes_sent == 3 << 20
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("before", [16_000, 5_000_000, 20_000_000, 1_000_000_000])
 @pytest.mark.parametrize("kbit", [128, 1000, 10_000])

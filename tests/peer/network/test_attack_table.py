@@ -20,6 +20,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.quiet]  # test_attacks.py has the fa
 MEMORY = 150e6  # bytes that all attacks together may cost three peers at any moment
 ATTACK_SECONDS = 1.0  # seconds that each attack lasts; it is repeated if it ends sooner
 TEST_TIMEOUT = 100.0  # seconds for any step, also on a busy machine
+HAVE_FOUND_FAULTS = (
+    "3000 streams",
+    "a message whose sender has 250 kB",
+    "a flood of messages",
+    "a flood of manifests",
+)
 
 
 class AttackedSwarm:
@@ -74,7 +80,13 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedSwarm
         yield AttackedSwarm(victims, attacker)
 
 
-@pytest.mark.parametrize("name", ATTACKS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.first_level] if name in HAVE_FOUND_FAULTS else [])
+        for name in ATTACKS
+    ],
+)
 async def test_a_running_swarm_survives_an_attack(name: str, attacked: AttackedSwarm) -> None:
     attacked.begin(name)
     await attacked.two_more_rounds()

@@ -92,6 +92,7 @@ async def test_a_base_is_completed_from_the_last_checkpoint(sites, autojump_cloc
     assert holder.sent == 2 * PIECE_UNIT
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 async def test_sites_pass_pieces_on_while_they_download(sites, autojump_clock):
     async def fetch(site):

@@ -93,6 +93,7 @@ def test_a_nodes_link_is_shaped_before_its_process_starts_and_after_a_crash(
     reach(fleet, "peer-1", "peer-2")
 
 
+@pytest.mark.first_level
 @needs_root
 def test_a_container_restarted_by_the_engine_gets_its_link_back(
     fleet: DockerBackend,
@@ -104,6 +105,7 @@ def test_a_container_restarted_by_the_engine_gets_its_link_back(
     assert fleet.status()["peer-1"] == ProcessStatus("running")
 
 
+@pytest.mark.first_level
 @needs_root
 def test_fleets_of_the_same_name_elsewhere_are_not_removed(fleet: DockerBackend) -> None:
     fleet.build()
@@ -184,6 +186,7 @@ def test_an_interrupted_build_can_be_removed(
     assert set(fleet.status().values()) == {ProcessStatus("absent")}
 
 
+@pytest.mark.first_level
 @needs_root
 def test_the_packet_queue_is_removed_with_the_fleet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -207,6 +210,7 @@ def test_the_packet_queue_is_removed_with_the_fleet(
     assert on_this_machine("test-queue-x") == NOTHING
 
 
+@pytest.mark.first_level
 @needs_root
 def test_a_build_interrupted_before_its_queue_started_is_not_broken(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -266,6 +270,7 @@ def test_shaping_without_permission_is_an_error(
         backend.build()
 
 
+@pytest.mark.first_level
 @pytest.mark.timeout(400)
 @needs_root
 def test_four_peers_learn_together_and_are_removed(tmp_path: Path) -> None:

@@ -64,6 +64,7 @@ def groups() -> set[str]:
         return set()
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.quiet
 @pytest.mark.netns

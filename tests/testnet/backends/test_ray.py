@@ -91,6 +91,7 @@ def start(backend: RayBackend, node: str) -> str:
     return new_lines(process.log, before)
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.quiet
 @needs_ray

@@ -174,6 +174,7 @@ def test_the_example_for_hospitals_trains_and_saves_a_resnet(monkeypatch):
     assert len(after["classifier.1.bias"]) == 10
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_a_program_that_refuses_the_swarms_file_is_told_of_config(capsys):
     Path("mine.py").write_text("import argparse\nargparse.ArgumentParser().parse_args()")

@@ -75,6 +75,7 @@ def run_copy(*arguments):
     return run_directory.find("two").node_folder("peer-1")
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "backend", "has_overlays", "is_crowded"),
