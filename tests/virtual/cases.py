@@ -139,6 +139,7 @@ class Outcome:
         seconds: of virtual time.
         trace: a hash of all traffic.
         exemptions: for each check that was switched off, also for a part of the run, the reason.
+        figures: what a ``LearningCase`` has measured, by name.
     """
 
     problems: list[str]
@@ -148,6 +149,7 @@ class Outcome:
     cpu_seconds: float
     trace: str
     exemptions: dict[str, str] = field(default_factory=dict)
+    figures: dict[str, float] = field(default_factory=dict)
 
 
 def draw_case(seed: int) -> Case:

@@ -38,10 +38,12 @@ class Machine:
     """A computer and its link.
 
     Attributes:
-        rate: bytes per second, in each direction.
+        rate: bytes per second of its uplink.
         delay: seconds from the machine to the middle of the network.
         is_hidden: whether a firewall drops connection attempts from outside.
         blocked: the addresses to and from which a firewall drops all packets.
+        downlink_factor: how many times as fast as the uplink its downlink is.
+        segment: the most bytes that take its link at a time.
     """
 
     ip: str
@@ -50,6 +52,8 @@ class Machine:
     is_hidden: bool = False
     is_online: bool = True
     blocked: set[str] = field(default_factory=set)
+    downlink_factor: float = 1.0
+    segment: int = SEGMENT
     uplink_free_at: float = 0.0
     downlink_free_at: float = 0.0
     listeners: dict[int, Socket] = field(default_factory=dict)
@@ -301,13 +305,14 @@ class Socket(trio.socket.SocketType):
 
     def _send_segment(self) -> None:
         timeline, here, there = self._timeline, self._machine, self.remote._machine
-        data = bytes(self._unsent[:SEGMENT])
-        del self._unsent[:SEGMENT]
+        data = bytes(self._unsent[: min(here.segment, there.segment)])
+        del self._unsent[: len(data)]
         self._has_sent_end, sent_at = not data, timeline.now
         if there is not here:
             size = len(data) + HEADERS
             here.uplink_free_at = max(sent_at, here.uplink_free_at) + size / here.rate
-            there.downlink_free_at = max(sent_at, there.downlink_free_at) + size / there.rate
+            downlink = there.rate * there.downlink_factor
+            there.downlink_free_at = max(sent_at, there.downlink_free_at) + size / downlink
             sent_at = max(here.uplink_free_at, there.downlink_free_at)
         delay = self._delay_to(there) * timeline.rng.uniform(1.0, 1.2)
         self._last_arrival = max(self._last_arrival, sent_at + delay)

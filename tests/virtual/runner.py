@@ -15,21 +15,25 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
 import msgspec
 
 from tests.virtual.cases import Case, Outcome
+from tests.virtual.learning_cases import LearningCase
 
 ROOT = Path(__file__).resolve().parents[2]
 ENVIRONMENT = {"PYTHONHASHSEED": "0", "P2PFL_TORRENT_KERNELS": "off", "OPENBLAS_NUM_THREADS": "1"}
 MEMORY_DISK = "/dev/shm"  # where SQLite need not wait for a disk
 CPU_LIMIT = 100  # seconds for a case; a peer may be in an endless loop
+LEARNING_CPU_LIMIT = 400
+KINDS = {kind.__name__: kind for kind in (Case, LearningCase)}
 
 
 @contextmanager
-def open_runner() -> Iterator[Callable[[Case], Outcome]]:
+def open_runner() -> Iterator[Callable[[Case | LearningCase], Outcome]]:
     """Yield a function that runs a case."""
     with subprocess.Popen(
         [sys.executable, "-m", "tests.virtual.runner"],
@@ -39,8 +43,8 @@ def open_runner() -> Iterator[Callable[[Case], Outcome]]:
         stdout=subprocess.PIPE,
     ) as server:
 
-        def run(case: Case) -> Outcome:
-            server.stdin.write(msgspec.json.encode(case) + b"\n")
+        def run(case: Case | LearningCase) -> Outcome:
+            server.stdin.write(msgspec.json.encode((type(case).__name__, case)) + b"\n")
             server.stdin.flush()
             return msgspec.json.decode(server.stdout.readline(), type=Outcome)
 
@@ -63,13 +67,27 @@ def _serve() -> None:
     with _in_new_folder():
         write_files("--site=a", "--site=b")  # imports its modules once for all forks
     for line in sys.stdin:
-        case = msgspec.json.decode(line, type=Case)
-        load_program(case)
+        kind, fields = msgspec.json.decode(line)
+        case = msgspec.convert(fields, KINDS[kind])
+        if isinstance(case, Case):
+            load_program(case)
+        else:
+            _install_kernels()
         with _in_new_folder():
             if (child := os.fork()) == 0:
                 _run_and_exit(case)
             if code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
                 _answer(Outcome([f"the run has ended with exit code {code}"], [], [], 0, 0, ""))
+
+
+@cache
+def _install_kernels() -> None:
+    """Save a fifth of the time of runs that code many layers. The kernels give the same bits."""
+    from p2pfl_torrent.core.model.kernels import install
+    from p2pfl_torrent.kernels.loading import has_numba, load
+
+    if has_numba():
+        install(load())
 
 
 @contextmanager
@@ -81,18 +99,22 @@ def _in_new_folder() -> Iterator[None]:
         os.chdir(ROOT)
 
 
-def _run_and_exit(case: Case) -> NoReturn:
+def _run_and_exit(case: Case | LearningCase) -> NoReturn:
     import trio
 
     from tests.virtual import world
     from tests.virtual.deadline_swarm import DeadlineSwarm
+    from tests.virtual.learning_swarm import LearningSwarm
     from tests.virtual.swarm import Swarm
 
     async def run() -> None:
         world.begin(case.seed)
         async with trio.open_nursery() as nursery:
             try:
-                swarm = DeadlineSwarm(case) if case.slow_links else Swarm(case, nursery)
+                if isinstance(case, LearningCase):
+                    swarm = LearningSwarm(case)
+                else:
+                    swarm = DeadlineSwarm(case) if case.slow_links else Swarm(case, nursery)
                 _answer(await swarm.run())
                 os._exit(0)
             finally:
@@ -100,7 +122,8 @@ def _run_and_exit(case: Case) -> NoReturn:
                 os._exit(1)
 
     try:
-        resource.setrlimit(resource.RLIMIT_CPU, (CPU_LIMIT, CPU_LIMIT))
+        limit = LEARNING_CPU_LIMIT if isinstance(case, LearningCase) else CPU_LIMIT
+        resource.setrlimit(resource.RLIMIT_CPU, (limit, limit))
         trio.run(run, clock=world.timeline)
     finally:
         traceback.print_exc()
