@@ -110,7 +110,8 @@ class RoundReport:
         seconds: from the call of ``exchange`` to the aggregate.
         exchange_seconds: the part of ``seconds`` until the round closed.
         aggregate_seconds: the part of ``seconds`` spent on averaging.
-        download_seconds: the part of ``seconds`` spent on downloading other members' models.
+        download_seconds: the part of ``seconds`` spent on downloading other members' models, or
+            after the deadline the rest of what they have merged.
         model_hash: hex model_hash of the aggregate; it covers the exchanged tensors.
         importance_method: the method that ranked this peer's update. Empty if none did: in a solo
             or late round, or if the update is from before a restart.

@@ -33,6 +33,7 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.membership.membership_effects import (
     ActivityChanged,
+    DownlinkChanged,
     DuplicateIdentity,
     GossipStatements,
     Member,
@@ -103,7 +104,8 @@ class MembershipDriver:
     Attributes:
         machine: the membership machine. Read it freely, but change it only through this driver.
         on_join: called with each request to join, and its sender. Must return quickly.
-        on_activity: called with each change of a member's activity. Must return quickly.
+        on_activity: called with each change of a member's activity or downlink. Must return
+            quickly.
         on_proposal: called with the genesis that a newcomer proposes, and the newcomer. Returns
             whether this peer moves to that swarm.
     """
@@ -124,7 +126,7 @@ class MembershipDriver:
     ) -> None:
         self.machine = machine
         self.on_join: Callable[[Join, PeerId], None] = lambda join, sender: None
-        self.on_activity: Callable[[ActivityChanged], None] = lambda change: None
+        self.on_activity: Callable[[ActivityChanged | DownlinkChanged], None] = lambda change: None
         self.on_proposal: Callable[[Genesis, PeerId], bool] = lambda genesis, sender: False
         self._genesis = genesis
         self._terms = terms or genesis.terms
@@ -178,6 +180,10 @@ class MembershipDriver:
     def set_activity(self, activity: Activity | None) -> None:
         """See ``Membership.set_activity``."""
         self._apply(self.machine.set_activity(activity))
+
+    def set_downlink(self, rate: int) -> None:
+        """See ``Membership.set_downlink``."""
+        self._apply(self.machine.set_downlink(rate))
 
     def set_ready(self, joined_round: int) -> None:
         """See ``Membership.set_ready``."""
@@ -282,7 +288,7 @@ class MembershipDriver:
                     pass  # synchronisation delivers it to everybody
             elif isinstance(effect, ProbeEffect | SyncWith):
                 self._start(effect)
-            elif isinstance(effect, ActivityChanged):
+            elif isinstance(effect, ActivityChanged | DownlinkChanged):
                 self.on_activity(effect)
             elif isinstance(effect, DuplicateIdentity):
                 self._on_shared_identity(effect.addrs)

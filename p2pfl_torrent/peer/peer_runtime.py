@@ -97,6 +97,9 @@ class PeerRuntime:
     def set_activity(self, activity: Activity | None) -> None:
         self._connection.membership.set_activity(activity)
 
+    def set_downlink(self, rate: int) -> None:
+        self._connection.membership.set_downlink(rate)
+
     async def open_edges(self, until: float) -> None:
         # Members that have just joined must be included.
         self._connection.neighbourhood.choose_neighbours()

@@ -6,6 +6,8 @@ is also in ``tests/README.md``.
 
 from __future__ import annotations
 
+import math
+
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.round_clock import quorum
@@ -132,11 +134,12 @@ class Invariants:
     # --- during a round ------------------------------------------------------------------------
 
     def waits_no_longer(self, process: SimulatedProcess) -> None:
-        """No peer waits longer than its deadline with the extension."""
+        """No peer waits longer than its deadline with the extension, or than its overtime."""
         if process.thawed_at == self.network.now:
             return  # its own timers are among the events that have waited
         limit = self.exchange_limits.get(process.name)
-        if limit is not None and process.now > limit:
+        is_in_overtime = process.now <= process.machine.state.overtime.until < math.inf
+        if limit is not None and process.now > limit and not is_in_overtime:
             raise self._violation(process, "a peer waits past its deadline and the extension")
 
     def opens_by_quorum(self, process: SimulatedProcess, event: DeadlineSet) -> None:

@@ -204,6 +204,12 @@ class LearningRun:
         self.roster = tuple(Member(m.peer, (), self._awaited_from[m.peer]) for m in self.roster)
         self._announce_roster()
 
+    def set_downlink(self, member: PeerId, rate: int) -> None:
+        """Announce a member's downlink to all peers that do not know it yet."""
+        for peer, node in self.world.nodes.items():
+            if not node.killed and node.machine.state.seen.downlinks.get(member, 0) != rate:
+                self.world.feed(peer, ev.DownlinkChanged(member, rate))
+
     def set_activity(self, member: PeerId, activity: Activity | None) -> None:
         """Announce to all peers what a member is doing."""
         was_stuck, self._activities[member] = self._is_stuck(member), activity
@@ -322,6 +328,9 @@ class _LearningPeer(TrainingPeer):
 
     def set_activity(self, activity: Activity | None) -> None:
         self._run.set_activity(self.node.name, activity)
+
+    def set_downlink(self, rate: int) -> None:
+        self._run.set_downlink(self.node.name, rate)
 
     def _round_begins(self, round: int) -> None:
         self._run.round_begins(round)

@@ -16,6 +16,7 @@ from typing import Protocol
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.membership.membership_effects import (
     ActivityChanged,
+    DownlinkChanged,
     DuplicateIdentity,
     GossipStatements,
     Member,
@@ -208,7 +209,7 @@ class SimulatedProcess(SimulatedNode):
                 self.rpc.gossip(self, effect.data)
             elif isinstance(effect, RosterChanged):
                 self._roster_changed()
-            elif isinstance(effect, ActivityChanged):
+            elif isinstance(effect, ActivityChanged | DownlinkChanged):
                 self.network.feed(self.name, effect)
             elif isinstance(effect, DuplicateIdentity):
                 raise AssertionError(f"{self.name} takes its own records for another process's")

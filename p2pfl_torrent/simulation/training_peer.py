@@ -164,6 +164,10 @@ class TrainingPeer(ABC):
         """See ``Runtime.set_activity``."""
 
     @abstractmethod
+    def set_downlink(self, rate: int) -> None:
+        """See ``Runtime.set_downlink``."""
+
+    @abstractmethod
     async def open_edges(self, until: float) -> None:
         """See ``Runtime.open_edges``."""
 

@@ -259,6 +259,10 @@ class VirtualPeer(TrainingPeer):
         """See ``Runtime.set_activity``."""
         self._process.apply_effects(self._process.membership.set_activity(activity))
 
+    def set_downlink(self, rate: int) -> None:
+        """See ``Runtime.set_downlink``."""
+        self._process.apply_effects(self._process.membership.set_downlink(rate))
+
     async def open_edges(self, until: float) -> None:
         """See ``Runtime.open_edges``."""
         process = self._process

@@ -366,7 +366,7 @@ def test_in_the_mode_swarm_only_a_link_that_stays_slow_gets_the_shallowest_updat
 
     def depth_after(*spreads):
         seen = Observations(own_spread=list(spreads))
-        return rules.choose_depth(seen, layout, 20, 1, USUAL_DEPTH).value
+        return rules.choose_depth(seen, layout, 20, 0.0, 1, USUAL_DEPTH).value
 
     assert depth_after(quick, slow) == MIN_AVERAGE_DEPTH
     assert depth_after(slow, slow, slow) == 1
@@ -420,7 +420,8 @@ def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once()
 @pytest.mark.thorough
 def test_an_owner_that_lacks_averages_at_the_deadline_does_not_send_its_change_again():
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": 0.1, "bittorrent.timeout": 30.0}
-    run = unstarted([Link(FAST, FAST)] * 3 + [Link(FAST, 1500)], settings, 2, learning_rounds=1)
+    links = [Link(FAST, FAST)] * 3 + [Link(FAST, 600)]  # too slow even for the overtime
+    run = unstarted(links, settings, 2, learning_rounds=1)
 
     run.run()
 

@@ -10,7 +10,6 @@ import pytest
 from tests.virtual.cases import SlowLink
 from tests.virtual.deadline_cases import (
     DELTA,
-    FINAL_MODELS_DIFFER,
     LAYERS,
     NOBODY_LOST,
     ONE_MODEL,
@@ -22,7 +21,6 @@ from tests.virtual.deadline_cases import (
 from tests.virtual.runner import open_runner
 
 pytestmark = pytest.mark.slow
-SEEDS_THAT_END_APART = (0, 1, 3)
 
 
 @pytest.fixture(scope="module")
@@ -35,13 +33,10 @@ def run():
 def passes(run):
     """Run a case, which must pass, lose no site, and have one model once its links are fast."""
 
-    def passes(case, *, ends_apart=False):
+    def passes(case):
         outcome = run(case)
         print(*outcome.log, sep="\n")
         assert outcome.exemptions in ({}, {ONE_MODEL: SLOW_FOR_GOOD})
-        if ends_apart:  # a strict expected failure of this check alone
-            assert [each.partition(":")[0] for each in outcome.problems] == [FINAL_MODELS_DIFFER]
-            pytest.xfail("a site on a slow link leaves without the common model")
         assert not outcome.problems
         return outcome
 
@@ -50,7 +45,7 @@ def passes(run):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_seed_passes(seed, passes):
-    passes(draw_deadline_case(seed), ends_apart=seed in SEEDS_THAT_END_APART)
+    passes(draw_deadline_case(seed))
 
 
 def test_a_site_that_is_lost_for_good_is_counted(run):
@@ -64,7 +59,8 @@ def test_a_site_that_is_lost_for_good_is_counted(run):
 def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
     outcome = run(deadline_case(4, (SlowLink(3, 3000, 1, 1),), {"topology.type": "ring", **codec}))
     assert (outcome.problems, outcome.exemptions) == ([], {})
-    assert any("(rebased)" in line for line in outcome.log)
+    # With layers, the slow site never has another model, so nothing needs to be rebased.
+    assert any("(rebased)" in line for line in outcome.log) == (codec is not LAYERS)
 
 
 @pytest.mark.first_level
@@ -74,7 +70,7 @@ def test_a_site_that_has_fallen_behind_has_the_common_model_within_three_rounds(
 
 @pytest.mark.first_level
 def test_a_site_with_a_full_link_keeps_its_deadline(passes):
-    passes(draw_deadline_case(134), ends_apart=True)
+    passes(draw_deadline_case(134))
 
 
 @pytest.mark.first_level
@@ -85,12 +81,11 @@ def test_a_slow_site_that_just_misses_every_deadline_counts_in_every_next_round(
 
 
 @pytest.mark.first_level
-def test_a_slow_site_rebases_its_own_late_update_as_the_others_do(passes):
+def test_a_slow_site_that_trains_beyond_the_deadline_keeps_the_common_model(passes):
     links = (SlowLink(3, 8000, 1, None), SlowLink(2, 2000, 1, 1))
     case = deadline_case(5, links, {**LAYERS, "bittorrent.timeout": 10})
     outcome = passes(replace(case, trainings=(2, 2, 2, 13, 2), rounds=4))
     merges = dict(re.findall(r"(s\d) ROUND 3: \w+, model (\w+)", "\n".join(outcome.log)))
-    assert any("s3 ROUND 3" in line and "s3:late(rebased)" in line for line in outcome.log)
     assert merges["s3"] == merges["s0"]
 
 

@@ -42,7 +42,10 @@ class Observations:
         uplink: that estimate; 0 if there is none.
         lowered_in: the last round in which this peer has lowered its reported uplink.
         exchange_seconds: of the last round, from its latest update to its last average.
-        downlink: at which the last round's averages arrived; 0 if they came too soon to tell.
+        recent_downlinks: at which the averages or updates of recent rounds arrived, the latest
+            last; 0 where they came too soon to tell.
+        downlink: which of those this peer reports.
+        downlinks: what members have reported last; 0 for a link that is fast enough.
         coding_seconds: how long it took to make the last update with layers; 0 before the first.
         counted_depths: with which the chunks of this peer's last update have counted.
         quick_round: the last round that was exact, and so quick that layers would not have paid.
@@ -56,7 +59,9 @@ class Observations:
     uplink: int = 0
     lowered_in: float = -math.inf
     exchange_seconds: float = 0.0
+    recent_downlinks: list[int] = field(default_factory=list)
     downlink: int = 0
+    downlinks: dict[PeerId, int] = field(default_factory=dict)
     coding_seconds: float = 0.0
     counted_depths: Collection[int] = ()
     quick_round: int | None = None
@@ -97,6 +102,7 @@ class ChunkArrivals(NamedTuple):
         all: of the updates that it waits for.
         others: the same without its own update.
         training_seconds: from the beginning of the round until the latest of them was published.
+        downlink: the slowest that counts, also of members whose updates are missing.
     """
 
     layout: Layout
@@ -104,3 +110,4 @@ class ChunkArrivals(NamedTuple):
     others: Sequence[Arrival]
     training_seconds: float
     is_last_round: bool
+    downlink: float = math.inf

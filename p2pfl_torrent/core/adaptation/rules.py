@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from statistics import fmean, median, median_low
@@ -75,12 +75,51 @@ def estimate_downlink(received: int, seconds: float) -> int:
     return max(1, round(received / max(seconds, 1e-3))) if seconds > 0 else 0
 
 
+# --- downlinks -----------------------------------------------------------------------------------
+
+RECENT_ROUNDS = 3  # the best of so many shows what a link can do; one round may be held up
+HOPELESS = 2.0  # deadlines for the least depth; estimates are rough, and the training adds time
+
+
+def least_downlink(layout: Layout, models: float, seconds: float) -> float:
+    """Return the rate below which no depth would let a member keep up, so that it is ignored.
+
+    Args:
+        models: how many updates or averages of the whole model a member fetches in a round.
+        seconds: the length of the exchange to plan for.
+    """
+    least_bytes = layout.compression.layers.shares[MIN_AVERAGE_DEPTH] * exact_bytes(layout)
+    return models * least_bytes / (HOPELESS * seconds)
+
+
+def exact_bytes(layout: Layout) -> int:
+    """Return the bytes to which the shares of layers refer: four for each value."""
+    return 4 * max(1, sum(tensor.size for tensor in layout.spec.tensors))
+
+
+def choose_downlink(recent: Sequence[int], least: float) -> int:
+    """Return the downlink to report: the latest recent estimate that would not be ignored.
+
+    After a single round on a hopeless link, the others would otherwise send exact values, and so
+    cut the next round too.
+    """
+    usable = [rate for rate in recent[-RECENT_ROUNDS:] if not 0 < rate < least]
+    return (usable or recent or [0])[-1]
+
+
+def slowest_downlink(seen: Observations, members: Iterable[PeerId], least: float) -> float:
+    """Return the slowest downlink of these members that is not ignored; infinite for none."""
+    rates = (seen.downlinks.get(member, 0) for member in members)
+    return min((rate for rate in rates if rate >= least), default=math.inf)
+
+
 # --- the uplink that a member reports ------------------------------------------------------------
 
 FAST_MODEL_SECONDS = 2.0  # uplinks that send the model within this time count as equally fast
 LEAST_CHANGE = 1.25  # times the reported rate; a smaller change may be noise
 OUTLIER_SHARE = 1 / 3  # of the bytes may go to slow receivers, at less than this share of the rate
 DISTRUST_ROUNDS = 10  # after lowering a rate; a link may be fast only for its first megabytes
+LEAST_TIMED_BYTES = 48 << 10  # fewer arrive in a few packets each, which show no rate
 
 
 def is_fast(layout: Layout, uplink: float) -> bool:
@@ -123,8 +162,11 @@ def choose_uplink(
     if not seen.uplink:
         return None
     rate = min(seen.uplink, int(layout.spec.nbytes / FAST_MODEL_SECONDS))
-    seconds = sum(burst.size for each in seen.bursts.values() for burst in each) / seen.uplink
-    may_rise = seconds >= MIN_SPARE_SECONDS or round > seen.lowered_in + DISTRUST_ROUNDS
+    timed = sum(burst.size for each in seen.bursts.values() for burst in each)
+    seconds = timed / seen.uplink
+    is_credible = timed >= LEAST_TIMED_BYTES or seen.exchange_seconds <= LATENCY
+    is_trusted = is_credible and round > seen.lowered_in + DISTRUST_ROUNDS
+    may_rise = seconds >= MIN_SPARE_SECONDS or is_trusted
     may_fall = seconds >= max(MIN_SPARE_SECONDS, seen.exchange_seconds / 2)
     if (may_rise and rate > LEAST_CHANGE * reported) or (
         may_fall and LEAST_CHANGE * rate < reported
@@ -232,6 +274,7 @@ def order_delegates(members: Sequence[PeerId], uplinks: Mapping[PeerId, int]) ->
 # --- what an owner offers to leads ---------------------------------------------------------------
 
 DEPTH_MARGIN = 2  # layers more and fewer than counted last; each about doubles the bytes
+ALL_SLOW = "the members' uplinks would not carry more by the deadline"
 SAFE_SHARE = EXACT_SHARE / 10  # of the time until a deadline that an update must not miss
 
 
@@ -240,7 +283,7 @@ class LastRound(NamedTuple):
 
     Attributes:
         uplink: the owner's; 0 if it is unknown.
-        downlink: the slowest that owners have named in their last updates; infinite for none.
+        downlink: the slowest of any member that counts; infinite for none.
         seconds: the length of the exchange to plan for.
         is_timeout_set: whether the user has set the exchange time-out, which leaves out late data.
     """
@@ -251,8 +294,27 @@ class LastRound(NamedTuple):
     is_timeout_set: bool
 
 
+def affordable_depth(seen: Observations, layout: Layout, timeout: float) -> int:
+    """Return the most layers that the members together can exchange well within a deadline.
+
+    Each member sends about two models: its update, and averages. Fast members take over the
+    averages of slow ones, so the depth is lower only if all uplinks are slow.
+
+    Args:
+        timeout: of the exchange; infinite if the user has not set one.
+    """
+    depth = max(MIN_AVERAGE_DEPTH, layout.num_layers)
+    if layout.compression.progressive_share:
+        return depth
+    uplink = fmean(seen.uplinks.values() or [math.inf])
+    share = SPREAD_SHARE * timeout * uplink / (2 * exact_bytes(layout))
+    while depth > MIN_AVERAGE_DEPTH and layout.compression.layers.shares[depth] > share:
+        depth -= 1
+    return depth
+
+
 def choose_layers(
-    seen: Observations, layout: Layout, round: int, last: LastRound | None
+    seen: Observations, layout: Layout, round: int, last: LastRound | None, most: int = EXACT
 ) -> Choice[Sequence[int]]:
     """Return the depths at which an update's files of layers end. It has exact files too.
 
@@ -260,10 +322,11 @@ def choose_layers(
 
     Args:
         last: None before the last round.
+        most: the result of ``affordable_depth``.
     """
     counted = seen.counted_depths
     is_asked = bool(layout.compression.progressive_share)
-    depths = _file_depths(layout.num_layers, counted)
+    depths = _file_depths(min(most, layout.num_layers), counted)
     has_counted = len(counted) == len(layout.chunks)
     if has_counted and seen.quick_round == round - 1 and not is_asked:
         return Choice([], choose_layers, "the round before was exact, and quick")
@@ -275,7 +338,9 @@ def choose_layers(
         return Choice([], choose_layers, "the last round is exact, and its uplink allows that")
     if is_asked:  # leads wait for all layers
         return Choice(sorted({*depths, layout.num_layers}), choose_layers, ASKED)
-    if not counted:
+    if most < layout.num_layers:
+        reason = ALL_SLOW
+    elif not counted:
         reason = "it has not seen yet what the links deliver"
     elif median_low(counted) == EXACT and seen.was_exact_slow:
         reason = "exact values took too long in the round before"
@@ -349,6 +414,18 @@ def idle_from(chunk: ChunkArrivals) -> float:
     longest = max(each.ended - each.began for each in chunk.all)  # other leads may be slower
     ended = max(each.ended for each in chunk.all)
     return ended + max(spare_seconds(chunk.training_seconds), longest)
+
+
+def can_all_take_exact(chunk: ChunkArrivals, seen: Observations, late: Iterable[PeerId]) -> bool:
+    """Whether exact averages suit also the members whose updates are missing.
+
+    A member may be late because of its link, and not its training. It could never catch up with
+    exact averages, and so would be late in every further round.
+    """
+    uplink = min((seen.uplinks.get(member, math.inf) for member in late), default=math.inf)
+    sending = 0.0 if is_fast(chunk.layout, uplink) else chunk.layout.spec.nbytes / uplink
+    allowed = QUICK_SLACK * exact_seconds(seen, chunk.training_seconds)
+    return max(sending, _download_seconds(chunk)) <= allowed
 
 
 def choose_exact_files(
@@ -454,11 +531,12 @@ def _seconds_by_layers(layout: Layout, arrival: Arrival, busy: float) -> float:
     return (arrival.ended - arrival.first - busy) / (shares[layers[-1]] - shares[layers[0]])
 
 
-def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float) -> Choice[int]:
+def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float, most: int) -> Choice[int]:
     """Return the depth of an average that is not exact. It is lower for a slow downlink.
 
     Args:
         spread_seconds: the part of the exchange window after collecting.
+        most: the result of ``affordable_depth``.
     """
     compression = chunk.layout.compression
     usual = depth = max(MIN_AVERAGE_DEPTH, chunk.layout.num_layers)
@@ -468,6 +546,8 @@ def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float) -> Choice[
         exact = _download_seconds(chunk)
         while depth > MIN_AVERAGE_DEPTH and compression.layers.shares[depth] * exact > allowed:
             depth -= 1
+    if most < depth:
+        return Choice(most, choose_average_depth, ALL_SLOW)
     reason = "a member's downlink would hold up the round with more" if depth < usual else ""
     return Choice(depth, choose_average_depth, reason)
 
@@ -482,9 +562,8 @@ def _usual_seconds(chunk: ChunkArrivals) -> float:
 
 
 def _download_seconds(chunk: ChunkArrivals) -> float:
-    """Estimate how long the owner with the slowest downlink needs for exact averages."""
-    rates = filter(None, (each.manifest.needs.downlink for each in chunk.all))
-    return chunk.layout.averages.spec.nbytes / min(rates, default=math.inf)
+    """Estimate how long the member with the slowest downlink needs for exact averages."""
+    return chunk.layout.averages.spec.nbytes / chunk.downlink
 
 
 # --- how a checker gets what the lead has taken --------------------------------------------------
@@ -517,7 +596,6 @@ def seconds_without_owner(grace_period: float) -> float:
 LATENCY = 0.5  # seconds for manifests and announcements, which do not grow with the depth
 MAX_LATENCY = 2.0  # the same at most; an update that takes no longer is not held up by its size
 MIN_SECONDS = 0.05  # of a delivery; a tiny update does not show that a large one would be quick
-RECENT_ROUNDS = 3  # the best of so many shows what a link can do; one round may be held up
 
 
 def scale_to_exact(seconds: float, share: float, latency: float) -> float:
@@ -526,11 +604,21 @@ def scale_to_exact(seconds: float, share: float, latency: float) -> float:
 
 
 def choose_fixed_depth(
-    seen: Observations, layout: Layout, seconds_left: float, *, is_jump: bool, is_last_round: bool
+    seen: Observations,
+    layout: Layout,
+    seconds_left: float,
+    slowest: float,
+    *,
+    is_jump: bool,
+    is_last_round: bool,
 ) -> Choice[int] | None:
-    """Return the depth of a whole update if it does not follow from the links; else None."""
+    """Return the depth of a whole update if it does not follow from the links; else None.
+
+    Args:
+        slowest: the seconds in which the slowest member would fetch everybody's exact update.
+    """
     best = min((each.all for each in seen.own_spread), default=0.0)
-    if (is_jump or is_last_round) and best <= SPREAD_SHARE * seconds_left:
+    if (is_jump or is_last_round) and max(best, slowest) <= SPREAD_SHARE * seconds_left:
         jump = "its weights have changed far more than usual"
         return Choice(EXACT, choose_fixed_depth, jump if is_jump else "it is the last round")
     if layout.compression.asked_depth is not None:
@@ -541,32 +629,52 @@ def choose_fixed_depth(
 
 
 def choose_depth(
-    seen: Observations, layout: Layout, seconds_left: float, training_seconds: float, last: int
+    seen: Observations,
+    layout: Layout,
+    seconds_left: float,
+    slowest: float,
+    training_seconds: float,
+    last: int,
 ) -> Choice[int]:
     """Return the depth of a whole update from the time that the last one took.
 
-    Only a slow uplink makes it shallower than usual, unless a neighbour would miss the deadline.
-    Below ``MIN_AVERAGE_DEPTH``, all members lose most of this peer's training. So neither a slow
-    neighbour nor a single slow round can lower the depth that far.
+    Members need not agree on it, since a file shows its own depth. The limits apply in this order,
+    and each later one overrules those before it.
 
     Args:
+        slowest: as in ``choose_fixed_depth``.
         last: the depth that this function has returned before.
     """
     codec = layout.compression.layers
     own = seen.own_spread[-1]
+    # A peer sees only how its update reaches its neighbours, but every member has to fetch it.
+    needed = max(own.all, slowest)
     spare = spare_seconds(training_seconds)
     limit = SPREAD_SHARE * seconds_left
-    if own.all <= min(spare, limit):
+    if needed <= min(spare, limit):
         depth, reason = EXACT, "the links are fast enough"
     else:
+        reason = _exceeds(needed, min(spare, limit))
+        if slowest > own.all:
+            reason = f"on a member's slow downlink, {reason}"
+        # The usual share, or more if that costs no time. An owner that would keep all others
+        # waiting sends less.
         allowed = FAR_SLOWER * median_low(seen.others_spread.values() or [math.inf])
-        least = codec.shares[USUAL_DEPTH] * (allowed / own.half if own.half > allowed else 1.0)
-        share = min(max(least, spare / own.all), limit / own.all)
+        share = codec.shares[USUAL_DEPTH]
+        if own.half > allowed:
+            share *= allowed / own.half
+            reason += "; its uplink is far slower than the others'"
+        share = max(share, spare / needed)
+        # A deadline limits the share for the sake of the slowest member.
+        share = min(share, limit / needed)
+        # Below MIN_AVERAGE_DEPTH, all members lose most of this peer's training. Only its own
+        # uplink may force that, which the quickest delivery of the recent rounds shows. Neither a
+        # slow receiver nor a single slow round can.
         quickest = min(each.first for each in seen.own_spread)
-        uplink_share = min(codec.shares[USUAL_DEPTH] * allowed, limit) / quickest
-        depth = codec.depth_for(max(share, min(codec.shares[MIN_AVERAGE_DEPTH], uplink_share)))
-        reason = _exceeds(own.all, min(spare, limit))
-        reason += "; its uplink is far slower than the others'" if own.half > allowed else ""
+        sending = min(max(spare, codec.shares[USUAL_DEPTH] * allowed), limit)
+        floor = min(codec.shares[MIN_AVERAGE_DEPTH], sending / quickest)
+        depth = codec.depth_for(max(share, floor))
+    # The time of a small update is mostly latency, so it would promise too much.
     if last < USUAL_DEPTH and depth > last + 1:
         depth, reason = last + 1, "its last update was too small to show what the links carry"
     return Choice(depth, choose_depth, reason)

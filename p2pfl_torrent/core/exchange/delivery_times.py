@@ -3,31 +3,56 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import SpreadSeconds
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.waiting import planning_seconds
-from p2pfl_torrent.core.model.depths import USUAL_DEPTH
+from p2pfl_torrent.core.model.depths import MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 INTERVAL = 0.05  # seconds between two looks at all updates, at least
 
 
+class _Underway(NamedTuple):
+    """An update that is not delivered yet.
+
+    Attributes:
+        bytes_before: of all updates, that had arrived here when this one began.
+    """
+
+    known: KnownUpdate
+    began: float
+    bytes_before: int
+
+
+class _Sample(NamedTuple):
+    """The size of an update, and the rate at which all updates together arrived meanwhile."""
+
+    size: int
+    rate: float
+
+
 class DeliveryTimes:
-    """Chooses the depth of this peer's updates from how long the last ones took.
+    """Estimates this peer's downlink, and chooses the depth of its updates.
 
     Another member's update is delivered when it is here, and this peer's own when the neighbours
     have announced it.
+
+    Args:
+        is_for_all: whether every member fetches every update.
     """
 
-    def __init__(self, exchange: ExchangeState) -> None:
+    def __init__(self, exchange: ExchangeState, *, is_for_all: bool) -> None:
         self._exchange = exchange
-        self._exact_bytes = 4 * max(1, sum(each.size for each in exchange.layout.spec.tensors))
+        self._is_for_all = is_for_all
+        self._exact_bytes = rules.exact_bytes(exchange.layout)
         self._rounds: dict[PeerId, int] = {}  # of each owner's last update
-        self._underway: dict[PeerId, tuple[KnownUpdate, float]] = {}  # and since when
+        self._underway: dict[PeerId, _Underway] = {}
+        self._samples: dict[PeerId, _Sample] = {}  # from the updates that arrived in this round
         self._own: float | None = None  # the seconds that this peer's exact update would need
         self._to_first = math.inf  # the same, to reach one neighbour
         self._to_half = math.inf  # and half of them
@@ -44,20 +69,32 @@ class DeliveryTimes:
         self._next_look = now + INTERVAL
         for known in exchange.registry:
             owner, round = known.manifest.owner, known.manifest.round
-            if round >= exchange.round and round > self._rounds.get(owner, 0):
+            is_new = round >= exchange.round and round > self._rounds.get(owner, 0)
+            if is_new and not self._is_awaited(owner):
                 self._rounds[owner] = round
-                self._underway[owner] = known, now
+                self._underway[owner] = _Underway(known, now, exchange.downloader.bytes_verified)
                 if owner == exchange.local:
                     self._to_first = self._to_half = math.inf
-        for owner, (known, _) in list(self._underway.items()):
-            if known.is_complete and owner != exchange.local:
+        for owner, underway in list(self._underway.items()):
+            if underway.known.is_complete and owner != exchange.local:
                 self._end(owner, now)
+
+    def _is_awaited(self, owner: PeerId) -> bool:
+        """Whether a member's update of this round is underway, so that its next one must wait."""
+        underway = self._underway.get(owner)
+        is_current = underway is not None and underway.known.manifest.round == self._exchange.round
+        return is_current and owner != self._exchange.local
 
     def _measure_own(self, now: float) -> None:
         exchange = self._exchange
         local = exchange.local
-        update = self._underway[local][0].manifest.update
-        neighbours = [peer for peer in exchange.uploader.fetchers if peer in exchange.live]
+        update = self._underway[local].known.manifest.update
+        least = self.least_downlink()
+        neighbours = [
+            peer
+            for peer in exchange.uploader.fetchers
+            if peer in exchange.live and not 0 < exchange.seen.downlinks.get(peer, 0) < least
+        ]
         announced = (exchange.downloader.announced_by(peer, update) for peer in neighbours)
         reached = sum(chunks is not None and chunks.complete for chunks in announced)
         if reached:
@@ -69,7 +106,7 @@ class DeliveryTimes:
 
     def _exact_seconds(self, owner: PeerId, now: float, latency: float) -> float:
         """Return the time since an owner's update began, scaled to the size of an exact one."""
-        known, began = self._underway[owner]
+        known, began, _ = self._underway[owner]
         share = known.manifest.header.payload_bytes / self._exact_bytes
         return rules.scale_to_exact(now - began, share, latency)
 
@@ -79,7 +116,75 @@ class DeliveryTimes:
             self._own = seconds
         else:
             self._exchange.seen.others_spread[owner] = seconds
+            self._samples[owner] = self._sample(self._underway[owner], now)
         del self._underway[owner]
+
+    # --- the downlink ------------------------------------------------------------------------
+
+    def least_downlink(self) -> float:
+        """Return the rate below which a member is ignored."""
+        seconds = planning_seconds(self._exchange.round_terms, 0.0)
+        return rules.least_downlink(self._exchange.layout, self._num_updates(), seconds)
+
+    def slowest_downlink(self) -> float:
+        """Return the slowest downlink that a member announces, and that is not ignored."""
+        exchange = self._exchange
+        return rules.slowest_downlink(exchange.seen, exchange.live, self.least_downlink())
+
+    def _num_updates(self) -> int:
+        """Return how many updates a member fetches in a round."""
+        return max(1, len(self._exchange.training(self._exchange.live.keys())) - 1)
+
+    def _sample(self, underway: _Underway, now: float) -> _Sample:
+        arrived = self._exchange.downloader.bytes_verified - underway.bytes_before
+        seconds = now - underway.began
+        if seconds <= rules.LATENCY and not self._exchange.seen.downlink:
+            rate = math.inf
+        else:
+            # Once the others send little for this peer's sake, their updates are quick on its slow
+            # link too. So a quick update may only double the estimate.
+            rate = arrived / max(seconds - rules.LATENCY, seconds / 2, rules.MIN_SECONDS / 2)
+        return _Sample(underway.known.manifest.header.payload_bytes, rate)
+
+    def _estimates(self, now: float) -> list[int]:
+        """Return the estimates of the recent rounds, and that of the current one if it has any."""
+        exchange = self._exchange
+        samples = self._samples | {
+            owner: self._sample(underway, now)
+            for owner, underway in self._underway.items()
+            if owner != exchange.local
+            and underway.known.merged_in is None
+            and underway.known.manifest.round >= exchange.round - 1
+            and now > underway.began + rules.MAX_LATENCY
+        }
+        if 2 * len(samples) <= self._num_updates():
+            return exchange.seen.recent_downlinks
+        # The best rate counts, since the others may be those of slow owners. But a tiny update may
+        # have passed in a single burst, so it would promise too much.
+        least = exchange.layout.compression.layers.shares[MIN_AVERAGE_DEPTH] * self._exact_bytes / 2
+        large = [each for each in samples.values() if each.size >= least]
+        rate = max(each.rate for each in large or samples.values())
+        is_fast = self._num_updates() * self._exact_bytes <= rate * rules.MIN_SPARE_SECONDS
+        return [*exchange.seen.recent_downlinks, 0 if is_fast else max(1, round(rate))]
+
+    def review_downlink(self, now: float) -> int:
+        """Bring ``Observations.downlink`` up to date, and return it.
+
+        All members are sent each new rate, so a small change is ignored.
+        """
+        seen = self._exchange.seen
+        if self._is_for_all:
+            rate = rules.choose_downlink(self._estimates(now), self.least_downlink())
+            if max(rate, seen.downlink) > rules.LEAST_CHANGE * min(rate, seen.downlink):
+                seen.downlink = rate
+        return seen.downlink
+
+    def finish_round(self, now: float) -> None:
+        """Keep the round's estimate. Call it before the round's updates are marked as merged."""
+        self._exchange.seen.recent_downlinks = self._estimates(now)[-rules.RECENT_ROUNDS :]
+        self._samples.clear()
+
+    # --- the depth ---------------------------------------------------------------------------
 
     def choose_depth(self, now: float, is_jump: bool) -> int:
         """Return the depth of the update that this peer is about to make."""
@@ -96,11 +201,14 @@ class DeliveryTimes:
         training = now - exchange.opened_at
         seconds = planning_seconds(exchange.round_terms, training)
         is_last = exchange.round >= exchange.round_terms.total
+        slowest = self._num_updates() * self._exact_bytes / self.slowest_downlink()
+        # Without a deadline, the slowest member loses nothing by an update that must be exact.
+        at_risk = slowest if exchange.round_terms.has_deadline else 0.0
         depth = rules.choose_fixed_depth(
-            seen, layout, seconds, is_jump=is_jump, is_last_round=is_last
+            seen, layout, seconds, at_risk, is_jump=is_jump, is_last_round=is_last
         )
         if depth is None:
-            depth = rules.choose_depth(seen, layout, seconds, training, self._depth)
+            depth = rules.choose_depth(seen, layout, seconds, slowest, training, self._depth)
             self._depth = depth.value
         exchange.choices.add(exchange.round, "update", describe_depth(depth.value), depth)
         return depth.value

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from p2pfl_torrent.core.exchange.attendance import Absentees
-from p2pfl_torrent.core.membership.membership_effects import ActivityChanged
+from p2pfl_torrent.core.membership.membership_effects import ActivityChanged, DownlinkChanged
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
@@ -33,7 +33,7 @@ __all__ = [
     "HolderOpened", "HolderClosed", "FetcherOpened", "FetcherClosed", "FromHolder", "FromFetcher",
     "ManifestGossip", "AvailabilityGossip", "RosterUpdated", "RoundOpened", "Restored",
     "UpdateReady", "NoUpdate", "DiskSpaceChanged", "FetchingState", "CloseMissedRound", "Tick",
-    "ChunksAveraged", "ChunksSummed", "ActivityChanged", "ExchangeEvent",
+    "ChunksAveraged", "ChunksSummed", "ActivityChanged", "DownlinkChanged", "ExchangeEvent",
     # effects of the chunk transfer
     "ToHolder", "ToFetcher", "PublishManifest", "PublishAvailability", "StoreManifest",
     "StoreBlocks", "StoreComplete", "Drop", "ReportEvent",
@@ -258,6 +258,7 @@ ExchangeEvent = (
     | AvailabilityGossip
     | RosterUpdated
     | ActivityChanged
+    | DownlinkChanged
     | RoundOpened
     | FilesDeleted
     | Restarted
@@ -376,6 +377,7 @@ class CloseRound(msgspec.Struct, frozen=True):
         unconfirmed: how many of them only one member has signed.
         undecided: chunks whose total may have this peer's update, by a copy whose manifest is
             missing.
+        overtime: the seconds after the deadline in which the others' result was still downloaded.
     """
 
     round: int
@@ -392,6 +394,7 @@ class CloseRound(msgspec.Struct, frozen=True):
     averages: Mapping[int, ChunkSource] | None = None
     unconfirmed: int = 0
     undecided: frozenset[int] = frozenset()
+    overtime: float = 0.0
 
 
 class MissedRound(msgspec.Struct, frozen=True):

@@ -15,6 +15,7 @@ from p2pfl_torrent.core.exchange.attendance import Absentees
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect, ExchangeEvent
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState
 from p2pfl_torrent.core.exchange.inbox import Inbox
+from p2pfl_torrent.core.exchange.overtime import Overtime
 from p2pfl_torrent.core.exchange.round_clock import DeadlineChange, RoundClock
 from p2pfl_torrent.core.exchange.round_closing import expired_updates, predicted_miss
 from p2pfl_torrent.core.exchange.route import Handlers, Route
@@ -104,6 +105,7 @@ class ExchangeMachine:
             **self.inbox.handlers,
             ev.RosterUpdated: self._members_now,
             ev.ActivityChanged: self._activity_changed,
+            ev.DownlinkChanged: self._downlink_changed,
             ev.RoundOpened: self._round_opened,
             ev.FilesDeleted: self._files_deleted,
             ev.Restarted: self._restarted,
@@ -177,6 +179,10 @@ class ExchangeMachine:
         self.state.pace.set_activity(event.member, event.activity, now)
         return []
 
+    def _downlink_changed(self, event: ev.DownlinkChanged, now: float) -> list[TransferEffect]:
+        self.state.seen.downlinks[event.member] = event.rate
+        return []
+
     def _round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
         """Begin a round, and stop downloading updates that have expired or were merged."""
         state = self.state
@@ -190,6 +196,7 @@ class ExchangeMachine:
         self._leaves_out_late = False
         self.merges_missed_round = False
         state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
+        state.overtime = Overtime()
         state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
@@ -313,6 +320,7 @@ class ExchangeMachine:
         state = self.state
         assert state.clock is not None
         state.phase = "missed"
+        self.route.exchange_ended(now)
         # Before its deadline, a round is missed only because the others have gone on.
         self._was_left_behind = not state.clock.is_over(now)
         return ev.MissedRound(state.round)
@@ -413,7 +421,8 @@ class ExchangeMachine:
         if state.clock is not None and not state.clock.is_over(now):
             soonest = min(soonest, state.clock.next_wakeup())
         if state.phase == "exchanging":
-            for time in (state.settling_since + state.settling_time(now), state.give_up_at(now)):
+            settled_at = state.settling_since + state.settling_time(now)
+            for time in (settled_at, state.give_up_at(now), state.overtime.until):
                 if now < time < soonest:
                     soonest = time
         return soonest
@@ -445,15 +454,19 @@ class ExchangeMachine:
             return []
         if decision == "extend":
             return [self._report_deadline(clock.extend(now), now)]
-        return self._close_round(decision)
+        return self._close_round(decision, now)
 
     def _report_deadline(self, change: DeadlineChange, now: float) -> ev.ReportEvent:
         seconds, is_set = change.deadline - now, self.round_terms.has_deadline
         return ev.ReportEvent(DeadlineSet(self.state.round, seconds, change.why, is_set))
 
-    def _close_round(self, closed_by: str) -> list[ExchangeEffect]:
+    def _close_round(self, closed_by: str, now: float) -> list[ExchangeEffect]:
         state = self.state
         assert state.clock is not None
+        overtime = 0.0
+        if state.phase == "exchanging":
+            overtime = state.overtime.seconds(now)
+            self.route.exchange_ended(now)
         state.phase = "closed"
         progress = self.route.progress()
         contributions = self.route.contributions(without_late=self._leaves_out_late)
@@ -501,11 +514,13 @@ class ExchangeMachine:
             below_min_completion=completeness < self.round_terms.min_completion_ratio,
             viable=progress.viable,
             absentees=absentees,
+            overtime=overtime,
         )
         reports, close = self.route.complete_close(close)
         closed = ev.ReportEvent(RoundClosed(state.round, closed_by, completeness))
         choices = map(ev.ReportEvent, state.choices.take())
-        return [*reports, *choices, *effects, closed, close]
+        merge = self.route.announce_merge(contributions)
+        return [*reports, *choices, *merge, *effects, closed, close]
 
     def _close_missed_round(self, event: ev.CloseMissedRound, now: float) -> list[ExchangeEffect]:
         state = self.state
@@ -514,7 +529,7 @@ class ExchangeMachine:
         # After the last round, the others never merge late updates. Without them, too, this peer
         # gets the same final model.
         self._leaves_out_late = state.round == state.round_terms.total
-        return self._close_round("deadline")
+        return self._close_round("deadline", now)
 
     def next_upload(self, peer: PeerId, now: float) -> Upload | m.Reject | None:
         """The next answer to send to a fetcher; None if it has to wait."""

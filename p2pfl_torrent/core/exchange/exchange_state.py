@@ -11,6 +11,7 @@ from typing import Literal
 
 from p2pfl_torrent.core.adaptation.choice_log import ChoiceLog
 from p2pfl_torrent.core.adaptation.observations import Observations
+from p2pfl_torrent.core.exchange.overtime import Overtime
 from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
@@ -63,6 +64,7 @@ class ExchangeState:
         round: number of the current round; 0 before the first.
         opened_at: when it began here.
         clock: sets the deadline of the current round; None before the first.
+        overtime: of the current round.
         pace: says when that clock stands still.
         seen: what this peer has observed of the links.
         choices: what it has made of that in the current round, and why.
@@ -105,6 +107,7 @@ class ExchangeState:
         self.opened_at = 0.0
         self.phase: Phase = "training"
         self.clock: RoundClock | None = None
+        self.overtime = Overtime()
         self.live: Mapping[PeerId, int] = MappingProxyType({local: 1})
         self.joined = self.live
         self.pace = Pace(local, terms.rounds, is_open=terms.admission == OPEN_ADMISSION)
@@ -137,6 +140,16 @@ class ExchangeState:
     def has_too_few_members(self) -> bool:
         """Whether there are too few live members for an exchange."""
         return len(self.live) < self.round_terms.min_members
+
+    @property
+    def allows_overtime(self) -> bool:
+        """Whether a deadline can cut off layers, which are far cheaper to fetch than a model."""
+        return self.round_terms.has_deadline and self.layout.compression.is_layered
+
+    def poll_overtime(self, now: float) -> bool:
+        """As ``Overtime.poll``."""
+        assert self.clock is not None
+        return self.overtime.poll(self.clock, now)
 
     def training(self, members: Set[PeerId]) -> Set[PeerId]:
         """Those of these members that train in this round."""

@@ -340,16 +340,18 @@ class Inbox:
         self.state.may_close = True
 
     def is_left_behind(self) -> bool:
-        """Whether a quorum of the others is more than one round ahead.
+        """Whether a quorum of the others is more than ``Route.rounds_to_lag`` ahead.
 
         They have finished this round without this peer, which has to take over their weights.
         """
         state = self.state
         if state.clock is None or self._latest_rounds.furthest <= state.round + 1:
             return False
-        has_passed, quorum = self._latest_rounds.has_passed, state.clock.quorum
+        has_passed = self._latest_rounds.has_passed
+        quorum = state.clock.quorum
+        round = state.round + self.route.rounds_to_lag() - 1
         most = len(state.live if state.draw is None else state.draw.drawn)  # that sign updates
         return any(
-            has_passed(state.round, set(members) - {state.local}, quorum(min(most, len(members))))
+            has_passed(round, set(members) - {state.local}, quorum(min(most, len(members))))
             for members in self.route.observed_members()
         )

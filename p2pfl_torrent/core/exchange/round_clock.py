@@ -70,6 +70,7 @@ class RoundClock:
         least: with fewer updates, nothing can be averaged, so a quorum is at least so many.
 
     Attributes:
+        began_at: when the round began.
         opened_at: when the exchange window opened; infinite until then.
         deadline: when the exchange ends; None until it is set, and while the clock stands still.
         extended: whether the deadline was extended.
@@ -78,13 +79,13 @@ class RoundClock:
 
     def __init__(self, round_terms: RoundTerms, round: int, now: float, least: int = 1) -> None:
         self.round = round
+        self.began_at = now
         self.opened_at = math.inf
         self.deadline: float | None = None
         self.extended = False
         self.changes = 0
         self._least = least
         self._terms = round_terms
-        self._began_at = now
         self._train_deadline = now + round_terms.train_timeout
         self._window = math.inf, round_terms.exchange_timeout  # its start and its length
         self._published: set[PeerId] = set()
@@ -129,7 +130,7 @@ class RoundClock:
         self._set_paused(is_held and not self.is_over(now), now)
         if self.changes == before:
             return None
-        self._train_deadline = self.after(self._began_at, self._terms.train_timeout)
+        self._train_deadline = self.after(self.began_at, self._terms.train_timeout)
         deadline = self.after(*self._window)
         self.deadline = None if deadline == math.inf else deadline
         return None if self.deadline is None else DeadlineChange(deadline, why)
@@ -174,7 +175,7 @@ class RoundClock:
             return math.inf
         if self.deadline is not None and self._terms.is_set("exchange_timeout"):
             return self.deadline - now
-        return planning_seconds(self._terms, now - self._began_at)
+        return planning_seconds(self._terms, now - self.began_at)
 
     def is_over(self, now: float) -> bool:
         """Whether the exchange deadline has passed."""

@@ -223,6 +223,18 @@ class Route(ABC):
         """Note that training is over. Returns whether the round's result is here already."""
         return False
 
+    def review_downlink(self, now: float) -> int:
+        """Estimate the downlink again, and return the rate for this peer's record; 0 for none."""
+        return 0
+
+    def slowest_downlink(self) -> float:
+        """Return the slowest rate in the members' records that is not ignored, or else infinity."""
+        return math.inf
+
+    def rounds_to_lag(self) -> int:
+        """By how many rounds the others may be ahead before this peer must download their model."""
+        return 1
+
     def should_merge_late(self) -> bool:
         """Whether a peer that missed the deadline merges the round, instead of downloading it."""
         return False
@@ -238,6 +250,13 @@ class Route(ABC):
     @abstractmethod
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
         """What each update contributes to the round's result; see ``select_contributions``."""
+
+    def exchange_ended(self, now: float) -> None:  # noqa: B027
+        """Note that the round is closed or missed. Its updates are not marked as merged yet."""
+
+    def announce_merge(self, contributions: Sequence[ev.Contribution]) -> list[TransferEffect]:
+        """Return the first messages after a round has closed with these contributions."""
+        return []
 
     def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
         """Return the receipt of this peer's update. ``close`` is None if it missed the end."""

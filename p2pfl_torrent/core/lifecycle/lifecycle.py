@@ -163,6 +163,7 @@ class Lifecycle:
         if self.sums is not None:
             self.sums.machine.begin_round(round, base_hash)
         self.runtime.begin_round(ev.RoundOpened(round, (), caught_up, contained), base_hash)
+        self.activity.announce_downlink()
 
     async def take_over(self, taken: TakenState) -> None:
         """Begin a round with weights that came from other members."""

@@ -181,6 +181,7 @@ class OwnActivity:
                     self._excuse_if_too_late(now)
                     self._check_if_stuck(now)
                 self.announce()
+                self.announce_downlink()
                 self._reports.report(
                     self._goal, is_long_round=self._long_round == self._state.round
                 )
@@ -200,6 +201,10 @@ class OwnActivity:
         if (activity := self._activity(self._runtime.now())) != self._announced:
             self._announced = activity
             self._runtime.set_activity(activity)
+
+    def announce_downlink(self) -> None:
+        """Announce a slow downlink, to which the other members adapt their updates."""
+        self._runtime.set_downlink(self._machine.route.review_downlink(self._runtime.now()))
 
     def _activity(self, now: float) -> Activity | None:
         """Return the current activity; None if no other member needs to know it."""

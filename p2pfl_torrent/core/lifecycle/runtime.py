@@ -91,6 +91,10 @@ class Runtime(Protocol):
         """Announce what this peer is doing; None to withdraw that."""
         ...
 
+    def set_downlink(self, rate: int) -> None:
+        """Announce a slow downlink in bytes per second; 0 to withdraw that."""
+        ...
+
     async def open_edges(self, until: float) -> None:
         """Wait until the edges to all neighbours are open, or until a time."""
         ...

@@ -72,6 +72,18 @@ class ActivityChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class DownlinkChanged:
+    """A member announces another downlink: pass this to the exchange machine.
+
+    Attributes:
+        rate: in bytes per second; 0 if the link is fast enough for exact updates.
+    """
+
+    member: PeerId
+    rate: int
+
+
+@dataclass(frozen=True, slots=True)
 class ReportMemberChange:
     """Report a change of a member's status to the user."""
 
@@ -95,6 +107,7 @@ MembershipEffect = (
     | SyncWith
     | RosterChanged
     | ActivityChanged
+    | DownlinkChanged
     | ReportMemberChange
     | DuplicateIdentity
 )

@@ -40,6 +40,7 @@ from p2pfl_torrent.core.membership.local_health import OVERLOADED
 from p2pfl_torrent.core.membership.member_table import MemberDelta, MemberTable
 from p2pfl_torrent.core.membership.membership_effects import (
     ActivityChanged,
+    DownlinkChanged,
     DuplicateIdentity,
     GossipStatements,
     Member,
@@ -52,6 +53,7 @@ from p2pfl_torrent.core.membership.membership_effects import (
 from p2pfl_torrent.core.membership.roster import Roster
 from p2pfl_torrent.core.membership.statements import (
     ACTIVE,
+    DOWNLINK,
     JOINING,
     LEFT,
     MAX_INCARNATION,
@@ -62,6 +64,7 @@ from p2pfl_torrent.core.membership.statements import (
     duplicate_entry,
     encode_batch,
     has_result,
+    read_downlink,
     read_farewell,
     result_entry,
     sign_record,
@@ -127,6 +130,8 @@ class Membership:
         self.left_at_start: dict[PeerId, int] = {}
         self._activity: Activity | None = None
         self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
+        self._downlink = 0
+        self._downlinks: dict[PeerId, int] = {}  # likewise
         self._admission = admission
         self.member_table = MemberTable(
             swarm, verify, admission.verify_member if admission else None
@@ -257,6 +262,13 @@ class Membership:
             self._send_to_random(self.record())
         return self._take_effects()
 
+    def set_downlink(self, rate: int) -> list[MembershipEffect]:
+        """Announce a slow downlink in bytes per second, if it is new; 0 withdraws that."""
+        if rate != self._downlink and self._own_record.status != LEFT:
+            self._downlink = rate
+            self._publish_record()
+        return self._take_effects()
+
     def moved(self, addrs: Sequence[str]) -> list[MembershipEffect]:
         """Announce this peer's addresses if they have changed, also to the entry points."""
         if tuple(addrs) != self._addrs and self._own_record.status != LEFT:
@@ -275,6 +287,7 @@ class Membership:
         """
         if self._own_record.status != LEFT:
             self._activity = None
+            self._downlink = 0
             if self._duplicate_record is not None:
                 self._addrs = (duplicate_entry(self._duplicate_record), *self._addrs)
             if self.result is not None:
@@ -388,13 +401,16 @@ class Membership:
         incarnation = 1 if known is None else max(own.incarnation, known.incarnation) + 1
         if incarnation > MAX_INCARNATION:
             raise LocalProtocolError("this peer has used up all incarnations of its record")
+        entries = [] if self._activity is None else list(self._activity.entries)
+        if self._downlink:  # after the activity, which readers expect in the first place
+            entries.append(f"{DOWNLINK}{self._downlink}")
         signed = sign_record(
             self.local,
             self.member_table.swarm,
             incarnation,
             own.status if status is None else status,
             own.joined_round if joined_round is None else joined_round,
-            self._addrs if self._activity is None else (*self._activity.entries, *self._addrs),
+            (*entries, *self._addrs),
             self._sign,
             None if self._admission is None else self._admission.credential(self.local),
         )
@@ -671,6 +687,10 @@ class Membership:
         if activity != self._activities.get(peer):
             self._activities[peer] = activity
             self._effects.append(ActivityChanged(peer, activity))
+        downlink = 0 if record is None else read_downlink(record.addrs)
+        if downlink != self._downlinks.get(peer, 0):
+            self._downlinks[peer] = downlink
+            self._effects.append(DownlinkChanged(peer, downlink))
         for change in self._roster.update(peer):
             witnesses = self.member_table.witnesses(peer) if change in {"suspected", "dead"} else ()
             is_revoked = change == "dead" and peer in self.revoked()

@@ -8,6 +8,7 @@ only sign a suspicion: that it can no longer reach that member.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -34,6 +35,8 @@ FINGERPRINT_BYTES = 8  # finding another statement with the same fingerprint tak
 
 JOINING, ACTIVE, LEFT = range(3)  # a record's status
 RESULT = "/result/"  # begins an entry among a record's addresses that is none; see ``result_entry``
+DOWNLINK = f"{RESULT}downlink/"  # begins such an entry, which ends with bytes per second
+_DOWNLINK_ENTRY = re.compile(rf"{DOWNLINK}([0-9]{{1,13}})")
 
 Incarnation = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
 
@@ -48,7 +51,7 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True, tag=1):
             JOINING, the round that it can resume after a restart, or 0 if it has finished none.
         addrs: multiaddrs at which the peer can be dialled, best first. The record with which a peer
             leaves after the last round has a ``result_entry`` before them, and that of a member in
-            a long round its ``Activity``.
+            a long round its ``Activity``. A slow downlink follows those.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
@@ -173,6 +176,12 @@ def result_entry(last_round: int, model_hash: bytes = b"") -> str:
 def has_result(addrs: Sequence[str]) -> bool:
     """Whether a member's record names its final model."""
     return any(each.removeprefix(RESULT)[:1].isdigit() for each in addrs[:1])
+
+
+def read_downlink(addrs: Sequence[str]) -> int:
+    """Return the bytes per second that a member announces for its downlink; 0 if it does not."""
+    found = filter(None, map(_DOWNLINK_ENTRY.fullmatch, addrs))
+    return next((int(entry[1]) for entry in found), 0)
 
 
 def duplicate_entry(record: bytes) -> str:

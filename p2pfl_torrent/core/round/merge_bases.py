@@ -67,9 +67,14 @@ class BaseChooser:
     ) -> MergeBases:
         """Load or download the weights for a round that this peer began from ``base_hash``.
 
+        Peers with the same updates should choose the same, or they get different models again. So
+        a peer does not use a base, not even a stored one, that it expects others to lack.
+
         Args:
             repair: the start to take if the round's updates need no particular one.
         """
+        # The start comes first, since it decides which updates have another base. A peer that
+        # cannot get it merges from its own weights, and tries again in a later round.
         common = self._common_start(close)
         wanted = common or repair
         start = None
@@ -81,12 +86,17 @@ class BaseChooser:
             start_hash = base_hash
             start = self._storage.checkpoint(close.round - 1)
         needing = [m for m in self._needing_bases(plan) if m.header.base_hash != start_hash]
+        # Owners whose bases had their chance in the round before are rebased by everybody.
         passed_over: Set[PeerId] = frozenset()
         if common is not None and self._trusts(common, close):
             passed_over = self._record_chances(close)
-        if downloads.was_slow:  # so the others cannot get this peer's base in time, either
+        # If this peer's download of the start was slow, the others cannot get its base in time
+        # either. And a member with a slow downlink cannot get anybody's.
+        if downloads.was_slow or not downloads.can_all_fetch_bases:
             passed_over = {m.owner for m in needing if m.round == close.round} | passed_over
-            self._unreachable.add(close.round)
+            if downloads.was_slow or (wanted is not None and wanted.base_hash != base_hash):
+                self._unreachable.add(close.round)
+        # A base that counts for one update counts for all that were trained from it.
         counting = {
             m.header.base_hash
             for m in needing

@@ -63,6 +63,15 @@ class ModelDownloads:
         """Whether this merge has waited for longer than members wait for a base."""
         return self.seconds > self._share_of_timeout(FETCH_SHARE)
 
+    @property
+    def can_all_fetch_bases(self) -> bool:
+        """Whether no member announces a downlink that is too slow to download a base in time.
+
+        A member that cannot keep up even with the updates has another model in any case.
+        """
+        downlink = self._life.machine.route.slowest_downlink()
+        return self._size <= downlink * self._share_of_timeout(FETCH_SHARE)
+
     def has_room(self, close: ev.CloseRound) -> bool:
         """Whether the link seems to carry a round's updates and a model within the deadline."""
         if not self._life.round_terms.has_deadline:

@@ -61,8 +61,9 @@ class RoundReporter:
         """Return the report of a round that this peer has merged."""
         machine, refused = self._machine, {chunk.owner for chunk in merged.result.refused}
         owners = owner_reports(close, self._plan.layout, refused, merged.baseless, merged.rebased)
-        now, closed_at = self._life.runtime.now(), self._life.closed_at
-        download_seconds = merged.download_seconds + self._life.catch_up_seconds
+        now = self._life.runtime.now()
+        closed_at = self._life.closed_at - close.overtime
+        download_seconds = close.overtime + merged.download_seconds + self._life.catch_up_seconds
         received = machine.downloader.bytes_received
         return RoundReport(
             round=close.round,

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.merge_agreement import MergeAgreement
 from p2pfl_torrent.core.exchange.round_closing import (
     RoundProgress,
     close_decision,
@@ -61,8 +62,10 @@ class EverybodyRoute(Route):
         self._awaited: PeerId | None = None  # one of the members that the round waits for
         self._last_live = exchange.live
         self._gone_ahead: set[PeerId] = set()  # were awaited until they sat out the next round
-        is_layered = exchange.layout.compression.is_layered
-        self._deliveries = DeliveryTimes(exchange) if is_layered else None
+        self._deliveries: DeliveryTimes | None = None
+        if exchange.layout.compression.is_layered:
+            self._deliveries = DeliveryTimes(exchange, is_for_all=self.has_common_model)
+        self._agreement: MergeAgreement | None = None  # of the current round, if there can be one
 
     @staticmethod
     def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
@@ -136,6 +139,8 @@ class EverybodyRoute(Route):
 
     def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
         self._gone_ahead.clear()
+        if self._deliveries and self.has_common_model and self.exchange.allows_overtime:
+            self._agreement = MergeAgreement(self.exchange, self._deliveries, now)
         if event.caught_up:
             self._caught_up_round = event.round
         effects: list[TransferEffect] = []
@@ -161,6 +166,8 @@ class EverybodyRoute(Route):
         return effects
 
     def announced(self, message: Have | Availability) -> list[TransferEffect]:
+        if self._agreement is not None and self.exchange.seen.downlink:
+            self.exchange.may_close = True  # it may be the one that this peer follows
         if isinstance(message, Have) or not self._caught_up_round:
             return []
         updates = (UpdateId(item.update) for item in message.updates)
@@ -208,9 +215,30 @@ class EverybodyRoute(Route):
 
     # --- closing a round ---------------------------------------------------------------------
 
+    def review_downlink(self, now: float) -> int:
+        return 0 if self._deliveries is None else self._deliveries.review_downlink(now)
+
+    def slowest_downlink(self) -> float:
+        return math.inf if self._deliveries is None else self._deliveries.slowest_downlink()
+
+    def exchange_ended(self, now: float) -> None:
+        if self._deliveries is not None:
+            self._deliveries.finish_round(now)
+
+    def announce_merge(self, contributions: Sequence[ev.Contribution]) -> list[TransferEffect]:
+        if self._agreement is None:
+            return []
+        merged = [self.registry[each.manifest.update] for each in contributions]
+        return self.exchange.announcer.announce_together(self.exchange.live, merged)
+
+    def rounds_to_lag(self) -> int:
+        return 1 if self._agreement is None else self._agreement.rounds_to_lag()
+
     def should_merge_late(self) -> bool:
         exchange = self.exchange
         terms = exchange.round_terms
+        if self._agreement is not None and self._agreement.can_follow_late():
+            return True
         if not (terms.has_deadline and self.has_common_model and exchange.round < terms.total):
             return False
         quick_bytes = exchange.picker.measured_rate() * SLOW_DOWNLOAD * terms.exchange_timeout
@@ -220,6 +248,10 @@ class EverybodyRoute(Route):
         return is_link_slow and has_all
 
     def close_decision(self, now: float) -> str | None:
+        alone = self._decide_alone(now)
+        return alone if self._agreement is None else self._agreement.decide(alone, now)
+
+    def _decide_alone(self, now: float) -> str | None:
         exchange, clock = self.exchange, self.exchange.clock
         assert clock is not None
         if self._is_waiting() and not clock.is_over(now) and now < exchange.give_up_at(now):
@@ -234,7 +266,9 @@ class EverybodyRoute(Route):
         )
 
     def next_wakeup(self, now: float) -> float:
-        times = map(self.exchange.pace.absences.reconnects_until, self._gone_ahead)
+        times = list(map(self.exchange.pace.absences.reconnects_until, self._gone_ahead))
+        if self._agreement is not None:
+            times.append(self._agreement.waits_until)
         return min((time for time in times if time > now), default=math.inf)
 
     def _may_be_underway(self, now: float) -> bool:
@@ -290,11 +324,12 @@ class EverybodyRoute(Route):
 
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
         exchange = self.exchange
+        followed = None if self._agreement is None else self._agreement.followed
         return select_contributions(
             local=self.local,
             round=exchange.round,
             round_terms=exchange.round_terms,
-            registry=self.registry,
+            registry=self.registry if followed is None else followed.as_registry(),
             dead=exchange.dead,
             weight=lambda owner, samples: self.weight(owner, exchange.round, samples),
             without_late=without_late,

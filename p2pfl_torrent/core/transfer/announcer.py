@@ -214,6 +214,13 @@ class Announcer:
             messages.insert(0, ManifestData(known.manifest.encode()))
         return [ToFetcher(peer, each) for peer in peers for each in messages]
 
+    def announce_together(
+        self, peers: Container[PeerId], updates: Sequence[KnownUpdate]
+    ) -> list[TransferEffect]:
+        """Announce updates to some fetchers at once, in one message if they fit."""
+        fetchers = [peer for peer in sorted(self._fetchers) if peer in peers]
+        return [ToFetcher(peer, each) for each in _announcements(updates) for peer in fetchers]
+
     def audience(self, manifest: Manifest) -> list[PeerId]:
         """The fetchers that have any use for a manifest."""
         return [peer for peer in sorted(self._fetchers) if self._is_for(peer, manifest)]

@@ -43,10 +43,12 @@ class _Holder:
     """What one holder announced of the updates whose manifests are here.
 
     Attributes:
+        revision: of the protocol.
         announced: the chunks that it has, by update.
         merged_in: the round into whose aggregate it merged an update.
     """
 
+    revision: int
     announced: dict[UpdateId, Bitfield] = field(default_factory=dict)
     merged_in: dict[UpdateId, int] = field(default_factory=dict)
 
@@ -59,6 +61,7 @@ class Downloader:
 
     Attributes:
         bytes_received: verified bytes by update, without duplicates.
+        bytes_verified: the same of all updates so far.
         bytes_duplicate: bytes that arrived more than once, or too late.
         blocks_refused: pieces that contained an altered block.
     """
@@ -83,6 +86,7 @@ class Downloader:
         self._holders: dict[PeerId, _Holder] = {}
         self._announced: dict[UpdateId, Bitfield] = {}  # by any holder; a cache
         self.bytes_received: dict[UpdateId, int] = {}
+        self.bytes_verified = 0
         self.bytes_duplicate = 0
         self.requests_sent = 0
         self.blocks_refused = 0
@@ -106,7 +110,7 @@ class Downloader:
     def add_holder(self, peer: PeerId, revision: int = 0) -> None:
         """Add a holder that connected with a revision of the protocol. It announces what it has."""
         self.remove_holder(peer)
-        self._holders[peer] = _Holder()
+        self._holders[peer] = _Holder(revision)
         self._picker.add_holder(peer)
         if revision:
             self._standing.add_holder(peer)
@@ -143,6 +147,15 @@ class Downloader:
             if 0 < round < before and peer in members:
                 return round
         return None
+
+    def revision_of(self, peer: PeerId) -> int:
+        """A holder's revision of the protocol; 0 if the peer is no holder."""
+        return self._holders[peer].revision if peer in self._holders else 0
+
+    def merged_at(self, peer: PeerId, round: int) -> set[UpdateId]:
+        """The updates that a holder announced as merged in a round, also unknown ones."""
+        known = (update for update, each in self._holders[peer].merged_in.items() if each == round)
+        return {*known, *self._manifest_requests.merged_at(peer, round)}
 
     def have_most_closed(self, round: int, members: Container[PeerId]) -> bool:
         """Whether most of the holders that are members announced an update as merged in a round."""
@@ -387,6 +400,7 @@ class Downloader:
         self.bytes_duplicate += result.duplicate_bytes
         new_bytes = len(piece.data) - result.duplicate_bytes
         self.bytes_received[request.update] = self.bytes_received.get(request.update, 0) + new_bytes
+        self.bytes_verified += new_bytes
         effects: list[TransferEffect] = []
         if new_bytes:
             offset = request.block * self._block_size

@@ -25,7 +25,7 @@ from p2pfl_torrent.protocols import (
 from p2pfl_torrent.protocols.member_protocol import RequestLimit
 from p2pfl_torrent.protocols.state_protocol import RateLimit, StateSource
 
-MIN_PROBE_PAUSE = 5.0  # seconds from one probe of a member to its next
+MIN_PROBE_PAUSE = 5.0  # seconds in which a member may send two probes
 
 
 class ProtocolServer:
@@ -58,7 +58,7 @@ class ProtocolServer:
         self._checkpoint_rate = RateLimit()
         self._member_limits: dict[PeerId, RequestLimit] = {}  # a swarm has a limited size
         self._stranger_limit = RequestLimit()
-        self._probed_at: dict[PeerId, float] = {}
+        self._probed_at: dict[PeerId, tuple[float, float]] = {}  # a short probe and a long one
         self._handlers = {
             chunk_protocol.PROTOCOL_ID: self._serve_chunks,
             member_protocol.PROTOCOL_ID: self._serve_members,
@@ -100,12 +100,13 @@ class ProtocolServer:
 
     async def _serve_probe(self, stream: Stream) -> None:
         peer, now = PeerId(stream.remote), trio.current_time()
-        is_too_soon = now < self._probed_at.get(peer, -math.inf) + MIN_PROBE_PAUSE
+        before_last, last = self._probed_at.get(peer, (-math.inf, -math.inf))
+        is_too_soon = now < before_last + MIN_PROBE_PAUSE
         is_member = peer in self._membership.machine.member_table
         if is_too_soon or not is_member or self._exchange.banned_for(peer):
             await stream.reset()
             return
-        self._probed_at[peer] = now
+        self._probed_at[peer] = last, now
         try:
             await probe_protocol.serve_probe(StreamAdapter(stream))
         except RemoteProtocolError as error:

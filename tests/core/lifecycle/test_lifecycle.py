@@ -55,6 +55,9 @@ class FakeRuntime:
     def bytes_sent(self) -> int:
         return 0
 
+    def set_downlink(self, rate: int) -> None:
+        pass
+
     def now(self) -> float:
         return self.time
 
@@ -102,6 +105,7 @@ def lifecycle(runtime: Any) -> Lifecycle:
         local=PeerId("e"),
         round_terms=rounds,
         merges_missed_round=False,
+        route=SimpleNamespace(review_downlink=lambda now: 0),
         layout=SimpleNamespace(is_masked=False),
         state=SimpleNamespace(pace=Pace(PeerId("e"), rounds), terms=genesis("run").terms),
     )

@@ -6,17 +6,24 @@ from p2pfl_torrent.peer.network import uplink_meter
 from p2pfl_torrent.protocols import probe_protocol
 from tests.peer.swarms import LAYERS, all_done, swarm
 
+SHORT = 10  # bytes
+
 
 @pytest.fixture
 def probes(monkeypatch):
-    """The number of streams of each probe. The k-th probe really runs, but reports k MB/s."""
+    """The number of streams of each long probe. The k-th really runs, but reports k MB/s."""
     found, measure = [], probe_protocol.measure_uplink
 
     async def measure_uplink(streams, size):
-        assert await measure(streams, size) > 0
+        rate = await measure(streams, size)
+        assert rate > 0
+        if size == SHORT:
+            return rate
         found.append(len(streams))
         return 1_000_000 * len(found)
 
+    monkeypatch.setattr(uplink_meter, "SHORT_PROBE_BYTES", SHORT)
+    monkeypatch.setattr(uplink_meter, "LONG_PROBE_MODEL_BYTES", 0)
     monkeypatch.setattr(probe_protocol, "measure_uplink", measure_uplink)
     return found
 

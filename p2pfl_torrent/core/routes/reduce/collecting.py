@@ -15,6 +15,7 @@ from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, shallowest_depth
+from p2pfl_torrent.core.routes.reduce.planner import affordable_depth, slowest_downlink
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.transfer.manifest import Level, UpdateId
 
@@ -125,6 +126,7 @@ class LayerCollector(Collector):
             others=[each for each in arrivals if each.manifest.owner != state.local],
             training_seconds=max(each.began for each in arrivals) - exchange.opened_at,
             is_last_round=state.round >= exchange.round_terms.total,
+            downlink=slowest_downlink(exchange),
         )
 
     def _exact_while_waiting(self, now: float) -> dict[UpdateId, int]:
@@ -132,6 +134,10 @@ class LayerCollector(Collector):
         if not self._state.poll_timer(rules.idle_from(self._observed), now):
             return {}
         seen = self._state.exchange.seen
+        present = {each.manifest.owner for each in self._observed.all}
+        late = set(self._state.awaited_members()) - present
+        if not rules.can_all_take_exact(self._observed, seen, late):
+            return {}
         early = rules.choose_exact_files(self._observed, seen, math.inf, has_layers=True)
         return {each.manifest.update: EXACT for each in early.value.of} if early else {}
 
@@ -143,17 +149,25 @@ class LayerCollector(Collector):
         ]
         are_needed = self._exact is not None and self._exact.value.are_needed
         is_exact = all(depth == EXACT for depth in deepest.values())
-        if is_exact or (are_needed and 2 * others.count(EXACT) >= len(others)):
+        # A lead always has its own exact file. If no layer of the others has arrived in time, the
+        # links would not carry an exact average either.
+        is_starved = bool(self._observed.others) and not others and self._has_layers(deepest)
+        if not is_starved and (is_exact or (are_needed and 2 * others.count(EXACT) >= len(others))):
             text = "exact values" if is_exact else "exact values, but layers of slow members"
             self._log(text, rules.explain_average(self._exact, is_exact=True))
             return deepest, EXACT
         held = {update: state.held_depths(update, self._chunk) for update in deepest}
         layers = {u: max(set(held[u]) - {EXACT}, default=EXACT) for u in deepest}
         self._log("layers", rules.explain_average(self._exact, is_exact=False))
-        depth = rules.choose_average_depth(self._observed, state.spread_seconds)
+        most = affordable_depth(state.exchange)
+        depth = rules.choose_average_depth(self._observed, state.spread_seconds, most)
         if depth.reason:
             self._log(f"only {describe_depth(depth.value)}", depth)
         return layers, depth.value
+
+    def _has_layers(self, updates: Iterable[UpdateId]) -> bool:
+        manifests = (self._state.registry[update].manifest for update in updates)
+        return any(manifest.deepest_layer(self._chunk) != EXACT for manifest in manifests)
 
     def _log(self, text: str, choice: rules.Choice[Any]) -> None:
         self._state.exchange.choices.add(self._state.round, "averages", text, choice)

@@ -169,7 +169,14 @@ class CommitteeRoute(Route):
     # --- after each event --------------------------------------------------------------------
 
     def advance(self, now: float) -> list[ExchangeEffect]:
+        """Review the marked chunks, and return the downloads, requests and jobs that follow.
+
+        The order matters. The clock and the committees are brought up to date first, since both
+        decide whose turn it is, and a signature cannot be taken back. A job comes last, so that it
+        has all chunks that the review has made ready.
+        """
         exchange = self.exchange
+        # Other members may need what this peer holds, also when its own round is over.
         self._forwarding.announce_due(now, self.state.grace_period)
         clock = exchange.clock
         if (
@@ -186,7 +193,7 @@ class CommitteeRoute(Route):
         if exchange.phase == "training" and exchange.has_too_few_members:
             return []  # this peer will wait for the others, and must not sign what they lack
         if exchange.pace.awaits_absent and now < self.state.collect_end:
-            return []
+            return []  # the absent member is not live, so an average would be signed without it
         if self._are_committees_stale:
             self._are_committees_stale = False
             self._update_committees(now)
@@ -201,7 +208,7 @@ class CommitteeRoute(Route):
         effects += self._review(now)
         for duties in self._duties.values():
             requests, asked = duties.take_requests(now)
-            if asked:
+            if asked:  # a check that needs no owner's answer is ready at once
                 self._to_review.update(asked)
                 effects += [*requests, *self._review(now)]
             job = duties.take_job(now)
@@ -319,6 +326,7 @@ class CommitteeRoute(Route):
             return []
         if not manifest.has_averages:
             self._forwarding.quiet_since = now
+            self.exchange.seen.downlinks[manifest.owner] = manifest.needs.downlink
             if manifest.round == self.exchange.round:
                 self._planner.published_at = now
             if self.registry.find(manifest.owner, manifest.round):  # so the owner equivocates
@@ -515,10 +523,13 @@ class CommitteeRoute(Route):
         window = self.exchange.window(now)
         if not window.is_over:
             return None
-        extends = should_extend(
-            self.progress(), window, self.exchange.round_terms.min_completion_ratio
-        )
-        return "extend" if extends else "deadline"
+        least = self.exchange.round_terms.min_completion_ratio
+        if not self.exchange.overtime.has_begun and should_extend(self.progress(), window, least):
+            return "extend"
+        is_underway = self._result.is_downloading and self.exchange.picker.useful_holders()
+        if is_underway and self.exchange.allows_overtime and self.exchange.poll_overtime(now):
+            return None
+        return "deadline"
 
     def progress(self) -> RoundProgress:
         return self._result.progress()

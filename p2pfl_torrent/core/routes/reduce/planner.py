@@ -26,6 +26,25 @@ from p2pfl_torrent.core.user_events import LinksObserved
 MAX_BURSTS = 256  # that count of one member in a round
 
 
+def slowest_downlink(exchange: ExchangeState) -> float:
+    """Return the slowest downlink that counts, of those in the live members' last updates."""
+    return rules.slowest_downlink(exchange.seen, exchange.live, _least_downlink(exchange))
+
+
+def affordable_depth(exchange: ExchangeState) -> int:
+    """Return the most layers that updates and averages should have."""
+    terms = exchange.round_terms
+    timeout = terms.exchange_timeout if terms.is_set("exchange_timeout") else math.inf
+    return rules.affordable_depth(exchange.seen, exchange.layout, timeout)
+
+
+def _least_downlink(exchange: ExchangeState) -> float:
+    if not exchange.layout.compression.is_layered:
+        return 0.0
+    seconds = planning_seconds(exchange.round_terms, 0.0)
+    return rules.least_downlink(exchange.layout, 1, seconds)
+
+
 class Planner:
     """Keeps this peer's observations up to date, and logs what the rules make of them.
 
@@ -73,7 +92,10 @@ class Planner:
         """Return the files of this peer's update in the current round."""
         exchange, seen = self._exchange, self._seen
         seen.counted_depths = self._counted_last()
-        layers = rules.choose_layers(seen, exchange.layout, exchange.round, self._last_round(now))
+        seen.downlinks[exchange.local] = seen.downlink
+        last = self._last_round(now)
+        most = affordable_depth(exchange)
+        layers = rules.choose_layers(seen, exchange.layout, exchange.round, last, most)
         text = " or ".join(map(describe_depth, [*layers.value[-1:], EXACT]))
         exchange.choices.add(exchange.round, "update", text, layers)
         self._coding_since = now if layers.value else None
@@ -83,11 +105,9 @@ class Planner:
         exchange, terms = self._exchange, self._exchange.round_terms
         if exchange.round < terms.total:
             return None
-        manifests = (known.manifest for known in exchange.registry)
-        downlinks = (each.needs.downlink for each in manifests if each.round >= exchange.round - 1)
         return rules.LastRound(
             uplink=self.uplinks.reported(exchange.round).get(exchange.local, 0),
-            downlink=min(filter(None, downlinks), default=math.inf),
+            downlink=slowest_downlink(exchange),
             seconds=planning_seconds(terms, now - exchange.opened_at),
             is_timeout_set=terms.is_set("exchange_timeout"),
         )
@@ -108,7 +128,9 @@ class Planner:
     def finish_round(self, result: RoundResult, committees: Committees) -> LinksObserved:
         """Record how the current round has gone, and return the event for the log."""
         exchange, seen = self._exchange, self._seen
-        seen.downlink = rules.estimate_downlink(result.size(), result.fetch_seconds)
+        downlink = rules.estimate_downlink(result.size(), result.fetch_seconds)
+        seen.recent_downlinks = [*seen.recent_downlinks, downlink][-rules.RECENT_ROUNDS :]
+        seen.downlink = rules.choose_downlink(seen.recent_downlinks, _least_downlink(exchange))
         training = self.published_at - exchange.opened_at
         seconds = seen.exchange_seconds = result.reviewed_at - self.published_at
         is_quick, num_exact = rules.was_quick(seen, training, seconds), result.num_exact()
@@ -121,7 +143,7 @@ class Planner:
             leads = rules.explain_leads(exchange.local, num_led, committees.candidates, seen)
             text = f"{num_led} of {exchange.num_chunks} chunks"
             exchange.choices.add(exchange.round, "leads", text, leads)
-        return LinksObserved(exchange.round, seen.uplink, seen.downlink, unused_bytes(exchange))
+        return LinksObserved(exchange.round, seen.uplink, downlink, unused_bytes(exchange))
 
     # --- uplinks -----------------------------------------------------------------------------
 

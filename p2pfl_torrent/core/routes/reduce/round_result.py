@@ -113,6 +113,11 @@ class RoundResult:
         """Whether the averages of all chunks are here, and final."""
         return len(self._final) == len(self._layout.chunks)
 
+    @property
+    def is_downloading(self) -> bool:
+        """Whether an average is chosen, but not here yet."""
+        return bool(self._missing)
+
     def num_exact(self) -> int:
         """The number of averages that are here, and have only exact values."""
         return sum(not average.depths for average, _ in self._here.values())

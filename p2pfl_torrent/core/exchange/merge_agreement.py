@@ -1,0 +1,230 @@
+"""Lets the peers of the mode ``swarm`` merge the same chunks when a deadline cuts a round.
+
+A peer on a slow link cannot download a model to mend a difference; ``overtime`` says what that
+costs. So each peer announces what it has merged, and two kinds of peers *follow* a neighbour, which
+is to merge exactly what that neighbour has merged.
+
+- A peer with a slow downlink follows a far faster neighbour, in overtime if need be. Its own update
+  matters as much as the others'. If it counted chunks of it that have not reached them in time, its
+  model would run ahead of theirs on its own data.
+- The other peers follow the first of them that closes the round. Otherwise a chunk that arrives
+  around the deadline would count at only some of them, and their next merge would mix models that
+  the slow peer does not have.
+
+Where all links are equally slow, nobody follows, and each peer merges what has arrived.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Set
+
+from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.overtime import MOST_ROUNDS
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.messages import SLOW_LINK_REVISION
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
+
+FAR_FASTER = 2.0  # times another downlink; the estimates of equal links differ by less
+LEAST_MERGED = 2  # updates; of two sites, neither has a better model than the other
+WAIT_SECONDS = 2.0  # after the deadline, for the announcement of the first peer to pass some hops
+FIRST_SHARE = 0.5  # of that time, in which the first peer gets what has reached others in time
+
+
+class NeighbourMerge:
+    """What one neighbour has announced as merged in the current round.
+
+    Attributes:
+        updates: empty until the neighbour has closed the round.
+    """
+
+    def __init__(self, exchange: ExchangeState, neighbour: PeerId) -> None:
+        self._exchange = exchange
+        self._neighbour = neighbour
+        self.updates: Set[UpdateId] = exchange.downloader.merged_at(neighbour, exchange.round)
+
+    @property
+    def is_common(self) -> bool:
+        """Whether it has as many updates as half of the owners, and so is worth following."""
+        owners = self._exchange.registry.publishers(self._exchange.round)
+        return len(self.updates) >= max(LEAST_MERGED, len(owners) / 2)
+
+    @property
+    def is_here(self) -> bool:
+        """Whether this peer has all that was merged, or has merged it in an earlier round."""
+        for update in self.updates:
+            known = self._exchange.registry.get(update)
+            if known is None:
+                return False
+            if known.merged_in is None and not known.held.has_all(self._chunks(update)):
+                return False
+        return True
+
+    def includes(self, update: UpdateId, chunks: Set[int]) -> bool:
+        """Whether the neighbour has merged these chunks, or has them in its open round."""
+        is_left_out = bool(self.updates) and update not in self.updates
+        return not is_left_out and chunks <= self._chunks(update)
+
+    def _chunks(self, update: UpdateId) -> set[int]:
+        return set(self._exchange.downloader.announced_by(self._neighbour, update) or ())
+
+    def as_registry(self) -> UpdateRegistry:
+        """Return the updates that are here as the neighbour had them when it closed the round.
+
+        Selecting from these gives the neighbour's contributions, with the same older chunks in
+        place of missing ones.
+        """
+        exchange = self._exchange
+        registry = UpdateRegistry(exchange.num_files, exchange.round_terms.critical_share)
+        for known in exchange.registry:
+            manifest = known.manifest
+            is_excluded = exchange.registry.has_equivocated(manifest.owner, manifest.round)
+            if manifest.round > exchange.round or is_excluded:
+                continue
+            copy = registry.add(manifest, wanted=known.wanted)
+            for chunk in self._chunks(manifest.update).intersection(known.held):
+                registry.add_chunk(manifest.update, chunk)
+            if manifest.update not in self.updates or known.merged_in is not None:
+                copy.merged_in = 0  # which keeps it from being merged now
+        return registry
+
+
+class MergeAgreement:
+    """Decides whether this peer follows a neighbour in one round.
+
+    Attributes:
+        followed: the merge with which the round is about to close; None for this peer's own.
+        waits_until: for a neighbour that is not faster; infinite until that wait has begun.
+    """
+
+    def __init__(self, exchange: ExchangeState, deliveries: DeliveryTimes, now: float) -> None:
+        self.followed: NeighbourMerge | None = None
+        self.waits_until = math.inf
+        self._exchange = exchange
+        self._deliveries = deliveries
+        self._is_first = False
+        self._timely: Mapping[UpdateId, Set[int]] = {}  # the chunks that were here at the deadline
+        # The last estimate of this round that has let this peer follow. A worse one must not end
+        # the following halfway, since what has arrived would then be in vain.
+        self._usable_downlink = math.inf
+        self._review_downlink(now)
+
+    def rounds_to_lag(self) -> int:
+        """As ``Route.rounds_to_lag``. Every peer keeps the updates of ``max_staleness`` rounds."""
+        if not self._faster_neighbours():
+            return 1
+        return max(1, min(MOST_ROUNDS, self._exchange.round_terms.max_staleness))
+
+    def can_follow_late(self) -> bool:
+        """Whether this peer can merge a round whose deadline has passed during its training."""
+        return _may_follow(self._merges(self._faster_neighbours()))
+
+    def decide(self, alone: str | None, now: float) -> str | None:
+        """Return the decision of ``close_decision``, given that of this peer alone."""
+        self.followed = None
+        self._review_downlink(now)
+        if faster := self._faster_neighbours():
+            return self._follow_faster(self._merges(faster), alone, now)
+        if self.waits_until < math.inf or (alone == "deadline" and self._begin_waiting(now)):
+            return self._follow_first(alone, now)
+        return alone
+
+    def _neighbours(self) -> list[PeerId]:
+        """Return the neighbours that announce their merges."""
+        revision_of = self._exchange.downloader.revision_of
+        return [p for p in sorted(self._exchange.live) if revision_of(p) >= SLOW_LINK_REVISION]
+
+    def _merges(self, neighbours: Iterable[PeerId]) -> list[NeighbourMerge]:
+        return [NeighbourMerge(self._exchange, neighbour) for neighbour in neighbours]
+
+    def _downlink(self, member: PeerId) -> float:
+        seen = self._exchange.seen
+        rate = seen.downlink if member == self._exchange.local else seen.downlinks.get(member)
+        return rate or math.inf
+
+    def _mergeable(self) -> list[KnownUpdate]:
+        exchange = self._exchange
+        return exchange.registry.mergeable(exchange.round, exchange.round_terms.max_staleness)
+
+    def _has_everything(self, merge: NeighbourMerge) -> bool:
+        updates = self._mergeable()
+        return all(merge.includes(each.manifest.update, set(each.wanted)) for each in updates)
+
+    # --- with a slow downlink ----------------------------------------------------------------
+
+    def _review_downlink(self, now: float) -> None:
+        downlink = self._deliveries.review_downlink(now) or math.inf
+        if downlink >= self._deliveries.least_downlink():
+            self._usable_downlink = downlink
+
+    def _faster_neighbours(self) -> list[PeerId]:
+        """Return none if this peer can download a model instead, or could never keep up."""
+        if self._usable_downlink == math.inf:
+            return []
+        enough = FAR_FASTER * self._usable_downlink
+        return [peer for peer in self._neighbours() if self._downlink(peer) >= enough]
+
+    def _follow_faster(
+        self, merges: list[NeighbourMerge], alone: str | None, now: float
+    ) -> str | None:
+        is_complete = alone == "complete" and any(map(self._has_everything, merges))
+        common = [merge for merge in merges if merge.is_common]
+        self.followed = next((merge for merge in common if merge.is_here), None)
+        if is_complete:  # the neighbour cannot merge anything else, so there is no need to wait
+            return "complete"
+        if self.followed is not None:
+            return "deadline" if alone in (None, "complete", "extend") else alone
+        if _may_follow(merges) and self._exchange.poll_overtime(now):
+            return None
+        return "deadline" if alone == "extend" and self._exchange.overtime.has_begun else alone
+
+    # --- otherwise ---------------------------------------------------------------------------
+
+    def _follow_first(self, alone: str | None, now: float) -> str | None:
+        for merge in self._merges(self._neighbours()):
+            has_timely = all(merge.includes(*each) for each in self._timely.items())
+            if merge.is_common and merge.is_here and has_timely:
+                self.followed = merge
+                is_complete = alone == "complete" and self._has_everything(merge)
+                return "complete" if is_complete else "deadline"
+        # Others wait even if they have all updates by now: the first peer may close without some.
+        if alone == "complete" and (self._is_first or now >= self.waits_until):
+            return "complete"
+        return "deadline" if now >= self.waits_until else None
+
+    def _begin_waiting(self, now: float) -> bool:
+        """Return whether a few slow owners are all that has cut the round, and if so set the wait.
+
+        The first peer closes the round while all others still wait. All must take the same one for
+        it: the owner with the least id among those with a complete update and a fast downlink.
+        """
+        exchange = self._exchange
+        assert exchange.clock is not None
+        updates = self._mergeable()
+        current = [each for each in updates if each.manifest.round == exchange.round]
+        complete = [each.manifest.owner for each in current if each.is_complete]
+        is_underway = any(not each.is_complete for each in updates)
+        if not is_underway or len(complete) < max(LEAST_MERGED, len(current) / 2):
+            return False
+        if not self._neighbours():
+            return False
+        fastest = max(map(self._downlink, complete))
+        first = min(owner for owner in complete if FAR_FASTER * self._downlink(owner) >= fastest)
+        seconds = min(WAIT_SECONDS, exchange.round_terms.exchange_timeout / 2)
+        self._is_first = first == exchange.local
+        if self._is_first:
+            seconds *= FIRST_SHARE
+        self.waits_until = max(now, exchange.clock.deadline or now) + seconds
+        # An incomplete update of an earlier round is merged later.
+        counting = (each for each in updates if each in current or each.is_complete)
+        self._timely = {
+            each.manifest.update: set(each.held) for each in counting if each.held.count
+        }
+        return True
+
+
+def _may_follow(merges: Iterable[NeighbourMerge]) -> bool:
+    """Whether a neighbour has a merge that is worth following, or has yet to close the round."""
+    return any(merge.is_common or not merge.updates for merge in merges)

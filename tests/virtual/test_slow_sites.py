@@ -1,0 +1,92 @@
+"""What only a slow site knows reaches the model."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.virtual.learning import MEAN_OTHERS_LOSS, MOST_RARE_LOSS, others_loss, rare_loss
+from tests.virtual.learning_cases import KBIT, ROUTES, LearningCase, Link, draw_learning_case
+from tests.virtual.runner import open_runner
+
+pytestmark = pytest.mark.slow
+FAST = Link()
+
+
+@pytest.fixture(scope="module")
+def run():
+    with open_runner() as run:
+
+        def run_without_problems(case):
+            outcome = run(case)
+            print(*outcome.log, sep="\n")
+            assert not outcome.problems
+            return outcome
+
+        yield run_without_problems
+
+
+def case_with(*last, route="ring", sites=4, deadline=10, **fields):
+    """Return a case whose last sites have these links."""
+    settings = ROUTES[route] | ({"bittorrent.timeout": deadline} if deadline else {})
+    return LearningCase((FAST,) * (sites - len(last)) + last, settings=settings, **fields)
+
+
+def depths(outcome, round):
+    """Return the percent of each site's update with which it has counted at the first site."""
+    [line] = (each for each in outcome.log if f" s0 ROUND {round}:" in each)
+    return {site: int(share) for site, share in re.findall(r"(s\d):complete:\S+:(\d+)%", line)}
+
+
+def test_a_ring_learns_the_digits_of_a_site_whose_link_is_cut_in_some_rounds(run):
+    outcome = run(case_with(Link(64 * KBIT, (3, 7, 8), 16 * KBIT), rounds=18))
+    assert outcome.figures["rounds with one model"] == 18
+    assert outcome.figures["dropping rare"] > 2 * MOST_RARE_LOSS
+    assert rare_loss(outcome.figures) <= MOST_RARE_LOSS
+    assert others_loss(outcome.figures) <= MEAN_OTHERS_LOSS
+
+
+def test_a_site_counts_only_those_of_its_own_chunks_that_the_others_count(run):
+    link = Link(512 * KBIT, (2,), 128 * KBIT, downlink_factor=8)
+    outcome = run(case_with(link, route="full", width=200, rounds=3))
+    log = "\n".join(outcome.log)
+    models = re.findall(r"(s\d) ROUND 2: deadline .* model (\w+), .* s3:partial", log)
+    assert len(models) == 4
+    assert [model for _, model in models].count(dict(models)["s3"]) >= 3
+
+
+def test_one_slow_round_does_not_leave_a_device_out_of_the_mode_reduce(run):
+    link = Link(512 * KBIT, (2,), 32 * KBIT, downlink_factor=4)
+    outcome = run(case_with(link, route="reduce", deadline=20, width=512, rounds=7))
+    assert "s3" not in depths(outcome, 2)
+    assert "s3" in depths(outcome, 5).keys() & depths(outcome, 6).keys()
+
+
+def test_fast_sites_send_four_percent_beside_a_slow_one(run):
+    outcome = run(case_with(Link(64 * KBIT), route="mesh", sites=5, deadline=None, rounds=6))
+    assert all(4 <= depths(outcome, 5)[f"s{site}"] < 100 for site in range(4))
+
+
+def test_a_small_model_adapts_to_a_slow_uplink(run):
+    case = case_with(Link(1000 * KBIT), route="reduce", sites=3, deadline=None, width=310, rounds=5)
+    assert run(case).figures["exchange seconds"] < 2
+
+
+@pytest.mark.parametrize("route", ["ring", "reduce"])
+def test_fast_links_get_exact_averages_although_a_member_claims_a_hopeless_downlink(route, run):
+    outcome = run(case_with(route=route, false_downlink=1, rounds=5))
+    assert set(depths(outcome, 4).values()) == {100}
+
+
+def test_sites_on_equally_slow_links_keep_their_deadline(run):
+    outcome = run(case_with(*[Link(64 * KBIT)] * 4, route="full", rounds=4))
+    seconds = re.findall(r"ROUND [23]: \w+ after ([\d.]+) s", "\n".join(outcome.log))
+    assert len(seconds) == 8
+    assert max(map(float, seconds)) < 10 + 3
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_seed_passes(seed, run):
+    figures = run(draw_learning_case(seed)).figures
+    assert rare_loss(figures) <= MOST_RARE_LOSS
