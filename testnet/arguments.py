@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from p2pfl_torrent.cli.argument_parser import CommandParser
+from p2pfl_torrent.cli.arguments import model_size
 from testnet.faults.fault_actions import KEYS
 
 ACTIONS = (*KEYS, "clear")
@@ -167,6 +168,8 @@ def _plan(commands: Any) -> None:
     _fleet(command)
     add = command.add_argument
     add("--gpus", type=int, metavar="N", help="plan as if this machine had N GPUs")
+    add("--model-size", type=model_size, metavar="MB",
+        help="size of the weights in MB, to check the links against a deadline")  # fmt: skip
     add("--json", metavar="FILE", help="write the plan as JSON; - is standard output")
 
 

@@ -125,7 +125,7 @@ def _add_json_option(command: argparse.ArgumentParser, what: str) -> None:
 def _add_link_options(command: argparse.ArgumentParser) -> None:
     """Add the options for checking whether ``bittorrent.timeout`` is long enough."""
     add = command.add_argument
-    add("--model-size", type=_positive_number("MB", MAX_MODEL_MB), metavar="MB",
+    add("--model-size", type=model_size, metavar="MB",
         help="size of the weights in MB, to check bittorrent.timeout "
         "(from the run directory's logs)")  # fmt: skip
     add("--rate", type=_positive_number("Mbit/s", MAX_MBITS), metavar="MBIT",
@@ -508,6 +508,12 @@ def _number_of_sites(text: str) -> int:
     if parse_int(text) is None and "," in text:
         raise argparse.ArgumentTypeError("give a number here, or --site NAME once for each site")
     return int(_whole_number(2, MAX_MEMBERS)(text))
+
+
+def model_size(text: str) -> float:
+    """Parse the option ``--model-size`` into megabytes."""
+    megabytes: float = _positive_number("MB", MAX_MODEL_MB)(text)
+    return megabytes
 
 
 def _positive_number(unit: str, most: float) -> Any:

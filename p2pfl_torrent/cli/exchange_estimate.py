@@ -91,8 +91,8 @@ def estimate_exchange(
         ConfigError: only one of the two is given, and the logs do not have the other.
     """
     run_dir = Path(config.storage.run_dir) if config.storage.run_dir else None
-    update = _update_bytes(config, model_megabytes) if model_megabytes else _logged_update(run_dir)
-    example = _layout(config, EXAMPLE_MEGABYTES)
+    update = update_bytes(config, model_megabytes) if model_megabytes else _logged_update(run_dir)
+    example = example_layout(config, EXAMPLE_MEGABYTES)
     if not model_megabytes and example.num_files > len(example.chunks):
         update = 0  # the logs have the size of all that was offered
     rate = link_megabits * 1e6 / 8 if link_megabits else _logged_rate(run_dir)
@@ -127,7 +127,7 @@ def updates_received(config: PeerConfig, neighbours: Mapping[int, Sequence[int]]
         len(neighbours),
         config.federate.fragment_share,
     )
-    layout = _layout(config, EXAMPLE_MEGABYTES) if route.has_committees else None
+    layout = example_layout(config, EXAMPLE_MEGABYTES) if route.has_committees else None
     if layout is None or layout.compression.is_exact or _file_bytes(layout) == layout.spec.nbytes:
         return updates
     # Half of them are averages, which may have another codec. The other half goes to the leads, and
@@ -135,13 +135,14 @@ def updates_received(config: PeerConfig, neighbours: Mapping[int, Sequence[int]]
     return updates / 2 * (2 + _file_bytes(layout.averages) / _file_bytes(layout))
 
 
-def _update_bytes(config: PeerConfig, megabytes: float) -> float:
+def update_bytes(config: PeerConfig, megabytes: float) -> float:
     """Return the size of an update of float32 weights after the configured compression."""
-    layout = _layout(config, megabytes)
+    layout = example_layout(config, megabytes)
     return megabytes * 1e6 if layout.compression.is_plain else _file_bytes(layout)
 
 
-def _layout(config: PeerConfig, megabytes: float) -> Layout:
+def example_layout(config: PeerConfig, megabytes: float) -> Layout:
+    """Return the layout of a model with one matrix of float32 weights."""
     rows = max(1, round(megabytes * 1e6 / 4 / ROW_LENGTH))
     return config.plan_layout(ModelSpec((TensorSpec("weights", "F32", (rows, ROW_LENGTH)),)))
 

@@ -9,6 +9,8 @@ from p2pfl_torrent.cli.command_output import STDOUT, check_writable, write_json
 from p2pfl_torrent.progress.display import create_console
 from testnet import from_arguments, machine
 from testnet.plans import gpu, plan_table
+from testnet.plans.description import swarm_config
+from testnet.plans.link_check import describe_needed_link
 
 
 def run(arguments: Namespace) -> int:
@@ -21,5 +23,9 @@ def run(arguments: Namespace) -> int:
     plan = from_arguments.make_plan(arguments, fleet, here)
     write_json(arguments.json, plan)
     if arguments.json != STDOUT:
-        plan_table.show(plan, fleet, create_console())
+        console = create_console()
+        plan_table.show(plan, fleet, console)
+        if arguments.model_size:
+            sentence = describe_needed_link(plan, swarm_config(fleet, plan), arguments.model_size)
+            console.print(sentence, markup=False, soft_wrap=True)
     return 0

@@ -119,6 +119,21 @@ def test_missing_sizes_and_rates_are_read_from_the_logs(
     )
 
 
+@pytest.mark.parametrize(
+    ("settings", "rates"),
+    [
+        ("federate: {client_num: 10, mode: auto}", "0.17 Mbit/s down and 0.093 Mbit/s up"),
+        ("federate: {client_num: 10, mode: auto}\ntopology: {type: ring}", "0.49 Mbit/s down"),
+        ("federate: {client_num: 10}", "7.5 Mbit/s down"),
+    ],
+    ids=["reduce", "swarm with layers", "exact updates"],
+)
+def test_a_size_and_a_deadline_give_the_link_that_a_site_needs(settings, rates, tmp_path, capsys):
+    (tmp_path / "swarm.yaml").write_text(f"{settings}\nbittorrent: {{timeout: 60}}")
+    assert main(["topology", str(tmp_path / "swarm.yaml"), "--model-size", "5"]) == 0
+    assert f"a site needs {rates}" in capsys.readouterr().out
+
+
 def test_a_rate_without_a_size_is_an_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -17,6 +17,7 @@ from p2pfl_torrent.cli.exchange_estimate import (
     estimate_exchange,
     updates_received,
 )
+from p2pfl_torrent.cli.needed_link import NeededLink, estimate_needed_link
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
@@ -47,6 +48,7 @@ class OverlayGraph:
         exchange: how long a round's exchange takes on the slowest link; None if not known.
         sites: the names of the sites by their numbers, if the configuration determines these.
         changes: how the overlay differs from a custom graph.
+        needed_link: for the deadline; None without one, or if the model's size is not given.
     """
 
     form: str
@@ -58,6 +60,7 @@ class OverlayGraph:
     exchange: ExchangeEstimate | None = None
     sites: Mapping[int, str] = field(default_factory=dict)
     changes: GraphChanges = field(default_factory=GraphChanges)
+    needed_link: NeededLink | None = None
 
 
 def run(arguments: Namespace) -> int:
@@ -68,9 +71,13 @@ def run(arguments: Namespace) -> int:
     if arguments.peers:
         config = config.with_values(federate__client_num=arguments.peers)
     overlay = build_overlay(config, arguments.round)
-    exchange = estimate_exchange(config, overlay.neighbours, arguments.model_size, arguments.rate)
+    megabytes = arguments.model_size
+    needed = estimate_needed_link(config, overlay.neighbours, megabytes) if megabytes else None
+    exchange = None
+    if needed is None or arguments.rate or config.storage.run_dir:
+        exchange = estimate_exchange(config, overlay.neighbours, megabytes, arguments.rate)
     received = updates_received(config, overlay.neighbours)
-    overlay = replace(overlay, models_received=received, exchange=exchange)
+    overlay = replace(overlay, models_received=received, exchange=exchange, needed_link=needed)
     console = create_console(progress_stream(arguments.json))
     if arguments.show:
         _draw(console, overlay)
@@ -129,6 +136,8 @@ def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Itera
         yield added
     if overlay.exchange is not None:
         yield str(overlay.exchange)
+    if overlay.needed_link is not None:
+        yield str(overlay.needed_link)
     yield from _describe_positions(overlay, config)
     # Checks and groups add to the cost of committees, by a share that differs from round to round.
     precision = "about" if MODES[config.federate.mode].has_committees else "up to"

@@ -31,6 +31,21 @@ def test_the_table_shows_each_peer(capsys: pytest.CaptureFixture[str]) -> None:
     assert "- edge_server should have 2 cores, but gets all 1." in shown
 
 
+@pytest.mark.parametrize(
+    ("options", "sentence"),
+    [
+        (
+            "--set bittorrent.timeout=10 --model-size 5",
+            "these devices may be left out: iot_device.",
+        ),
+        ("--set bittorrent.timeout=600 --model-size 5", "All devices have that."),
+    ],
+)
+def test_the_links_are_compared_with_the_deadline(options, sentence, capsys) -> None:
+    assert main(["plan", SEED, *options.split()]) == 0
+    assert sentence in capsys.readouterr().out
+
+
 def test_options_override_the_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "plan.json"
     command = ["plan", SEED, "--clients", "4", "--rounds", "9", "--backend", "docker"]
