@@ -33,6 +33,7 @@ def is_running(pid: int) -> bool:
     return state != "Z"
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["while they start", "while they train"])
 def test_a_killed_demo_leaves_no_process(stage: str, tmp_path: Path) -> None:

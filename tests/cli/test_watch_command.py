@@ -181,6 +181,7 @@ def test_the_default_directory_of_runs() -> None:
     assert runs_root({}) == Path.home() / ".local/state/p2pfl-torrent/testnet"
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_names_are_shown_without_emoji_and_control_characters(tmp_path: Path, capsys) -> None:
     scores = {"a:smile:b": 1.0, "c\x1b[31md": 2.0}

@@ -50,6 +50,7 @@ def counted_steps(rounds):
     return together(program, rounds=rounds)[0]
 
 
+@pytest.mark.first_level
 def test_an_old_account_is_completed_and_a_missing_one_stops_the_site():
     account = Path("state/account.pt")
     assert counted_steps(rounds=1) == 4

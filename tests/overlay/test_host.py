@@ -312,6 +312,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize("fault", ["killed", "frozen"])
 async def test_killed_and_frozen_peers(fault: str) -> None:
@@ -368,6 +369,7 @@ async def test_streams_break_on_both_sides_with_their_connection() -> None:
         await until(lambda: ends == ["broken"])
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 async def test_number_of_successive_connections_is_not_limited() -> None:
     dialers, rounds = 20, 16

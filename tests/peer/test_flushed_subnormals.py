@@ -81,6 +81,7 @@ def test_a_peer_averages_subnormal_weights_and_leaves_the_setting_to_the_program
         assert site(joining, 3000, True) == first.result() == [2000]
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "inputs"),

@@ -248,6 +248,7 @@ class Flood:
         self.asked += sum(isinstance(effect, ev.ToHolder) for effect in effects)
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_offers_of_what_does_not_exist_stay_small_and_block_nobody() -> None:
     world = World("abc", edges=["ab", "ac"], gossip=False)
@@ -270,6 +271,7 @@ def test_offers_of_what_does_not_exist_stay_small_and_block_nobody() -> None:
     assert {count[0] for count in world["a"].counts(1)} == {"a", "c"}
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_announcements_that_are_withdrawn_do_not_accumulate() -> None:
     world = exchanging()

@@ -48,6 +48,7 @@ def wait_for_report(member: Member, round: int) -> Any:
     return finished(member, round)
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     ("moment", "settings"),
     [("exchanging", SETTINGS), ("merged", SETTINGS), ("merged", with_layers(SETTINGS))],

@@ -91,6 +91,7 @@ sys.exit(f"sees {len(os.listdir(peers))} peer")
 """
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_namespaces()), reason="needs namespaces")
 @pytest.mark.parametrize("backend", ["process", "netns"])
