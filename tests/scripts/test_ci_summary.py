@@ -29,6 +29,23 @@ def test_a_stage_passes_or_fails_with_its_command() -> None:
     assert summary_of("false") == "FAILED 1"
 
 
+def test_idle_work_gets_the_usual_priority_when_the_run_waits_for_it(tmp_path: Path) -> None:
+    if subprocess.run(["nice", "-n", "-1", "true"], capture_output=True, check=False).stderr:
+        pytest.skip("this user may not raise a priority")
+    work = "nice >started; until [ $(nice) = 0 ]; do :; done; echo done; exit 3"
+    script = f"""
+        source {shlex.quote(str(ROOT))}/.ci/stages.sh
+        mkdir build
+        mkfifo started
+        when_idle timeout --foreground 200 sh -c '{work}' >log &
+        cat started
+        finish $! log || echo $?
+    """
+    output = subprocess.check_output(["bash", "-euc", script], cwd=tmp_path, text=True)
+    assert output.split() == ["19", "done", "3"]
+    assert not list((tmp_path / "build").iterdir())
+
+
 def test_an_image_without_an_engine_is_skipped(tmp_path: Path) -> None:
     docker = tmp_path / "docker"
     docker.write_text("#!/bin/sh\nexit 1\n")
