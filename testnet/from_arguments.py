@@ -10,6 +10,7 @@ import yaml
 
 from p2pfl_torrent.config.yaml_file import parse_yaml
 from p2pfl_torrent.core.errors import quoted
+from testnet import ray_cluster
 from testnet.faults import fault_checks
 from testnet.machine import Machine
 from testnet.plans import description, graph_checks, planning
@@ -18,7 +19,7 @@ from testnet.plans.plan import Plan
 from testnet.programs import inputs
 from testnet.programs.workload import DATA_KEY, read_workload
 from testnet.runs.run_directory import NAME
-from testnet.testnet_errors import DescriptionError
+from testnet.testnet_errors import BackendError, DescriptionError
 
 
 def load_fleet(arguments: Namespace) -> Fleet:
@@ -40,6 +41,17 @@ def load_fleet(arguments: Namespace) -> Fleet:
     fleet = description.load(arguments.fleet, workload, **changes)
     packages = description.checked_packages([*fleet.packages, *arguments.packages])
     return replace(fleet, packages=packages)
+
+
+def with_cluster(machine: Machine, fleet: Fleet) -> Machine:
+    """Add the machines of the Ray cluster that the fleet is to use, unless that was done before."""
+    is_known = machine.cluster or machine.why_no_cluster
+    if is_known or fleet.backend != "ray" or not machine.ray:
+        return machine
+    try:
+        return replace(machine, cluster=ray_cluster.inspect_cluster())
+    except BackendError as error:
+        return replace(machine, why_no_cluster=str(error))
 
 
 def make_plan(arguments: Namespace, fleet: Fleet, machine: Machine) -> Plan:

@@ -49,7 +49,13 @@ from testnet.programs.supervision import Supervisor
 from testnet.programs.workload import Workload
 from testnet.runs import run_directory
 from testnet.runs.run_directory import RunDir
-from testnet.runs.summary import RunOutcome, failure_reason, print_results, run_summary
+from testnet.runs.summary import (
+    RunOutcome,
+    describe_missing_gpus,
+    failure_reason,
+    print_results,
+    run_summary,
+)
 from testnet.testnet_errors import TestnetError
 
 AT_ONCE = 4  # nodes started in parallel; more would only overload the machine
@@ -234,14 +240,15 @@ class FleetLauncher:
         for sentence in plan.not_enforced:
             self._log_and_print("limits", sentence)
         self._prepare()
-        for warning in protection.protect_files(self.run, plan, self.job.workload):
-            self._log_and_print("files", warning)
+        if plan.backend != "ray":
+            self._protect_files()
         self._log_and_print(
             "build", f"building {counted(len(plan.peers), 'node')} on {plan.backend}"
         )
         self.backend.build()
         if plan.backend == "ray":
             self._log_and_print("ray", ray_cluster.describe_cluster(self.run.path))
+            self._protect_files()  # only now are the peers' machines known
         self._measure()
         self._configure_peers(self._start_bootstrap())
         faults = FaultApplier(self.run, self.backend)
@@ -277,6 +284,7 @@ class FleetLauncher:
                 run_directory.give_to_caller(self.run)
 
     def _write_end(self, left: Sequence[str], *, removed: bool) -> None:
+        self._note_missing_gpus()
         self.outcome.seconds = time.monotonic() - self._began
         needed = [f"`python -m testnet down {self.run.name}` is needed: {why}" for why in left]
         self.outcome.problem = self.outcome.problem or "".join(needed[:1])
@@ -339,6 +347,10 @@ class FleetLauncher:
             ],
         )
 
+    def _protect_files(self) -> None:
+        for warning in protection.protect_files(self.run, self.backend, self.job.workload):
+            self._log_and_print("files", warning)
+
     def _measure(self) -> None:
         """Compare the links with the plan before anything uses them.
 
@@ -367,8 +379,8 @@ class FleetLauncher:
         self.backend.start(BOOTSTRAP, node_commands.bootstrap_process(self.run, self.backend))
         deadline = time.monotonic() + BOOTSTRAP_TIMEOUT
         while (address := node_commands.address(self.run.log(BOOTSTRAP))) is None:
-            if self.backend.status()[BOOTSTRAP].state == "exited":
-                words = node_commands.last_line(self.run.log(BOOTSTRAP))
+            if (status := self.backend.status()[BOOTSTRAP]).state == "exited":
+                words = status.problem or node_commands.last_line(self.run.log(BOOTSTRAP))
                 raise LauncherError(f"The bootstrap node failed: {words}")
             if time.monotonic() > deadline:
                 raise LauncherError(
@@ -425,6 +437,7 @@ class FleetLauncher:
         """
         player = ActionScheduler(self.actions)
         ended = EndedCopies({name: self.run.state(name) for name in self.state.peers})
+        has_begun = False
         while True:
             now = time.monotonic()
             status = self._status(now)  # before reading the logs, so that they are complete below
@@ -439,6 +452,9 @@ class FleetLauncher:
                 ended.handle_event(name, event)
                 if isinstance(event, RoundStarted):
                     player.round_started(event.round, now)
+                    if not has_begun:  # so that nobody waits for hours to learn of it
+                        self._note_missing_gpus()
+                    has_begun = True
             for figures in limiter.limit_started():
                 self._note_limits(figures)
             for action in player.pop_due(now):
@@ -511,6 +527,19 @@ class FleetLauncher:
         for sentence in figures.wrong:
             self._log("limits", sentence)
 
+    def _note_missing_gpus(self) -> None:
+        known = self.outcome.without_gpu
+        new = [
+            peer.name
+            for peer in self.job.plan.peers
+            if peer.gpu
+            and peer.name not in known
+            and node_commands.has_found_no_gpu(self.run.log(peer.name))
+        ]
+        if new:
+            known.extend(new)
+            self._log("limits", describe_missing_gpus(new))
+
     def _all_ended(self, status: Mapping[str, ProcessStatus], player: ActionScheduler) -> bool:
         self.outcome.killed = frozenset(self.state.killed)
         for name in self.state.peers:
@@ -518,7 +547,7 @@ class FleetLauncher:
                 self.outcome.exit_codes.pop(name, None)
                 self._ended_once.discard(name)
             elif name not in self.outcome.exit_codes:
-                self._note_end(name, status[name].exit_code)
+                self._note_end(name, status[name])
         return not any(
             status[name].state in ALIVE
             or name not in self.outcome.exit_codes
@@ -526,16 +555,19 @@ class FleetLauncher:
             for name in self.state.peers
         )
 
-    def _note_end(self, name: str, code: int | None) -> None:
+    def _note_end(self, name: str, status: ProcessStatus) -> None:
+        code = status.exit_code
         if code != 0 and name not in self.state.down and name not in self._ended_once:
             self._ended_once.add(name)  # maybe killed by `fault`, which logs it right afterwards
             return
         self.outcome.exit_codes[name] = code
-        peer, workload = self.state.peers[name], self.job.workload
+        peer = self.state.peers[name]
+        workload = self.job.workload
         if name in self.state.down or peer.problem:
             return
         if code != 0:
-            self._display.show_failure(name, why := self._why_failed(name, code))
+            why = status.problem or self._why_failed(name, code)
+            self._display.show_failure(name, why)
             if not workload.is_built_in and not self.state.faults:  # else it may be their effect
                 raise LauncherError(f"{name} failed: {printable(why)}")
         elif workload.program and not peer.peer:

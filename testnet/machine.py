@@ -16,8 +16,9 @@ import msgspec
 
 from testnet.engine import connect
 from testnet.network.command import add_system_tools, run_command
-from testnet.network.namespaces import unshare_command
+from testnet.network.namespaces import describe_refusal, unshare_command
 from testnet.plans.gpu import Gpu, MigSlice
+from testnet.plans.placement import ClusterMachine
 from testnet.processes.cgroups import hierarchies
 from testnet.sites import DEVICE, PUBLIC, Router, SiteKind
 from testnet.testnet_errors import TestnetError, Unavailable
@@ -55,6 +56,8 @@ class Machine:
         mps: whether NVIDIA's MPS daemon is running.
         subnets: parts of 198.18.0.0/15 that are in use.
         why_no_sites: why devices cannot be put behind NAT and firewalls; "" if they can.
+        cluster: the machines of the Ray cluster in RAY_ADDRESS, if that was asked for them.
+        why_no_cluster: why it has not answered.
     """
 
     linux: bool
@@ -77,6 +80,8 @@ class Machine:
     mps: bool = False
     subnets: tuple[str, ...] = ()
     why_no_sites: str = ""
+    cluster: tuple[ClusterMachine, ...] = ()
+    why_no_cluster: str = ""
 
 
 def inspect_machine() -> Machine:
@@ -131,22 +136,23 @@ def read_gpus(table: str, listing: str, visible: str | None = None) -> tuple[Gpu
             sevenths, gigabytes = int(found[1]), int(found[2])  # MIG cuts a GPU into at most seven
             part = MigSlice(found[3], sevenths * 1000 // 7, gigabytes * 10**9)
             slices.setdefault(current, []).append(part)
+    uuids = dict(re.findall(r"^GPU (\d+):.*\(UUID: ([^)\s]+)\)", listing, re.MULTILINE))
     gpus: list[Gpu] = []
     for row in table.splitlines():
         cells = [cell.strip() for cell in row.split(",")]
         if len(cells) == 3 and cells[0].isdecimal() and cells[2].isdecimal():
             index = int(cells[0])
             memory = int(cells[2]) << 20
-            gpus.append(Gpu(index, cells[1], memory, tuple(slices.get(index, ()))))
+            uuid = uuids.get(cells[0], "")
+            gpus.append(Gpu(index, cells[1], memory, tuple(slices.get(index, ())), uuid))
     if visible is not None:
-        gpus = _visible_gpus(gpus, listing, visible)
+        gpus = _visible_gpus(gpus, visible)
     return tuple(gpu for gpu in gpus if gpu.memory)
 
 
-def _visible_gpus(gpus: Sequence[Gpu], listing: str, visible: str) -> list[Gpu]:
+def _visible_gpus(gpus: Sequence[Gpu], visible: str) -> list[Gpu]:
     """Keep the GPUs and slices that are named. As in CUDA, an unknown name ends the list."""
-    uuids = dict(re.findall(r"^GPU (\d+):.*\(UUID: ([^)\s]+)\)", listing, re.MULTILINE))
-    names = {str(gpu.index): uuids.get(str(gpu.index), "") for gpu in gpus}
+    names = {str(gpu.index): gpu.uuid for gpu in gpus}
     names.update({each.uuid: each.uuid for gpu in gpus for each in gpu.slices})
     chosen = set()
     for word in map(str.strip, visible.split(",")):
@@ -186,7 +192,7 @@ def why_no_namespaces() -> str:
     if missing := [tool for tool in NAMESPACE_TOOLS if shutil.which(tool) is None]:
         return f"Network namespaces need {' and '.join(missing)} (iproute2, util-linux, procps)."
     if not _succeeds("true"):
-        return "This user may not create network namespaces."
+        return describe_refusal()
     return ""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import error_message
+from p2pfl_torrent.cli.training_task import NO_GPU_FOUND
 from p2pfl_torrent.runlog import EVENTS
 from testnet import sites
 from testnet.backends import BOOTSTRAP, Backend, ProcessSpec
@@ -121,6 +122,16 @@ def address(log: Path, since: int = 0) -> str | None:
     except OSError:
         return None
     return next((line for line in lines if line.startswith("/ip") and "/p2p/" in line), None)
+
+
+def has_found_no_gpu(log: Path) -> bool:
+    """Return whether a peer has found no GPU for its share, at any of its starts."""
+    sentence = NO_GPU_FOUND.encode()
+    try:
+        with log.open("rb") as file:
+            return any(sentence in line for line in file)
+    except OSError:
+        return False
 
 
 def last_line(log: Path) -> str:

@@ -1,13 +1,15 @@
 """Finds or starts the Ray cluster of a run: an existing one, or one on this machine.
 
 ``ray/cluster.json`` in the run directory says which, for later commands. Without that file, a
-cluster that the run has started can still be found by the tags of its processes.
+cluster that the run has started can still be found by the tags of its processes. On an existing
+cluster, ``ray/machines.json`` has the machine of each node.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
+import re
 import secrets
 import select
 import shutil
@@ -29,7 +31,10 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.wording import named
+from testnet.backends import BOOTSTRAP
 from testnet.network.command import run_command
+from testnet.plans.placement import ClusterMachine
 from testnet.processes import process_tags
 from testnet.processes.signal_mask import keep_signal_handlers
 from testnet.testnet_errors import BackendError, Unavailable, first_line
@@ -101,7 +106,79 @@ def describe_cluster(run_dir: Path) -> str:
         return "there is no Ray cluster"
     dashboard = f", dashboard at http://{cluster.dashboard}" if cluster.dashboard else ""
     own = "a Ray cluster of this run" if cluster.ours else "the existing Ray cluster"
-    return f"peers are actors of {own} at {cluster.address}{dashboard}"
+    nodes: dict[str, list[str]] = {}
+    for node, machine in read_machines(run_dir).items():
+        if node != BOOTSTRAP:
+            nodes.setdefault(machine.name, []).append(node)
+    places = "".join(f"; {named(peers)} on {machine}" for machine, peers in nodes.items())
+    return f"peers are actors of {own} at {cluster.address}{dashboard}{places}"
+
+
+def read_machines(run_dir: Path) -> dict[str, ClusterMachine]:
+    """Return the machine of each node of a run; none unless it runs on an existing cluster."""
+    try:
+        data = _machines_file(run_dir).read_bytes()
+        return msgspec.json.decode(data, type=prepared(dict[str, ClusterMachine]))
+    except (OSError, msgspec.DecodeError):
+        return {}
+
+
+def write_machines(run_dir: Path, machines: Mapping[str, ClusterMachine]) -> None:
+    """Remember the machine of each node."""
+    _write(_machines_file(run_dir), machines)
+
+
+def inspect_cluster() -> tuple[ClusterMachine, ...]:
+    """Return the machines of the cluster in ``RAY_ADDRESS``; none if the variable is not set.
+
+    Raises:
+        BackendError: it does not answer.
+    """
+    if not (address := _named_address()):
+        return ()
+    if re.fullmatch(r"[\w.-]+:\d+", address) and not is_reachable(RayCluster(address, False)):
+        raise BackendError(f"The Ray cluster at {address} does not answer.")
+    _connect_to(address)
+    try:
+        return live_machines()
+    finally:
+        disconnect()
+
+
+def live_machines() -> tuple[ClusterMachine, ...]:
+    """Return the machines of the cluster to which this process is connected."""
+    free = _free_resources()
+    machines = []
+    for node in import_ray().nodes():
+        if not node["Alive"]:
+            continue
+        total = node["Resources"]
+        left = total if free is None else free.get(node["NodeID"], {})
+        machine = ClusterMachine(
+            id=node["NodeID"],
+            name=f"{node['NodeManagerHostname']} ({node['NodeManagerAddress']})",
+            cores=total.get("CPU", 0.0),
+            gpus=total.get("GPU", 0.0),
+            memory=int(total.get("memory", 0) + total.get("object_store_memory", 0)),
+            free_cores=left.get("CPU", 0.0),
+            free_gpus=left.get("GPU", 0.0),
+        )
+        machines.append(machine)
+    return tuple(sorted(machines, key=lambda machine: machine.name))
+
+
+def _free_resources() -> dict[str, dict[str, float]] | None:
+    """Return the free resources by the ids of Ray's nodes; None if Ray does not report them."""
+    try:
+        return dict(import_module("ray._private.state").available_resources_per_node())
+    except Exception:  # noqa: BLE001 - Ray has no public function for this, and none for ray://
+        return None
+
+
+def _named_address() -> str:
+    """Return the address of the existing cluster that runs are to use; "" if there is none."""
+    address = os.environ.get(ADDRESS_VARIABLE, "")
+    return "" if address == "local" else address
 
 
 def existing(run_dir: Path) -> RayCluster | None:
@@ -110,14 +187,13 @@ def existing(run_dir: Path) -> RayCluster | None:
     Raises:
         BackendError: it does not answer.
     """
-    named = os.environ.get(ADDRESS_VARIABLE, "")
-    if not named or named == "local":
+    if not (address := _named_address()):
         return None
-    context = _connect_to(named)
+    context = _connect_to(address)
     cluster = RayCluster(
         import_ray().get_runtime_context().gcs_address, False, context.dashboard_url or ""
     )
-    _write(run_dir, cluster)
+    _write(_file(run_dir), cluster)
     return cluster
 
 
@@ -155,7 +231,7 @@ def begin(run: str, run_dir: Path, cores: float, gpus: int) -> RayCluster:
     )  # fmt: skip
     address = (folder / "ray_current_cluster").read_text().strip()
     cluster = RayCluster(address, True)
-    _write(run_dir, cluster)
+    _write(_file(run_dir), cluster)
     connect(run_dir)
     return cluster
 
@@ -217,6 +293,7 @@ def end(run: str, run_dir: Path) -> None:
 def forget(run_dir: Path) -> None:
     """Delete the files that say which cluster the run uses."""
     _token(run_dir).unlink(missing_ok=True)
+    _machines_file(run_dir).unlink(missing_ok=True)
     _file(run_dir).unlink(missing_ok=True)
 
 
@@ -300,9 +377,12 @@ def _file(run_dir: Path) -> Path:
     return run_dir / "ray" / "cluster.json"
 
 
-def _write(run_dir: Path, cluster: RayCluster) -> None:
-    file = _file(run_dir)
+def _machines_file(run_dir: Path) -> Path:
+    return run_dir / "ray" / "machines.json"
+
+
+def _write(file: Path, content: object) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
     new = file.with_suffix(".new")
-    new.write_bytes(msgspec.json.encode(cluster))
+    new.write_bytes(msgspec.json.encode(content))
     new.replace(file)

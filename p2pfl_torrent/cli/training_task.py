@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -24,6 +25,9 @@ if TYPE_CHECKING:  # torch takes seconds to import, and not every use of a task 
 THREADS_VARIABLE = "P2PFL_TORRENT_THREADS"
 FRACTION_VARIABLE = "P2PFL_TORRENT_GPU_FRACTION"
 """Share of the GPU's memory that this process may use; for several peers on one GPU."""
+
+NO_GPU_FOUND = "This peer has a share of a GPU, but torch finds none."
+"""Printed to standard error; the testnet looks for it there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +179,8 @@ def choose_device(section: TaskSection) -> str:
             "task.device is cuda, but torch finds no GPU here: set it to auto or cpu, or install a "
             "CUDA build of torch."
         )
+    if found is None and FRACTION_VARIABLE in os.environ:
+        print(NO_GPU_FOUND, file=sys.stderr, flush=True)
     return found or "cpu"
 
 

@@ -33,10 +33,12 @@ class ProcessStatus:
 
     Attributes:
         exit_code: exit code, or minus the number of the signal that ended it; None if unknown.
+        problem: why it has ended, if the cause lies outside the process; else "".
     """
 
     state: ProcessState
     exit_code: int | None = None
+    problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from testnet.backends import BOOTSTRAP, PROBE, ProcessSpec, ProcessStatus, docke
 from testnet.backends import containers as made
 from testnet.backends.container_links import ContainerLinks
 from testnet.backends.docker_labels import for_each_parallel, ignore_if_done
+from testnet.backends.gpu_devices import gpu_settings
 from testnet.engine import connect, engine_errors
 from testnet.image import find
 from testnet.plans.plan import GpuShare, Limits, LinkShape, Plan
@@ -222,7 +223,7 @@ class DockerBackend:
                     {"Type": "bind", "Source": path, "Target": path, "ReadOnly": True}
                     for path in mounts
                 ],
-                device_requests=_device_requests(self._gpu(node)),
+                **gpu_settings(self._gpu(node)),
                 network=name,
                 networking_config={name: endpoint},
             )
@@ -336,14 +337,6 @@ class DockerBackend:
                 f"{', '.join(allowed)}, or remove it for the system's default."
             )
         return wanted
-
-
-def _device_requests(gpu: GpuShare | None) -> list[Any]:
-    if gpu is None:
-        return []
-    import docker
-
-    return [docker.types.DeviceRequest(device_ids=[gpu.device], capabilities=[["gpu"]])]
 
 
 def _content(path: Path) -> str:

@@ -110,6 +110,8 @@ class NetnsBackend(ProcessBackend):
         try:
             run_command([*namespaces.unshare_command(), "true"])
         except BackendError as error:
+            if namespaces.is_restricted_by_apparmor():
+                raise Unavailable(namespaces.describe_refusal()) from error
             raise Unavailable(
                 "This user may not create network namespaces (a container without privileges?): "
                 f"use the back end process. {error}"

@@ -9,6 +9,8 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from signal import SIGCONT, SIGSTOP, SIGTERM
@@ -17,7 +19,8 @@ from typing import Any
 from testnet import ray_cluster
 from testnet.backends import BOOTSTRAP, ProcessSpec, ProcessStatus
 from testnet.backends.ray_node import NodeActor
-from testnet.plans import gpu
+from testnet.plans import gpu, placement
+from testnet.plans.placement import ClusterMachine, Demand
 from testnet.plans.plan import Limits, LinkShape, Plan
 from testnet.processes.cgroups import Cgroups, hierarchies
 from testnet.testnet_errors import BackendError, Unavailable, first_line
@@ -25,6 +28,8 @@ from testnet.testnet_errors import BackendError, Unavailable, first_line
 READY_SECONDS = 60.0  # for the first actor to get resources and start its worker
 READY_EACH = 3.0  # more for each node, since the workers import at the same time
 ANSWER_SECONDS = 60.0
+FREEING_SECONDS = 10.0  # for Ray to report that the resources of the previous run are free
+FIRST_CALL = "sees"  # the method of an actor that shows that it has started
 POLL = 0.1
 ALIVE = ("running", "frozen")
 
@@ -53,14 +58,16 @@ class RayBackend:
             devices = {peer.gpu.device for peer in self.plan.peers if peer.gpu is not None}
             ray_cluster.begin(self.plan.key, self.run_dir, cores, len(devices))
         else:
-            self._check_resources()
+            ray_cluster.write_machines(self.run_dir, self._choose_machines())
         token = self.run_dir / "ray" / "shared"
         token.write_text(secrets.token_hex(8))
         # Largest GPU shares first: they are assigned one by one, and small ones fit into gaps.
         nodes = sorted(self._nodes, key=self._gpus, reverse=True)
         handles = {node: self._get_or_create_actor(node) for node in nodes}
         seconds = READY_SECONDS + READY_EACH * len(nodes)
-        seen = self._call_actors(handles, "sees", str(token), token.read_text(), seconds=seconds)
+        seen = self._call_actors(
+            handles, FIRST_CALL, str(token), token.read_text(), seconds=seconds
+        )
         for node, sees in seen.items():
             if isinstance(sees, Exception):
                 raise BackendError(f"{node} got no actor of Ray: {first_line(sees)}") from sees
@@ -100,9 +107,17 @@ class RayBackend:
 
     def status(self) -> dict[str, ProcessStatus]:
         """See ``Backend``."""
-        states = dict.fromkeys(self._nodes, ProcessStatus("absent"))
-        for node, answer in self._call_actors(self._find_actors(self._nodes), "status").items():
-            states[node] = ProcessStatus("exited") if isinstance(answer, Exception) else answer
+        machines = ray_cluster.read_machines(self.run_dir)
+        answers = self._call_actors(self._find_actors(self._nodes), "status")
+        describe_loss = cache(self._describe_loss)
+        states = {}
+        for node in self._nodes:
+            if isinstance(answer := answers.get(node), ProcessStatus):
+                states[node] = answer
+            elif node in machines:
+                states[node] = ProcessStatus("exited", problem=describe_loss(machines[node]))
+            else:
+                states[node] = ProcessStatus("absent" if answer is None else "exited")
         return states
 
     def shape(self, node: str, link: LinkShape) -> None:
@@ -185,25 +200,31 @@ class RayBackend:
 
     def _cores(self, node: str) -> float:
         """Return the cores that Ray reserves for a node; none if it has no limit."""
-        limits = Limits() if node == BOOTSTRAP else self.plan.peer(node).limits
-        return round(limits.cpus or 0.0, 4)  # Ray's precision
+        return round(self._demand(node).cores, 4)  # Ray's precision
 
     def _gpus(self, node: str) -> float:
-        share = None if node == BOOTSTRAP else self.plan.peer(node).gpu
-        return share.thousandths / gpu.WHOLE if share is not None else 0.0
+        return self._demand(node).gpu / gpu.WHOLE
 
-    def _check_resources(self) -> None:
-        free = ray_cluster.import_ray().available_resources()
-        wanted = {
-            "CPU": sum(map(self._cores, self._nodes)),
-            "GPU": sum(map(self._gpus, self._nodes)),
-        }
-        for what, much in wanted.items():
-            if much > free.get(what, 0.0) + 1e-6:
-                raise BackendError(
-                    f"The cluster has no room for the fleet, which needs {much:g} {what}: "
-                    f"{free.get(what, 0.0):g} are free. Use fewer peers, or smaller devices."
-                )
+    def _demand(self, node: str) -> Demand:
+        return Demand() if node == BOOTSTRAP else Demand.of(self.plan.peer(node))
+
+    def _choose_machines(self) -> dict[str, ClusterMachine]:
+        """Return a machine of the existing cluster for each node.
+
+        Raises:
+            BackendError: the cluster has no room for all peers.
+        """
+        peers = self.plan.peers
+        demands = {peer.number: Demand.of(peer) for peer in peers}
+        end = time.monotonic() + FREEING_SECONDS
+        while not placement.has_room(demands, machines := ray_cluster.live_machines()):
+            idle = [replace(each, free_cores=each.cores, free_gpus=each.gpus) for each in machines]
+            if time.monotonic() > end or not placement.has_room(demands, idle):
+                raise BackendError(placement.describe_shortage(demands, machines))
+            time.sleep(POLL)
+        places = placement.place(demands, machines)
+        chosen = {peer.name: places[peer.number].machine for peer in peers}
+        return {BOOTSTRAP: chosen[peers[0].name], **chosen}
 
     def _get_or_create_actor(self, node: str) -> Any:
         """Return the actor of a node, after creating it if necessary."""
@@ -215,6 +236,10 @@ class RayBackend:
             "get_if_exists": True, "max_restarts": 0, "scheduling_strategy": "SPREAD",
             "num_cpus": self._cores(node), "num_gpus": self._gpus(node),
         }  # fmt: skip
+        if (machine := ray_cluster.read_machines(self.run_dir).get(node)) is not None:
+            pinned = import_module("ray.util.scheduling_strategies").NodeAffinitySchedulingStrategy
+            options["scheduling_strategy"] = pinned(machine.id, soft=False)
+            options["num_gpus"] = self._demand(node).reserved_gpu / gpu.WHOLE
         given = cluster is not None and not cluster.ours and self._gpus(node) > 0
         try:
             return (
@@ -224,6 +249,27 @@ class RayBackend:
             )
         except ray.exceptions.RayError as error:
             raise BackendError(f"Ray created no actor for {node}: {first_line(error)}") from error
+
+    def _describe_loss(self, machine: ClusterMachine) -> str:
+        """Return why an actor on a machine of an existing cluster has ended."""
+        cluster = ray_cluster.read(self.run_dir)
+        if cluster is None or not ray_cluster.is_reachable(cluster):
+            return "the head machine of the Ray cluster does not answer any more."
+        if machine.id not in {each.id for each in ray_cluster.live_machines()}:
+            return f"its machine {machine.name} is gone from the cluster."
+        return f"its actor on the machine {machine.name} has died: check Ray and the memory there."
+
+    def _describe_silence(self, node: str, what: str, seconds: float) -> str:
+        """Return the error for a call of an actor's method that has had no answer."""
+        machine = ray_cluster.read_machines(self.run_dir).get(node)
+        where = "" if machine is None else f" on the machine {machine.name}"
+        if what == FIRST_CALL:
+            return f"The actor of {node} does not start{where}: are its resources still free?"
+        advice = "Check whether that machine is off, or cut off from the cluster."
+        return (
+            f"The actor of {node}{where} has not answered for {seconds:.0f} s. "
+            f"{'This machine may be overloaded.' if machine is None else advice}"
+        )
 
     def _list_actors(self) -> list[str]:
         """Return the nodes of this run that have an actor."""
@@ -266,9 +312,7 @@ class RayBackend:
             try:
                 answers[node] = ray.get(answer, timeout=max(0.0, end - time.monotonic()))
             except ray.exceptions.GetTimeoutError as error:
-                raise BackendError(
-                    f"The actor of {node} does not answer: does the cluster have free resources?"
-                ) from error
+                raise BackendError(self._describe_silence(node, what, seconds)) from error
             except ray.exceptions.RayError as error:
                 answers[node] = error
         return answers
@@ -276,13 +320,15 @@ class RayBackend:
     def _call_actor(
         self, node: str, what: str, *arguments: Any, seconds: float = ANSWER_SECONDS
     ) -> Any:
-        handles = self._find_actors([node])
-        if node not in handles:
+        answers = self._call_actors(self._find_actors([node]), what, *arguments, seconds=seconds)
+        if node in answers and not isinstance(answers[node], Exception):
+            return answers[node]
+        if (machine := ray_cluster.read_machines(self.run_dir).get(node)) is not None:
+            raise BackendError(f"{node} failed: {self._describe_loss(machine)}")
+        if node not in answers:
             raise BackendError(f"{node} of run {self.plan.run} has no Ray actor.")
-        answer = self._call_actors(handles, what, *arguments, seconds=seconds)[node]
-        if isinstance(answer, Exception):
-            raise BackendError(f"The actor of {node} is gone: {first_line(answer)}") from answer
-        return answer
+        error = answers[node]
+        raise BackendError(f"The actor of {node} is gone: {first_line(error)}") from error
 
     def _signal(self, node: str, number: int) -> None:
         if not self._call_actor(node, "signal", int(number)):

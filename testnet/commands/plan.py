@@ -20,6 +20,8 @@ def run(arguments: Namespace) -> int:
     here = machine.inspect_machine()
     if arguments.gpus is not None:
         here = replace(here, gpus=gpu.simulated_gpus(arguments.gpus))
+    else:
+        here = from_arguments.with_cluster(here, fleet)
     plan = from_arguments.make_plan(arguments, fleet, here)
     write_json(arguments.json, plan)
     if arguments.json != STDOUT:

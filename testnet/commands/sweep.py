@@ -99,9 +99,12 @@ def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:
     Raises:
         P2PFLError: a value is wrong, or does not fit the other settings.
     """
-    here, name, trials = machine.inspect_machine(), "", {}
+    here = machine.inspect_machine()
+    name = ""
+    trials = {}
     for title, own in _variants(arguments):
         fleet = from_arguments.load_fleet(own)
+        here = from_arguments.with_cluster(here, fleet)
         name = from_arguments.run_name(own, fleet) + ("" if arguments.name else "-sweep")
         has_baselines = own.alone or own.pooled is not None
         for training, each in with_baselines(fleet, own.pooled) if has_baselines else [("", fleet)]:

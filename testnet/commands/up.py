@@ -30,7 +30,8 @@ def run(arguments: Namespace) -> int:
     """Run a fleet to its end, or start it in the background."""
     check_writable(arguments.json)
     fleet = from_arguments.load_fleet(arguments)
-    job = create_job(arguments, fleet, machine.inspect_machine())
+    here = from_arguments.with_cluster(machine.inspect_machine(), fleet)
+    job = create_job(arguments, fleet, here)
     prepare(job, yes=arguments.yes, stream=progress_stream(arguments.json))
     if arguments.detach and not arguments.detached:
         return _detach(arguments, job.plan)

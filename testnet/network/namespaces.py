@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 
 READY = "ready"
+APPARMOR_SETTING = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
 
 # Replaces all of /run, since /run/netns may not exist, and iptables has its lock there.
 HOLDS = f"mount -t tmpfs none /run && mkdir /run/netns && echo {READY} && exec sleep infinity"
@@ -20,6 +23,24 @@ def unshare_command() -> tuple[str, ...]:
     """Return the words that run a command in new network and mount namespaces."""
     user = () if os.geteuid() == 0 else ("--user", "--map-root-user")
     return ("unshare", *user, "--net", "--mount", "--propagation", "private")
+
+
+def is_restricted_by_apparmor() -> bool:
+    """Return whether AppArmor denies this user all privileges in a user namespace."""
+    with suppress(OSError):
+        return os.geteuid() != 0 and APPARMOR_SETTING.read_text().strip() == "1"
+    return False
+
+
+def describe_refusal() -> str:
+    """Return what to tell a user who may not create network namespaces."""
+    if not is_restricted_by_apparmor():
+        return "This user may not create network namespaces."
+    return (
+        "This user may not create network namespaces, since AppArmor restricts user namespaces, "
+        "as it does from Ubuntu 24.04 on. Run the testnet with sudo, or allow them for all users "
+        f"with `sudo sysctl kernel.{APPARMOR_SETTING.name}=0`."
+    )
 
 
 def holder_command() -> tuple[str, ...]:

@@ -45,12 +45,14 @@ class Gpu:
         index: in the order of the PCI bus.
         memory: bytes.
         slices: made by MIG. If there are any, processes can only use these.
+        uuid: "" if it is not known.
     """
 
     index: int
     name: str
     memory: int
     slices: tuple[MigSlice, ...] = ()
+    uuid: str = ""
 
     @property
     def context(self) -> int:
@@ -131,8 +133,9 @@ def environment(share: GpuShare | None) -> dict[str, str]:
     }
     if share.enforced == "mps":
         variables["CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"] = str(max(1, share.thousandths // 10))
-        if share.memory is not None:  # of device 0, the only one that it sees
-            variables["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] = f"0={share.memory >> 20}M"
+        if share.memory is not None:
+            device = "0" if share.device.isdecimal() else share.device  # it sees only one GPU
+            variables["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] = f"{device}={share.memory >> 20}M"
     return variables
 
 
@@ -163,7 +166,9 @@ def _by_parts(
 
 
 def _part(gpu: Gpu, size: int, enforced: Enforcement) -> GpuShare:
-    return GpuShare(str(gpu.index), size, size / WHOLE, enforced, gpu.memory * size // WHOLE)
+    # The clients of an MPS daemon count only its GPUs, so an index may mean another one.
+    device = gpu.uuid if enforced == "mps" and gpu.uuid else str(gpu.index)
+    return GpuShare(device, size, size / WHOLE, enforced, gpu.memory * size // WHOLE)
 
 
 def _by_slices(wanted: Mapping[int, int], slices: Sequence[MigSlice]) -> GpuAllocation:

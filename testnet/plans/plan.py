@@ -82,6 +82,7 @@ class PeerPlan:
         port: TCP; 0 lets the system choose, for peers that share an address.
         site: a key of ``sites.KINDS``; "" if the peer is not behind a router.
         mounts: paths of this machine that its container sees, read-only and under the same names.
+        threads: its share of the cores of its machine in a cluster; None without a cluster.
     """
 
     number: int
@@ -94,6 +95,7 @@ class PeerPlan:
     gpu: GpuShare | None = None
     site: str = ""
     mounts: tuple[str, ...] = ()
+    threads: int | None = None
 
     @property
     def router(self) -> Router | None:

@@ -6,14 +6,17 @@ it cannot.
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from p2pfl_torrent.core.extras import install_command
 from testnet import sites, units
 from testnet.machine import Machine
-from testnet.plans import gpu, run_addresses
+from testnet.plans import gpu, placement, run_addresses
 from testnet.plans.description import Fleet
+from testnet.plans.placement import ClusterMachine, Demand
 from testnet.plans.plan import Enforcement, GpuShare, Limits, PeerPlan, Plan, Shaping
 from testnet.plans.run_addresses import Addresses
 from testnet.profiles import Profile
@@ -42,14 +45,14 @@ def plan(fleet: Fleet, machine: Machine, run: str = "") -> Plan:
     profiles = planner.with_possible_sites(profiles, shaping)
     kinds = [sites.KINDS[profile.site] for profile in profiles.values() if profile.site]
     planner.check_limits(profiles)
-    gpus = planner.gpus()
+    gpus = planner.gpus(profiles)
     where = _addresses(fleet, machine, run, backend, has_sites=bool(kinds))
     return Plan(
         run=run,
         fleet=fleet.name,
         backend=backend,
         seed=fleet.seed,
-        peers=tuple(_peers(fleet, profiles, where, gpus)),
+        peers=planner.with_threads(tuple(_peers(fleet, profiles, where, gpus))),
         bootstrap=where.bootstrap,
         bootstrap_port=sites.HTTPS_PORT if any(kind.only_443 for kind in kinds) else where.port,
         shaping=shaping,
@@ -74,6 +77,11 @@ class _Planner:
     backend: str
     sentences: list[str] = field(default_factory=list)
 
+    @property
+    def cluster(self) -> list[ClusterMachine]:
+        """The machines on which the peers run; none if they run on this one."""
+        return placement.for_peers(self.machine.cluster) if self.backend == "ray" else []
+
     def check_backend(self) -> None:
         """Note if this machine cannot run the back end, or the best one."""
         machine = self.machine
@@ -85,6 +93,8 @@ class _Planner:
         }[self.backend]
         if why:
             self.note(f"The back end {self.backend} cannot run here. {why}")
+        if self.backend == "ray" and machine.why_no_cluster:
+            self.note(f"This plan is for this machine, not the cluster. {machine.why_no_cluster}")
         if not self.fleet.backend and self.backend != "netns":
             self.note(f"The back end is {self.backend}, not netns. {machine.why_no_namespaces}")
 
@@ -130,11 +140,15 @@ class _Planner:
         return "" if self.machine.rates else "this kernel has no htb, or there is no tc"
 
     def clamped(self, device: str) -> Profile:
-        """Return a device's profile, reduced to the cores and memory of this machine."""
+        """Return a device's profile, reduced to the cores and memory that one machine has."""
         profile = self.fleet.profiles[device]
-        cores, memory = self._cores(), self._memory()
+        cores = self._cores()
+        memory = self._memory()
         if profile.cpus is not None and profile.cpus > cores:
-            self.note(f"{device} should have {profile.cpus:g} cores, but gets all {cores:g}.")
+            gets = (
+                f"{cores:g}: the cluster has no room for more" if self.cluster else f"all {cores:g}"
+            )
+            self.note(f"{device} should have {profile.cpus:g} cores, but gets {gets}.")
             profile = replace(profile, cpus=cores)
         if profile.memory is not None and profile.memory > memory:
             self.note(
@@ -176,7 +190,7 @@ class _Planner:
             if asked:
                 self.note(f"Limits of {' and '.join(asked)} are not enforced. {why}")
         total = sum((profiles[name].cpus or 0.0) * count for name, count in self.fleet.devices)
-        if total > self._cores():
+        if not self.cluster and total > self._cores():
             self.note(
                 f"All devices together have {total:g} cores, but this machine has {self._cores():g}"
                 ": peers that train at the same time are slower than their devices."
@@ -203,7 +217,7 @@ class _Planner:
             return ""
         return wanted
 
-    def gpus(self) -> Mapping[int, GpuShare]:
+    def gpus(self, profiles: Mapping[str, Profile]) -> Mapping[int, GpuShare]:
         """Return the shares of GPUs by peer number."""
         wanted = {
             number: max(1, round(self.fleet.profiles[device].gpu * gpu.WHOLE))
@@ -212,12 +226,47 @@ class _Planner:
         }
         if not wanted or self.fleet.workload.given_keys(1).get("task.device") == "cpu":
             return {}
-        if not self.machine.gpus:
-            self.note("All peers train on the CPU: this machine has no GPU.")
+        if not self._gpu_count():
+            lack = "the cluster has no free GPU" if self.cluster else "this machine has no GPU"
+            self.note(f"All peers train on the CPU: {lack}.")
             return {}
-        made = gpu.allocate_gpus(wanted, self.machine.gpus, self._gpu_enforcement())
+        if self.cluster:
+            demands = {
+                number: Demand(
+                    profiles[device].cpus or 0.0,
+                    profiles[device].memory or 0,
+                    wanted.get(number, 0),
+                )
+                for number, device in _devices(self.fleet)
+            }
+            made = placement.allocate_gpus(demands, self.cluster)
+        else:
+            made = gpu.allocate_gpus(wanted, self.machine.gpus, self._gpu_enforcement())
         self._note_gpus(wanted, made)
         return made.shares
+
+    def with_threads(self, peers: tuple[PeerPlan, ...]) -> tuple[PeerPlan, ...]:
+        """Give each peer on a cluster its share of its machine's cores; note if some have none."""
+        if not self.cluster:
+            return peers
+        demands = {peer.number: Demand.of(peer) for peer in peers}
+        places = placement.place(demands, self.cluster)
+        if len(places) < len(peers):
+            self.note(placement.describe_shortage(demands, self.cluster))
+            return peers
+        sharing = Counter(place.machine for place in places.values())
+        threads = {each: max(1, int(each.cores // count)) for each, count in sharing.items()}
+        return tuple(
+            replace(
+                peer, threads=math.ceil(peer.limits.cpus or threads[places[peer.number].machine])
+            )
+            for peer in peers
+        )
+
+    def _gpu_count(self) -> int:
+        if self.cluster:
+            return sum(math.ceil(machine.free_gpus) for machine in self.cluster)
+        return len(self.machine.gpus)
 
     def _gpu_enforcement(self) -> Enforcement:
         """Return what enforces parts of whole GPUs. MPS does not work across containers."""
@@ -230,7 +279,7 @@ class _Planner:
             self.note(
                 f"Shares of GPUs are reduced to {made.scale / gpu.WHOLE:.0%}: the peers ask for "
                 f"{sum(wanted.values()) / gpu.WHOLE:g} GPUs in total and need a CUDA context each, "
-                f"and there {_is_or_are(len(self.machine.gpus))}."
+                f"and there {_is_or_are(self._gpu_count())}."
             )
         if made.without_gpu:
             self.note(
@@ -256,10 +305,31 @@ class _Planner:
         return [self.fleet.profiles[name] for name, _ in self.fleet.devices]
 
     def _cores(self) -> float:
+        """Return the most cores that a peer can have."""
+        if self.cluster:
+            return self._cores_on_cluster()
         engine = self.machine.engine_cores if self.backend == "docker" else 0.0
         return engine or self.machine.cores
 
+    def _cores_on_cluster(self) -> float:
+        """Return the cores of the largest machine, or fewer if only then all peers have room.
+
+        Devices are not reduced below the cores of this machine, which a fleet without a cluster
+        would get.
+        """
+        largest = max(machine.cores for machine in self.cluster) or self.machine.cores
+        wanted = {n: self.fleet.profiles[device].cpus or 0.0 for n, device in _devices(self.fleet)}
+        most = min(largest, max(wanted.values()))
+        least = min(most, self.machine.cores)
+        for cores in (most, *range(math.ceil(most) - 1, math.ceil(least) - 1, -1)):
+            demands = {number: Demand(min(cores, each)) for number, each in wanted.items()}
+            if placement.has_room(demands, self.cluster):
+                return cores
+        return most
+
     def _memory(self) -> int:
+        if self.cluster:
+            return max(machine.memory for machine in self.cluster) or self.machine.memory
         engine = self.machine.engine_memory if self.backend == "docker" else 0
         return engine or self.machine.memory
 

@@ -12,13 +12,14 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
 
 from testnet.network.command import printed_object, run_command
+from testnet.network.namespaces import is_restricted_by_apparmor
 from testnet.processes.forkserver import drop_privileges
 from testnet.programs import mounts, work_directory
 from testnet.programs.layout import CHANGED, DATA, MAX_ENTRIES, WORK, Source
@@ -32,13 +33,26 @@ ABOVE = "above"
 """In a peer's folder, until the end: what it has written through ``..``, by absolute paths."""
 
 
-def find_failures(folder: Path, originals: Sequence[str]) -> dict[str, str]:
-    """Try overlays for a peer, and return the folders that cannot have one, with the reasons."""
+def find_failures(
+    folder: Path, originals: Sequence[str], run_in_node: Callable[[list[str]], str] | None = None
+) -> dict[str, str]:
+    """Try overlays for a peer, and return the folders that cannot have one, with the reasons.
+
+    Args:
+        run_in_node: runs a command on the peer's machine, if that may not be this one.
+    """
     request(folder, Source("", covered=originals))
     try:
+        if run_in_node is not None:
+            return printed_object(run_in_node(["python", "-m", MODULE, str(folder)]))
         return printed_object(run_command([sys.executable, "-m", MODULE, str(folder)]))
     except BackendError:
-        return dict.fromkeys(originals, "this user may not create mount namespaces")
+        who = (
+            "AppArmor does not let this user"
+            if is_restricted_by_apparmor()
+            else "this user may not"
+        )
+        return dict.fromkeys(originals, f"{who} create mount namespaces")
     finally:
         tidy(folder)
 

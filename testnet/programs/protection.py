@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from pathlib import Path
 
 from p2pfl_torrent.wording import some_of
-from testnet.plans.plan import Plan
+from testnet import ray_cluster
+from testnet.backends import Backend
+from testnet.network.command import SECONDS
+from testnet.plans.plan import PeerPlan, Plan
 from testnet.programs import inputs, layout, node, overlays, work_directory
 from testnet.programs.workload import Workload
 from testnet.runs.run_directory import RunDir
@@ -15,28 +20,39 @@ from testnet.runs.run_directory import RunDir
 MAX_NAMED = 30
 
 
-def protect_files(run: RunDir, plan: Plan, workload: Workload) -> list[str]:
-    """Request each peer's overlays, and return warnings about what they do not protect."""
+def protect_files(run: RunDir, backend: Backend, workload: Workload) -> list[str]:
+    """Request each peer's overlays, and return warnings about what they do not protect.
+
+    On a cluster, the nodes must have been built, since each machine tries its own overlays.
+    """
+    plan = backend.plan
     if not workload.program or plan.backend == "docker":  # whose mounts are read-only
         return []
     reached = inputs.reachable_folders(workload, len(plan.peers))
-    system = [each for each in sorted(reached & inputs.IMAGE_FOLDERS) if os.access(each, os.W_OK)]
-    failures = dict.fromkeys(system, "the system needs that folder")
-    while covered := inputs.outermost(sorted(reached - failures.keys())):
-        if not (failed := overlays.find_failures(run.node_folder(plan.peers[0].name), covered)):
-            break
-        failures |= failed  # the folders inside these may still get overlays
     room = layout.COPIED_BYTES // len(plan.peers)
     runs = os.path.realpath(run.path.parent)
-    sources = set()
+    machines_by_warning = defaultdict(list)
     arguments = set[str]()
-    for peer in plan.peers:
-        source = layout.Source(workload.directory, workload.data(peer.number), room, runs, covered)
-        overlays.request(run.node_folder(peer.name), source)
-        sources.add(source)
-        paths = inputs.absolute_arguments(workload, peer.number)
-        arguments.update(path for path in paths if not source.is_covered(os.path.realpath(path)))
-    warnings = [_describe_failures(failures, sources)] if failures else []
+    for machine, peers in _by_machine(run, plan).items():
+        first = peers[0].name
+        in_node = partial(backend.run_command, first, timeout=SECONDS) if machine else None
+        covered, failures = _try_overlays(run.node_folder(first), reached, in_node)
+        sources = set()
+        for peer in peers:
+            data = workload.data(peer.number)
+            source = layout.Source(workload.directory, data, room, runs, covered)
+            overlays.request(run.node_folder(peer.name), source)
+            sources.add(source)
+            paths = inputs.absolute_arguments(workload, peer.number)
+            arguments.update(
+                path for path in paths if not source.is_covered(os.path.realpath(path))
+            )
+        if failures:
+            machines_by_warning[_describe_failures(failures, sources)].append(machine)
+    warnings = [
+        f"{warning} This concerns the peers on {some_of(machines)}." if any(machines) else warning
+        for warning, machines in machines_by_warning.items()
+    ]
     if arguments:
         warnings.append(
             f"These paths in the program's arguments are not protected: "
@@ -44,6 +60,28 @@ def protect_files(run: RunDir, plan: Plan, workload: Workload) -> list[str]:
             "press Ctrl-C, and give it a path inside the current directory."
         )
     return warnings
+
+
+def _by_machine(run: RunDir, plan: Plan) -> dict[str, list[PeerPlan]]:
+    """Return the peers by the names of their machines; without a cluster, that name is ""."""
+    machines = ray_cluster.read_machines(run.path)
+    found = defaultdict(list)
+    for peer in plan.peers:
+        found[machines[peer.name].name if machines else ""].append(peer)
+    return found
+
+
+def _try_overlays(
+    folder: Path, reached: set[str], run_in_node: Callable[[list[str]], str] | None
+) -> tuple[tuple[str, ...], dict[str, str]]:
+    """Return the folders that get an overlay, and the reason for each one that cannot."""
+    system = [each for each in sorted(reached & inputs.IMAGE_FOLDERS) if os.access(each, os.W_OK)]
+    failures = dict.fromkeys(system, "the system needs that folder")
+    while covered := inputs.outermost(sorted(reached - failures.keys())):
+        if not (failed := overlays.find_failures(folder, covered, run_in_node)):
+            break
+        failures |= failed  # the folders inside these may still get overlays
+    return covered, failures
 
 
 def _linked_originals(source: layout.Source) -> Iterator[str]:

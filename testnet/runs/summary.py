@@ -16,7 +16,7 @@ from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.statistics import RoundReport
-from p2pfl_torrent.wording import mean, number, printable
+from p2pfl_torrent.wording import mean, named, number, printable
 from testnet.faults.fleet_faults import FaultRecord
 from testnet.plans.plan import Plan
 from testnet.processes.resource_limits import LimitCheck
@@ -34,6 +34,7 @@ class RunOutcome:
         problem: why the whole run ended early; "" if it did not.
         limits: limits of each peer, read back after each of its starts.
         may_end_early: whether a peer may finish before the last round, as a user's program may.
+        without_gpu: peers that have a share of a GPU, but have found none.
     """
 
     seconds: float = 0.0
@@ -42,6 +43,7 @@ class RunOutcome:
     problem: str = ""
     limits: list[LimitCheck] = field(default_factory=list)
     may_end_early: bool = False
+    without_gpu: list[str] = field(default_factory=list)
 
     def wrong_limits(self) -> dict[str, str]:
         """Return a sentence for each peer whose limits differ from the plan."""
@@ -100,6 +102,7 @@ def run_summary(
         "links": links,
         "links_planned": len(plan.peers) if plan.shaping != "none" else 0,
         "limits": outcome.limits,
+        "without_gpu": outcome.without_gpu,
         "rounds": [_round(n, reports) for n, reports in by_round(state)],
         "by_peer": [_peer(state, outcome, peer) for peer in state.peers.values()],
         "faults": faults,
@@ -184,7 +187,17 @@ def print_results(
         console.print(sentence, markup=False, soft_wrap=True)
 
 
+def describe_missing_gpus(peers: Sequence[str]) -> str:
+    """Return a sentence about peers that have found no GPU for their shares."""
+    return (
+        f"{named(peers)} found no GPU despite having a share of one, and could use only the CPU. "
+        "Check that torch is built for CUDA, and that `nvidia-smi` works where the peers run."
+    )
+
+
 def _limit_sentences(outcome: RunOutcome) -> Iterator[str]:
+    if outcome.without_gpu:
+        yield describe_missing_gpus(outcome.without_gpu)
     if wrong := outcome.wrong_limits():
         yield f"Limits differ from the plan: {_first_and_count(list(wrong.values()))}"
     if unheld := {each.place: each.unheld for each in outcome.limits if each.unheld}:

@@ -6,8 +6,9 @@ import os
 
 import pytest
 
-from testnet.machine import inspect_machine, read_gpus, read_subnets
-from testnet.plans.gpu import MigSlice
+from testnet.machine import inspect_machine, read_gpus, read_subnets, why_no_namespaces
+from testnet.network import namespaces
+from testnet.plans.gpu import MigSlice, allocate_gpus, environment
 
 TABLE = "0, NVIDIA H100 80GB HBM3, 81559\n1, NVIDIA A100, 40960\n"
 LISTING = """\
@@ -34,6 +35,24 @@ def test_gpus_and_slices_are_read_from_nvidia_smi() -> None:
     )  # fmt: skip
     assert read_gpus("", "") == ()
     assert read_gpus("NVIDIA-SMI has failed\n0, a, [N/A]\n", "") == ()
+
+
+def test_mps_gets_the_uuid_of_a_gpu() -> None:
+    gpus = read_gpus(TABLE, LISTING, "0")
+    variables = environment(allocate_gpus({1: 100}, gpus, "mps").shares[1])
+    assert variables["CUDA_VISIBLE_DEVICES"] == "GPU-1f2e"
+    assert variables["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] == "GPU-1f2e=8155M"
+
+
+@pytest.mark.parametrize(("setting", "is_named"), [("1\n", True), ("0\n", False)])
+def test_apparmor_is_named_if_it_restricts_namespaces(setting, is_named, tmp_path, monkeypatch):
+    (file := tmp_path / namespaces.APPARMOR_SETTING.name).write_text(setting)
+    monkeypatch.setattr(namespaces, "APPARMOR_SETTING", file)
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setattr("testnet.machine.NAMESPACE_TOOLS", ())
+    monkeypatch.setattr("testnet.machine._succeeds", lambda script: False)
+    assert why_no_namespaces().startswith("This user may not create network namespaces")
+    assert ("AppArmor" in why_no_namespaces()) == is_named
 
 
 def test_subnets_in_use_are_found() -> None:

@@ -170,6 +170,10 @@ def test_an_existing_cluster_keeps_its_other_actors(
         assert ray_cluster.read(tmp_path) == replace(cluster, ours=False)
         assert start(guest, "peer-1") == "up ['a b'] 0\n"  # the GPU that Ray assigned
         assert "actors of Ray" in str(describe_remains(RunDir(tmp_path)))
+        [machine] = ray_cluster.inspect_cluster()
+        assert (machine.cores, machine.gpus, machine.free_cores) == (2, 1, 0.75)
+        ray_cluster.import_ray().kill(guest._find_actors(["peer-1"])["peer-1"])
+        eventually(lambda: machine.name in guest.status()["peer-1"].problem, "its machine is named")
     finally:
         guest.remove()
     assert guest.plan.run not in process_tags.runs()

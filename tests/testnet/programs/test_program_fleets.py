@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 import runpy
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ from testnet.arguments import parse
 from testnet.commands.sweep import plan_sweep
 from testnet.entry import main
 from testnet.launcher import describe_remains
+from testnet.machine import inspect_machine
+from testnet.plans.gpu import Gpu
 from testnet.runs import run_directory
 from tests.page_reader import ROOT, blocks, commands
 from tests.testnet.engine_here import needs_image, needs_root
@@ -93,6 +96,18 @@ def test_a_sweep_runs_only_what_is_missing_and_its_results_can_be_read(capsys):
     assert [trial.has_finished() for trial in plan_sweep(wider)[1]] == [False, True]
     Path("mine.py").write_text("# another program")
     assert not any(trial.has_finished() for trial in plan_sweep(wider)[1])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_two_sites")
+def test_peers_that_find_no_gpu_for_their_shares_are_named(capsys, monkeypatch):
+    absent = Gpu(999, "absent", 24 * 10**9)
+    here = replace(inspect_machine(), gpus=(absent,))
+    monkeypatch.setattr("testnet.machine.inspect_machine", lambda: here)
+    assert main(["up", *WITH_DATA, "--set", "profiles.plain.gpu=0.4"]) == 0
+    assert "peer-1 and peer-2 found no GPU" in capsys.readouterr().out.rpartition("finished")[2]
+    summary = json.loads(run_directory.find("two").summary.read_text())
+    assert summary["without_gpu"] == ["peer-1", "peer-2"]
 
 
 ADDS_ITS_DATA = """\

@@ -1,18 +1,23 @@
 """Whatever a copy of a program writes, the user's files stay as they are."""
 
+import json
 import os
 import shutil
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from testnet import ray_cluster
 from testnet.entry import main
 from testnet.machine import why_no_namespaces
-from testnet.programs import inputs, layout, work_directory
+from testnet.programs import inputs, layout, overlays, protection, work_directory
 from testnet.programs.layout import Source
 from testnet.programs.workload import Workload
 from testnet.runs import run_directory
+from tests.testnet.plans import a_plan
+from tests.testnet.test_placement import node
 
 
 def write(*names, text="old"):
@@ -116,6 +121,21 @@ def test_files_that_cannot_be_protected_are_named_before_the_start(monkeypatch, 
     write("saved/large", text="x" * 2000)
     main(["up", "two.toml", "mine.py"])
     assert "too large to copy: saved/large." in capsys.readouterr().out.partition("building")[0]
+
+
+def test_each_machine_of_a_cluster_gets_the_overlays_that_work_there(project):
+    run = run_directory.RunDir(project.with_name("runs") / "two")
+    machines = {"peer-1": node("local", 1), "peer-2": node("remote", 1)}
+    ray_cluster.write_machines(run.path, machines)
+    answers = {"peer-1": {}, "peer-2": {str(project): "no overlay can be mounted"}}
+    backend = SimpleNamespace(
+        plan=a_plan(2, backend="ray"),
+        run_command=lambda peer, command, timeout: json.dumps(answers[peer]),
+    )
+    workload = Workload(str(project / "mine.py"), directory=str(project))
+    [warning] = protection.protect_files(run, backend, workload)
+    assert warning.endswith("This concerns the peers on remote.")
+    assert [path.parent.name for path in run.path.glob(f"peers/*/{overlays.FILE}")] == ["peer-1"]
 
 
 @pytest.mark.parametrize("word", ["{}", "--out={}", "+out={}", "-o{}", "a,{}", "{}/model"])
