@@ -76,7 +76,7 @@ class Case:
             defaults of ``join`` and different start weights, and most get a new port at each start.
         settings: further keys for all sites.
         hidden: the sites that nobody can dial. If there are any, a bootstrap node relays.
-        relays: for each site with ``network.relay``, whether it gets that only for its restarts.
+        relays, later_relays: the sites with ``network.relay``; the latter only after a restart.
         calls_sum: whether the program calls ``sum`` before each training.
         values: in each of the model's tensors.
         rate: the bytes per second of the slowest possible link.
@@ -94,7 +94,8 @@ class Case:
     settings: dict[str, Any] = field(default_factory=dict)
     hidden: tuple[int, ...] = ()
     blocked: tuple[BlockedPair, ...] = ()
-    relays: dict[int, bool] = field(default_factory=dict)
+    relays: tuple[int, ...] = ()
+    later_relays: tuple[int, ...] = ()
     calls_sum: bool = False
     values: int = 512
     rate: float = 1e6

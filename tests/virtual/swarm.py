@@ -94,9 +94,9 @@ class Swarm:
             if node is not None:
                 sources.append({"network.bootstrap": [node], "network.announce": []})
             site.config = site.next_config = combine_sources(*sources, case.settings)
-            if site.number in case.relays:
+            if site.number in (*case.relays, *case.later_relays):
                 site.next_config = combine_sources(*sources, case.settings, {"network.relay": True})
-                if not case.relays[site.number]:
+                if site.number in case.relays:
                     site.config = site.next_config
 
     def _set_firewalls(self) -> None:

@@ -46,7 +46,7 @@ def warned_of_paths(outcome):
 @pytest.mark.parametrize(("sites", "first"), [(3, 3), (5, 0)])
 def test_both_ends_name_the_path_and_a_restart_of_the_relay_rescues_the_run(sites, first, run):
     restart = Fault("interrupt", 0, max(1, first), "waiting", 65, 2)
-    outcome = run(blocked_case(sites, first, faults=(restart,), relays={0: True}))
+    outcome = run(blocked_case(sites, first, faults=(restart,), later_relays=(0,)))
 
     blocked_at = times_of(outcome, "s1", f"training, round {first}$")[0] if first else 0
     for site, other in ((1, 2), (2, 1)):
@@ -64,7 +64,7 @@ def test_both_ends_name_the_path_and_a_restart_of_the_relay_rescues_the_run(site
 )
 def test_with_a_relay_rounds_take_at_most_twice_as_long(sites, first, settings, run):
     usual = run(Case((1,) * sites, 6, settings=settings))
-    outcome = run(blocked_case(sites, first, relays={0: False}, settings=settings))
+    outcome = run(blocked_case(sites, first, relays=(0,), settings=settings))
 
     assert not outcome.problems
     assert usual_round(outcome, "s1") < 2 * usual_round(usual, "s1")
@@ -74,7 +74,7 @@ def test_with_a_relay_rounds_take_at_most_twice_as_long(sites, first, settings, 
 
 def test_the_relay_is_spared_once_the_path_works_again(run):
     blocked = (BlockedPair((1, 2), 2, 2),)
-    outcome = run(Case((20, 20, 20), 7, blocked=blocked, relays={0: False}))
+    outcome = run(Case((20, 20, 20), 7, blocked=blocked, relays=(0,)))
 
     opened = [line for line in outcome.log if "s1 EdgeChanged(neighbour='s2', change='open" in line]
     assert ["via=''" in line for line in opened] == [True, False, True]
@@ -84,7 +84,7 @@ def test_the_relay_is_spared_once_the_path_works_again(run):
 @pytest.mark.parametrize("kind", ["power cut", "freeze", "outage"])
 def test_a_site_that_is_away_has_no_blocked_path(kind, run):
     away = Fault(kind, 2, 2, "training", 0.5, 70)
-    outcome = run(Case((1, 1, 1), 10, (away,), relays={0: False}))
+    outcome = run(Case((1, 1, 1), 10, (away,), relays=(0,)))
     assert (outcome.problems, warned_of_paths(outcome)) == ([], set())
 
 
