@@ -53,6 +53,8 @@ class StoppedPeer:
 
             async def die(member: Member, round: int) -> None:
                 if round == self._stops_in:
+                    # The first peer may still lack this one's last update.
+                    await until(lambda: len(self.first.reports) == round - 1)
                     scope.cancel()
                     await trio.lowlevel.checkpoint()
 
