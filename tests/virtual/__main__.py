@@ -6,7 +6,7 @@ import argparse
 import sys
 
 from tests.simulation.exemptions import describe_exemptions
-from tests.virtual.cases import draw_case
+from tests.virtual.cases import draw_case, with_holds
 from tests.virtual.checks import INVARIANTS
 from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
 from tests.virtual.runner import open_runner
@@ -19,6 +19,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=1, help="how many to run (default: 1)")
     parser.add_argument("--log", action="store_true", help="print each case and all its events")
     parser.add_argument("--deadlines", action="store_true", help="draw slow links and a deadline")
+    parser.add_argument("--no-holds", action="store_true", help="hold no task back")
     options = parser.parse_args()
     if options.seeds < 1:
         parser.error("--seeds must be 1 or more")
@@ -27,7 +28,8 @@ def main() -> int:
     draw = draw_deadline_case if options.deadlines else draw_case
     with open_runner() as run:
         for seed in range(options.seed, options.seed + options.seeds):
-            outcome = run(case := draw(seed))
+            case = draw(seed) if options.no_holds else with_holds(draw(seed))
+            outcome = run(case)
             exemptions.append(outcome.exemptions)
             if options.log:
                 print(case, *outcome.log, sep="\n")
@@ -49,6 +51,7 @@ def main() -> int:
     print(f"{drawn - missed} of {drawn} faults were injected. Failed seeds: {failed or 'none'}")
     if failed and not options.log:
         kind = " --deadlines" if options.deadlines else ""
+        kind += " --no-holds" if options.no_holds else ""
         print(f"To see the events: {parser.prog}{kind} --seed {failed[0]} --log")
     return 1 if failed else 0
 

@@ -6,6 +6,8 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from tests.virtual.timeline import draw_held_share
+
 Kind = Literal[
     "outage",
     "freeze",
@@ -85,6 +87,7 @@ class Case:
         program: a loop over "rounds", a loop with "attach", or a "trainer" with the callbacks'
             schedule. A loop with "own count" has attach too, but reads nothing from its site.
         go_on_after: the seconds after which users follow the advice to create ``go-on``, if ever.
+        held_share: as in ``Timeline``.
     """
 
     trainings: tuple[float, ...]
@@ -104,6 +107,7 @@ class Case:
     seed: int = 0
     program: Literal["rounds", "attach", "own count", "trainer"] = "rounds"
     go_on_after: float | None = None
+    held_share: float = 0.0
 
     @property
     def momentum(self) -> float:
@@ -192,6 +196,11 @@ def draw_case(seed: int) -> Case:
     with_absence = _draw_absence(rng, case)
     needs_all = (count == 2 or (count == 3 and case.is_secure)) and case.is_patient
     return _draw_stranding(rng, case) if needs_all and rng.random() < 0.3 else with_absence
+
+
+def with_holds(case: Case) -> Case:
+    """Return a case with the holds that its seed draws."""
+    return replace(case, held_share=draw_held_share(case.seed))
 
 
 def _draw_stranding(rng: random.Random, case: Case) -> Case:

@@ -109,6 +109,8 @@ def _run_and_exit(case: Case | LearningCase) -> NoReturn:
 
     async def run() -> None:
         world.begin(case.seed)
+        if isinstance(case, Case):
+            world.timeline.held_share = case.held_share
         async with trio.open_nursery() as nursery:
             try:
                 if isinstance(case, LearningCase):

@@ -1,4 +1,4 @@
-"""A virtual clock for trio, with a seeded order of tasks, and processes that can be frozen.
+"""A virtual clock for trio, with a seeded order of tasks, holds, and processes that can be frozen.
 
 trio has no public way to choose the next task, so this module, and no other, uses private names.
 """
@@ -8,16 +8,19 @@ from __future__ import annotations
 import heapq
 import itertools
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
 import trio
+from trio import _path
 from trio._core import _run
 from trio.lowlevel import Abort, Task
 
 TICK = 1e-6  # seconds for each batch of tasks, so that a loop which polls the clock ends
+LONGEST_HOLD = 0.2  # seconds
 
 
 @dataclass(eq=False)
@@ -39,11 +42,39 @@ PROCESS: ContextVar[Process] = ContextVar("process")
 """The process of the current task. Tasks inherit it from the task that starts them."""
 
 
+def draw_held_share(seed: object) -> float:
+    """Return a seed's ``Timeline.held_share``, from 1 to 10 %."""
+    return round(10 ** random.Random(f"holds {seed}").uniform(-2, -1), 4)
+
+
+@contextmanager
+def restoring_trio() -> Iterator[None]:
+    """Undo what a `Timeline` changes in trio during the block."""
+    is_deterministic = _run._ALLOW_DETERMINISTIC_SCHEDULING
+    scheduler = _run._r
+    get_events = _run.TheIOManager.get_events
+    run_sync = _path.run_sync
+    try:
+        yield
+    finally:
+        _run._ALLOW_DETERMINISTIC_SCHEDULING = is_deterministic
+        _run._r = scheduler
+        _run.TheIOManager.get_events = get_events
+        _path.run_sync = run_sync
+
+
 class Timeline(trio.abc.Clock):
-    """Jumps to the next timer or packet whenever no task can run. Use it for one ``trio.run``."""
+    """Jumps to the next timer or packet whenever no task can run. Use it for one ``trio.run``.
+
+    Attributes:
+        held_share: the chance that a task of a process is held back when it could run. Shuffling
+            only reorders the tasks of one moment. A hold lets whole exchanges of messages overtake
+            a task, as on a busy machine.
+    """
 
     def __init__(self) -> None:
         self.now = 0.0
+        self.held_share = 0.0
         self.rng = random.Random(0)
         self._calls: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._numbers = itertools.count()
@@ -94,6 +125,7 @@ class Timeline(trio.abc.Clock):
     def start_clock(self) -> None:
         self._runner = _run.GLOBAL_RUN_CONTEXT.runner
         _run._ALLOW_DETERMINISTIC_SCHEDULING, _run._r = True, self
+        _path.run_sync = self.run_job  # time would race ahead while a real thread works
         poll, entries = _run.TheIOManager.get_events, self._runner.entry_queue
         # The only real descriptor wakes trio for these entries, so other polls would waste time.
         _run.TheIOManager.get_events = lambda io, timeout: poll(io, 0) if entries.size() else []
@@ -107,13 +139,19 @@ class Timeline(trio.abc.Clock):
         return 0.0
 
     def shuffle(self, batch: list[Task]) -> None:
-        """Order the tasks that run next, and hold back those of frozen processes."""
+        """Order the tasks that run next, without those that are frozen or held back."""
         self._advance(self.now + TICK)
         for task in batch.copy():
             process = task.context.get(PROCESS)
-            if process is not None and process.is_frozen:
+            if process is None:
+                continue
+            if process.is_frozen:
                 batch.remove(task)
                 process.held.append(task)
+            elif self.held_share and self.rng.random() < self.held_share:
+                batch.remove(task)
+                seconds = LONGEST_HOLD * self.rng.random() ** 3  # most holds are short
+                self.call_at(self.now + seconds, self._runner.runq.append, task)
         if len(batch) > 1:
             self.rng.shuffle(batch)
 
