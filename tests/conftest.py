@@ -18,7 +18,7 @@ import p2pfl_torrent.overlay  # noqa: F401 - on Python 3.14, libp2p cannot be im
 from tests.example_counts import scaled
 from tests.skipping_clock import SkippingClock
 
-pytest_plugins = ["tests.levels"]
+pytest_plugins = ["tests.levels", "tests.virtual.plugin"]
 if sys.platform == "win32":
     pytest_plugins.append("tests.environments.windows_skips")
 

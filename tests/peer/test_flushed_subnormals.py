@@ -82,6 +82,7 @@ def test_a_peer_averages_subnormal_weights_and_leaves_the_setting_to_the_program
 
 
 @pytest.mark.first_level
+@pytest.mark.real_time
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("settings", "inputs"),
@@ -121,6 +122,7 @@ def test_the_setting_returns_when_the_last_peer_of_a_thread_has_left() -> None:
     assert flushes_to_zero()
 
 
+@pytest.mark.real_time
 async def test_a_peer_does_not_join_if_flushing_cannot_be_suspended(monkeypatch) -> None:
     monkeypatch.setattr(subnormals, "_set_flushing", lambda is_on: False)
     torch.set_flush_denormal(True)

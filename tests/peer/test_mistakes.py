@@ -67,6 +67,7 @@ async def first_member() -> AsyncIterator[str]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("values", "model", "difference"),
     [
@@ -143,6 +144,7 @@ def test_a_taken_port() -> None:
     assert message.startswith(f"Port {port} on 127.0.0.1 is taken: listen on another")
 
 
+@pytest.mark.real_time
 async def test_an_async_peer_raises_the_same_error() -> None:
     with taken_port() as other:
         port = other.getsockname()[1]
@@ -163,6 +165,7 @@ def test_an_address_without_a_peer() -> None:
     )
 
 
+@pytest.mark.real_time
 async def test_an_address_with_another_peer() -> None:
     async with first_member() as actual:
         prefix, _, peer_id = actual.rpartition("/")
@@ -172,6 +175,7 @@ async def test_an_address_with_another_peer() -> None:
     assert f"1 attempt: {address}: the peer that answers there is {peer_id}. Check" in message
 
 
+@pytest.mark.real_time
 async def test_a_peer_may_list_itself_as_bootstrap_node(tmp_path: Path) -> None:
     """So all members may have the same configuration."""
     address = f"/ip4/127.0.0.1/tcp/4001/p2p/{identity_of(tmp_path)}"
@@ -181,6 +185,7 @@ async def test_a_peer_may_list_itself_as_bootstrap_node(tmp_path: Path) -> None:
     assert message.startswith("Only 1 of 2 members came within 0.5 s")
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_the_first_listed_member_waits_for_the_others(tmp_path: Path) -> None:
     """Each member has the same list of addresses, and the others do not run yet."""

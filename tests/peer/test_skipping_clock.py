@@ -3,15 +3,18 @@
 import threading
 import time
 
+import pytest
 import trio
 
 
+@pytest.mark.real_time
 async def test_a_wait_is_skipped(skipping_clock):
     began, before = time.monotonic(), trio.current_time()
     await trio.sleep(2)
     assert time.monotonic() - began < trio.current_time() - before
 
 
+@pytest.mark.real_time
 async def test_no_time_is_skipped_while_a_thread_works(skipping_clock):
     began, before = time.monotonic(), trio.current_time()
     with trio.fail_after(3600):

@@ -14,7 +14,12 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, ConfigError, P2PFLWarning, Peer, PeerStoppedError
-from p2pfl_torrent.core.user_events import ManifestSeen, MemberChanged, WaitingForMembers
+from p2pfl_torrent.core.user_events import (
+    ManifestSeen,
+    MemberChanged,
+    RoundStarted,
+    WaitingForMembers,
+)
 from tests.peer.swarms import identities
 from tests.peer.test_blocking_peer import alone
 
@@ -115,11 +120,13 @@ def test_a_peer_stops_in_an_exchange_and_counts_in_that_round_when_it_resumes(ap
     has_stopped = threading.Event()
     other = application.peer("a")
     events = other.events()
+    own_rounds = other.events()  # its round may begin before or after the manifest arrives
     slow = application.start(train, other, lambda round: round == 2 and has_stopped.wait(SECONDS))
     address = application.addresses.get()
     peer = application.peer("b", address)
     running = application.start(train, peer)
     wait_for(events, ManifestSeen, round=2)
+    wait_for(own_rounds, RoundStarted, round=2)  # or it might still lack a chunk of round 1
     stop(peer, running)
     wait_for(events, MemberChanged, change="left")
     has_stopped.set()
@@ -150,6 +157,7 @@ def test_an_async_peer_under_asyncio_says_what_to_use():
         asyncio.run(AsyncPeer({}, nn.Linear(4, 2)).__aenter__())
 
 
+@pytest.mark.real_time
 async def test_a_blocking_peer_in_a_trio_task_says_what_to_use(tmp_path):
     with ExitStack() as stack:
         with pytest.warns(P2PFLWarning, match="AsyncPeer"):

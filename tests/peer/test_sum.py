@@ -124,6 +124,7 @@ async def test_two_sites_with_different_names_both_get_an_error(tmp_path):
 
 
 @pytest.mark.thorough
+@pytest.mark.seeds(30)
 async def test_a_site_without_values_gets_the_sum_and_a_cancelled_call_is_repeated(tmp_path):
     sites, has_cancelled = Sites(tmp_path, 3, AUTO), trio.Event()
 

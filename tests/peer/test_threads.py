@@ -38,6 +38,7 @@ def threads(monkeypatch: pytest.MonkeyPatch) -> Threads:
     return seen
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_an_async_peer_handles_the_model_in_other_threads(
     threads: Threads, tmp_path: Path
@@ -48,6 +49,7 @@ async def test_an_async_peer_handles_the_model_in_other_threads(
         assert threading.get_ident() not in thread_ids
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_a_restart_verifies_the_store_in_other_threads(
     threads: Threads, tmp_path: Path

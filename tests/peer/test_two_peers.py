@@ -103,6 +103,7 @@ def test_blocking_peers_end_with_identical_models() -> None:
         assert torch.equal(tensor, models[1].state_dict()[name])
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_trio_peers_end_with_identical_models() -> None:
     models = [own_model(1), own_model(2)]

@@ -88,6 +88,12 @@ class Network(trio.abc.SocketFactory):
             raise os_error(errno.EAFNOSUPPORT)
         return Socket(self, PROCESS.get())
 
+    def create_server(self, address: tuple[str, int]) -> Socket:
+        server = self.socket()
+        server.bind_nowait(address)
+        server.listen()
+        return server
+
     def socket_pair(self) -> tuple[Socket, Socket]:
         near, far = self.socket(), self.socket()
         near.family = far.family = socket.AF_UNIX
@@ -138,8 +144,17 @@ class Socket(trio.socket.SocketType):
 
     # --- what programs call ------------------------------------------------------------------
 
+    def __enter__(self) -> Socket:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
     def fileno(self) -> int:
         return self._descriptor
+
+    def detach(self) -> int:
+        return -1  # a forked child has no descriptor to close
 
     def setsockopt(self, *arguments: object) -> None:
         pass
@@ -154,6 +169,9 @@ class Socket(trio.socket.SocketType):
         return self.remote._name
 
     async def bind(self, address: tuple[str, int]) -> None:
+        self.bind_nowait(address)
+
+    def bind_nowait(self, address: tuple[str, int]) -> None:
         if address[1] in self._machine.listeners:
             raise os_error(errno.EADDRINUSE)
         self._name = (address[0], address[1] or next(self._network.ports))
@@ -168,7 +186,7 @@ class Socket(trio.socket.SocketType):
 
     async def connect(self, address: tuple[str, int]) -> None:
         here, (ip, port) = self._machine, address
-        there = here if ip == "127.0.0.1" else self._network.machines[ip]
+        there = here if ip.startswith("127.") else self._network.machines[ip]
         for pause in SYN_PAUSES:
             if there is here or (here.reaches(there) and not there.is_hidden):
                 break

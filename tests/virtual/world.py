@@ -1,6 +1,7 @@
-"""Replaces this process's sockets, clocks, threads and randomness, for good.
+"""Replaces this process's sockets, clocks, threads and randomness.
 
-Call ``install`` before anything imports the package, which keeps references to some of them.
+``install`` does that for good. Call it before anything imports the package, which keeps references
+to some of them. ``temporary_world.py`` does it for one test.
 """
 
 from __future__ import annotations
@@ -11,8 +12,9 @@ import os
 import random
 import socket
 import time
+from collections.abc import Callable
 from types import SimpleNamespace
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import psutil
 import trio
@@ -21,53 +23,66 @@ from tests.virtual.network import Network, os_error
 from tests.virtual.timeline import PROCESS, Timeline
 
 EPOCH = 1_800_000_000.0  # Unix time at the start of each run
+AGENT = "p2pfl_torrent/0.2.20270115080000+g0000000"
 
-timeline = Timeline()
-network = Network(timeline)
-_entropy = random.Random(0)
-
-
-def install() -> None:
-    """Replace everything through which a run could depend on this machine."""
-    _replace_system()
-    _replace_trio()
-    _adapt_libraries()
+Replace = Callable[[Any, str, Any], None]
+"""Sets an attribute, as ``setattr`` does."""
 
 
-def begin(seed: int) -> None:
-    """Seed all randomness, and connect the running trio program to the network."""
-    from p2pfl_torrent.overlay import isolation
+class World:
+    """The time, the network and the randomness of one run."""
 
-    for number, generator in enumerate((timeline.rng, _entropy, isolation.rng, random)):
-        generator.seed(f"{seed} {number}")
-    trio.socket.set_custom_socket_factory(network)
+    def __init__(self) -> None:
+        self.timeline = Timeline()
+        self.network = Network(self.timeline)
+        self.entropy = random.Random(0)
+
+    def install(self, replace: Replace = setattr) -> None:
+        """Replace everything through which a run could depend on this machine."""
+        self._replace_system(replace)
+        self._replace_trio(replace)
+        self._replace_socket_calls(replace)
+        _adapt_libraries(replace)
+
+    def begin(self, seed: int | str) -> None:
+        """Seed all randomness, and connect the running trio program to the network."""
+        from p2pfl_torrent.overlay import isolation
+
+        generators = (self.timeline.rng, self.entropy, isolation.rng, random)
+        for number, generator in enumerate(generators):
+            generator.seed(f"{seed} {number}")
+        trio.socket.set_custom_socket_factory(self.network)
+
+    def _replace_system(self, replace: Replace) -> None:
+        replace(time, "time", lambda: EPOCH + self.timeline.now)
+        replace(time, "time_ns", lambda: int(time.time() * 1e9))
+        replace(time, "monotonic", self.timeline.current_time)
+        replace(time, "thread_time", lambda: 0.0)
+        replace(os, "urandom", self.entropy.randbytes)
+        replace(random, "_urandom", self.entropy.randbytes)
+        for name in ("fsync", "fdatasync"):
+            replace(os, name, lambda descriptor: None)
+        replace(psutil, "net_if_addrs", _interfaces)
+        for name in ("connect", "bind", "sendto"):
+            replace(socket.socket, name, _refuse)
+
+    def _replace_trio(self, replace: Replace) -> None:
+        find = self.network.find
+        replace(trio, "sleep", self.timeline.sleep)
+        replace(trio.to_thread, "run_sync", self.timeline.run_job)
+        replace(trio.socket, "socketpair", self.network.socket_pair)
+        replace(trio.lowlevel, "wait_readable", lambda number: find(number).wait_readable())
+        replace(trio.lowlevel, "wait_writable", lambda number: find(number).wait_writable())
+
+    def _replace_socket_calls(self, replace: Replace) -> None:
+        from p2pfl_torrent.system import sockets
+
+        find = self.network.find
+        replace(sockets, "receive_into", lambda number, into: find(number).receive_nowait(into))
+        replace(sockets, "send", lambda number, data: find(number).send_nowait(data))
 
 
-def _replace_system() -> None:
-    time.time = lambda: EPOCH + timeline.now
-    time.time_ns = lambda: int(time.time() * 1e9)
-    time.monotonic = timeline.current_time
-    time.thread_time = lambda: 0.0
-    os.urandom = random._urandom = _entropy.randbytes
-    os.fsync = os.fdatasync = lambda descriptor: None
-    psutil.net_if_addrs = _interfaces
-    socket.socket.connect = socket.socket.bind = socket.socket.sendto = _refuse
-
-
-def _replace_trio() -> None:
-    trio.sleep = timeline.sleep
-    trio.to_thread.run_sync = timeline.run_job
-    trio.socket.socketpair = network.socket_pair
-    trio.lowlevel.wait_readable = lambda descriptor: network.find(descriptor).wait_readable()
-    trio.lowlevel.wait_writable = lambda descriptor: network.find(descriptor).wait_writable()
-
-
-def _adapt_libraries() -> None:
-    from p2pfl_torrent.system import sockets
-
-    sockets.receive_into = lambda descriptor, into: network.find(descriptor).receive_nowait(into)
-    sockets.send = lambda descriptor, data: network.find(descriptor).send_nowait(data)
-
+def _adapt_libraries(replace: Replace) -> None:
     from p2pfl_torrent.overlay import identify
     from p2pfl_torrent.overlay.connection import ciphers
     from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
@@ -78,15 +93,15 @@ def _adapt_libraries() -> None:
     from libp2p.network.stream.net_stream import NetStream
     from libp2p.tools.timed_cache.base_timed_cache import BaseTimedCache
 
-    ciphers.aes_is_fast = lambda: True  # a measurement
-    identify.current_version = lambda: "0"  # its length differs between checkouts
-    peer_runner.check_arithmetic = lambda: None  # slow, and the same at each start
-    BaseTimedCache._background_cleanup = lambda self: None  # py-libp2p's only thread
+    replace(ciphers, "aes_is_fast", lambda: True)  # a measurement
+    replace(identify, "AGENT", AGENT)  # its length differs between checkouts
+    replace(peer_runner, "check_arithmetic", lambda: None)  # slow, and the same at each start
+    replace(BaseTimedCache, "_background_cleanup", lambda self: None)  # py-libp2p's only thread
 
     # Peers iterate over sets of these objects, whose order would depend on addresses in memory.
     numbers = itertools.count()
     for kind in (NetStream, SwarmConn, ExactTcpStream):
-        kind.__hash__ = lambda self: vars(self).setdefault("_hash", next(numbers))
+        replace(kind, "__hash__", lambda self: vars(self).setdefault("_hash", next(numbers)))
 
 
 def _interfaces() -> dict[str, list[SimpleNamespace]]:
@@ -97,3 +112,12 @@ def _interfaces() -> dict[str, list[SimpleNamespace]]:
 def _refuse(*arguments: object) -> NoReturn:
     """Keep real sockets, such as those for hole punching, off the real network."""
     raise os_error(errno.ENETUNREACH)
+
+
+# The world of a process that is virtual for good.
+_world = World()
+timeline = _world.timeline
+network = _world.network
+_entropy = _world.entropy
+install = _world.install
+begin = _world.begin

@@ -135,7 +135,6 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
 
 
 @pytest.mark.slow
-@pytest.mark.quiet
 async def test_a_peer_that_trained_past_the_end_gets_the_final_model(
     skipping_clock, tmp_path: Path
 ) -> None:
@@ -178,7 +177,6 @@ async def test_a_finished_run_can_be_extended(skipping_clock, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.quiet
 async def test_members_that_finish_the_run_among_themselves_are_warned(
     skipping_clock, tmp_path: Path
 ) -> None:

@@ -38,7 +38,14 @@ def model() -> nn.Module:
     return Member(config(2, [], "", {}), 2).model
 
 
-@pytest.mark.parametrize("leave", [leave_by_an_error, leave_by_cancellation, leave_by_sys_exit])
+@pytest.mark.parametrize(
+    "leave",
+    [
+        leave_by_an_error,
+        leave_by_cancellation,
+        pytest.param(leave_by_sys_exit, marks=pytest.mark.real_time),
+    ],
+)
 async def test_other_members_see_that_it_left(
     leave: Callable[[PeerConfig], Awaitable[None]],
 ) -> None:

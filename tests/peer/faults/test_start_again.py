@@ -19,6 +19,7 @@ from p2pfl_torrent.core.user_events import DeadlineSet, Joined, WaitingForMember
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.peer.disks import write_private
 from tests.peer.joining.test_several_bootstraps import bootstrap_node
+from tests.virtual.timeline import PROCESS
 
 TEST_TIMEOUT = 100.0
 FIRST_ROUNDS = 2  # number of rounds before all members stop
@@ -32,9 +33,9 @@ class Site:
         self.state_dir = folder / str(number)
         self.state_dir.mkdir()
         # A loopback address that only this process uses, so that parallel tests do not collide.
-        self.listen = (
-            f"/ip4/127.{os.getpid() % 250 + 1}.{os.getpid() // 250 % 250}.{number}/tcp/4001"
-        )
+        # A virtual network is the test's own, and its addresses must be the same in every run.
+        process = 0 if PROCESS.get(None) else os.getpid()
+        self.listen = f"/ip4/127.{process % 250 + 1}.{process // 250 % 250}.1/tcp/{4000 + number}"
         self.address = f"{self.listen}/p2p/{identity_of(self.state_dir)}"
         self.reports: list[RoundReport] = []
 

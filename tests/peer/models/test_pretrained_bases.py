@@ -86,6 +86,7 @@ async def check_refusal(models, state_dirs):
     assert raised.group_contains(GenesisMismatchError, match="the frozen weights differ")
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("kind", BASES)
 async def test_a_quantised_base(kind, folder, tmp_path):
     models = [BASES[kind](folder / name) for name in ("base", "base", "other")]
@@ -93,6 +94,7 @@ async def test_a_quantised_base(kind, folder, tmp_path):
     await check_refusal(models[1:], tmp_path / "other")
 
 
+@pytest.mark.real_time
 async def test_a_base_that_one_site_offloads(folder, tmp_path):
     await check_only_adapters_travel(
         [load(folder / "base"), offloaded(folder / "base")], tmp_path / "a"
@@ -100,6 +102,7 @@ async def test_a_base_that_one_site_offloads(folder, tmp_path):
     await check_refusal([offloaded(folder / "base"), offloaded(folder / "other")], tmp_path / "b")
 
 
+@pytest.mark.real_time
 async def test_the_reference_adapter_of_dpo_needs_no_common_seed(folder, tmp_path):
     trl, datasets = pytest.importorskip("trl"), pytest.importorskip("datasets")
     from tokenizers import Tokenizer, models

@@ -66,6 +66,7 @@ def scale(model: nn.Module, factor: float) -> None:
         weight.mul_(factor)
 
 
+@pytest.mark.real_time
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "num_chunks", "largest"),

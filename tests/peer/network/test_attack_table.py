@@ -80,6 +80,7 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedSwarm
         yield AttackedSwarm(victims, attacker)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     "name",
     [
@@ -94,6 +95,7 @@ async def test_a_running_swarm_survives_an_attack(name: str, attacked: AttackedS
     await attacked.two_more_rounds()
 
 
+@pytest.mark.real_time
 async def test_no_tasks_are_left_over(attacked: AttackedSwarm) -> None:
     with trio.fail_after(TEST_TIMEOUT):
         while (await attacked.read_state())["tasks"] > attacked.first["tasks"] + 10:  # noqa: ASYNC110

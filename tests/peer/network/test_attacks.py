@@ -106,6 +106,7 @@ def num_tasks() -> int:
     return trio.lowlevel.current_statistics().tasks_living
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_a_peer_survives_what_crashes_a_stock_host(skipping_clock) -> None:
     async with running_pair() as pair:
@@ -128,6 +129,7 @@ async def test_a_peer_survives_what_crashes_a_stock_host(skipping_clock) -> None
                 await pair.let_exchange()
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_a_peer_that_breaks_a_protocol_is_disconnected(skipping_clock) -> None:
     async with running_pair() as pair:
@@ -152,6 +154,7 @@ async def assert_dropped(pair: Pair, stranger: str, why: str) -> None:
     assert stranger in {event.peer for event in pair.victim.events_of(PeerDropped)}, why
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_mistaken_and_incomplete_requests_are_no_offence(skipping_clock) -> None:
     async with running_pair() as pair:
@@ -189,6 +192,7 @@ async def flooded(victim: Member) -> AsyncIterator[None]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_floods_and_silent_streams_block_no_one() -> None:
     async with running_pair() as pair:

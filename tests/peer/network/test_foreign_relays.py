@@ -57,6 +57,7 @@ async def test_a_relay_with_another_kind_of_key_is_named() -> None:
     assert "Ed25519" in warning
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("limit", "state", "text"),
     [

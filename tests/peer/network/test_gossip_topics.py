@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, cast
 
+import pytest
 import trio
 import trio.testing
 
@@ -76,6 +77,7 @@ async def running_topics() -> AsyncIterator[tuple[FakeGossip, GossipTopics, Rece
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.real_time
 async def test_only_current_neighbours_topics_are_subscribed() -> None:
     async with running_topics() as (gossip, topics, _):
         for neighbours in ({B, C}, {C}, {A, C}, set(), {B}):
@@ -92,6 +94,7 @@ async def test_only_current_neighbours_topics_are_subscribed() -> None:
     assert gossip.subscribed == {}
 
 
+@pytest.mark.real_time
 async def test_messages_are_passed_to_their_receivers() -> None:
     async with running_topics() as (gossip, topics, receiver):
         topics.set_neighbours({B})
@@ -106,6 +109,7 @@ async def test_messages_are_passed_to_their_receivers() -> None:
         ]
 
 
+@pytest.mark.real_time
 async def test_the_queue_of_messages_to_publish_is_limited() -> None:
     async with running_topics() as (gossip, topics, _):
         await trio.testing.wait_all_tasks_blocked()

@@ -97,7 +97,6 @@ async def test_two_hidden_members_of_a_closed_swarm_train_through_the_bootstrap_
 
 
 @pytest.mark.slow
-@pytest.mark.quiet
 async def test_a_round_ends_through_another_relay_when_one_stops() -> None:
     async with bootstrap_nodes(2, MODEL_BYTES) as nodes:  # a round takes two seconds
         first, second = (hidden_member(number, list(nodes)) for number in (1, 2))
@@ -131,7 +130,6 @@ async def test_an_unmodified_py_libp2p_relay_carries_the_rounds_of_a_closed_swar
 
 
 @pytest.mark.slow
-@pytest.mark.quiet
 async def test_a_member_relays_if_it_is_asked_to() -> None:
     public = Member(config(3, [], "", {"network": {"relay": True}}), 1)
     async with running(public):
@@ -143,6 +141,7 @@ async def test_a_member_relays_if_it_is_asked_to() -> None:
     assert set(relays_used(hidden[0])) == {"", address}
 
 
+@pytest.mark.real_time
 @pytest.mark.slow
 @pytest.mark.quiet
 async def test_edges_move_to_a_direct_connection(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,7 +171,6 @@ async def test_edges_move_to_a_direct_connection(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-@pytest.mark.quiet
 async def test_members_that_cannot_reach_each_other_say_what_to_do(skipping_clock) -> None:
     federate = {"join_timeout": 16.0}
     async with bootstrap_nodes(1, 0) as nodes, trio.open_nursery() as nursery:

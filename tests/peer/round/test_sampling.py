@@ -67,6 +67,7 @@ async def test_epsilon_counts_the_rounds_in_which_a_site_was_drawn(tmp_path):
         assert site.reports[3].privacy.updates == sent
 
 
+@pytest.mark.real_time
 @pytest.mark.thorough
 async def test_a_site_that_is_not_drawn_gets_true_messages(tmp_path, capsys):
     sites = Sites(tmp_path, 3, {"federate": {"mode": "auto", "sample": 2, "total_round_num": 1}})
