@@ -11,11 +11,18 @@ from p2pfl_torrent import OwnerReport, RoundReport
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round import hand_in
+from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from tests.peer.swarms import NUM_CHUNKS, TEST_TIMEOUT, Member, all_done, swarm, until
 
 # The timeout in seconds is longer than anything else takes here. With fill_max_age 0, old updates
 # are stored only as long as they may still be merged.
 TORRENT = {"timeout": 3.0, "fill_max_age": 0}
+
+
+@pytest.fixture(autouse=True)
+def _downloads_the_average(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whether a late peer could merge the round itself depends on which message comes first."""
+    monkeypatch.setattr(EverybodyRoute, "should_merge_late", lambda self: False)
 
 
 class Straggler:
