@@ -43,6 +43,7 @@ def test_a_file_from_a_spreadsheet_is_read_alike_and_a_wrong_cell_is_named(study
         read(path)
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 def test_four_hospitals_print_the_pooled_statistics(study, tmp_path, monkeypatch, capsys):
     pooled = pd.concat(write_hospital(study, tmp_path, number)[1] for number in range(4))

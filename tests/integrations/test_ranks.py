@@ -12,6 +12,7 @@ from torch import nn
 from p2pfl_torrent import ConfigError, DistributedPeer, PeerConfig
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.timeout(450)
 @pytest.mark.skipif(not all(map(find_spec, ["peft", "lightning"])), reason="needs the trainers")

@@ -82,6 +82,7 @@ def test_kernels_with_wrong_bits_are_not_used(monkeypatch) -> None:
     assert diagnosis().startswith("missing: The compiled kernels cannot be used")
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 def test_what_python_prints_is_not_taken_for_code(tmp_path, monkeypatch, compiled) -> None:
     (tmp_path / "sitecustomize.py").write_text(

@@ -34,6 +34,7 @@ trio.run(connect)
 """
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_peers_connect_without_a_dns_server() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True)

@@ -58,6 +58,7 @@ print(*(name for name in before if before[name] != after[name]))
 """
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_a_peer_does_not_change_the_programs_state() -> None:
     done = subprocess.run(

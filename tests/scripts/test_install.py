@@ -39,6 +39,7 @@ def test_uv_gets_the_settings_of_pip_unless_it_has_its_own(tmp_path, monkeypatch
     assert {name: variables.get(name) for name in expected} == expected
 
 
+@pytest.mark.first_level
 @pytest.mark.slow
 @pytest.mark.parametrize("dead", ["PIP_EXTRA_INDEX_URL", "PIP_INDEX_URL"])
 def test_an_index_that_cannot_be_reached_is_skipped(tmp_path, monkeypatch, capfd, dead):
