@@ -17,6 +17,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
+from p2pfl_torrent.core.loss_history import is_at_end
 from p2pfl_torrent.core.resumption import Weights, decide_resumption
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
@@ -26,6 +27,7 @@ from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
+from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
@@ -113,6 +115,7 @@ class ExchangeSchedule(ABC):
         self._round = self._round_begin = self._round_end = 0
         self._first_step = 0  # the checkpoint's, in the current plan
         self._evaluated: dict[str, float] = {}
+        self._end_loss = RunningLoss()  # of the current round's last steps
         self._has_finished_before = False
         self._has_own_training = False  # whether the model had any when the round began
         self._result_warnings: list[str] = []
@@ -475,6 +478,12 @@ class ExchangeSchedule(ABC):
         """Whether the next call of ``step`` ends a round."""
         return not self.is_over and self.step_count + 1 >= self._round_end
 
+    def add_loss(self, loss: Any) -> None:
+        """Take the loss of the step that ``step`` is about to count: a number or a tensor."""
+        step = self.step_count + 1 - self._round_begin
+        if not self.is_over and is_at_end(step, self._round_end - self._round_begin):
+            self._end_loss.add(loss)
+
     def step(self, loss: Callable[[], float | None]) -> bool:
         """Count one step. Returns ``is_over``.
 
@@ -509,6 +518,7 @@ class ExchangeSchedule(ABC):
 
     def _end_round(self, loss: Callable[[], float | None]) -> None:
         value = loss()
+        self._link.set_end_loss(self._end_loss.take_own_mean())
         metrics = self._evaluated | ({} if value is None else {"loss": value})
         is_solo = self._is_solo(self._exchange(self._count_samples(), metrics))
         if not self.is_over:

@@ -134,6 +134,8 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """Count a step. A round's last one counts when the trainer has logged its loss."""
         self._losses.count_step()
+        if (loss := self._losses.take_step_loss()) is not None:
+            self._schedule.add_loss(loss)
         if self._schedule.is_last_step:
             self._awaits_loss = control.should_log = True
         else:

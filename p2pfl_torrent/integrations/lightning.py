@@ -167,7 +167,9 @@ class LightningCallback(Callback):
         """Exchange the model at the end of a round."""
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if loss is not None:
-            self._loss.add(trainer.accumulate_grad_batches * loss)  # Lightning has divided it
+            loss = trainer.accumulate_grad_batches * loss  # Lightning has divided it
+            self._loss.add(loss)
+            self._schedule.add_loss(loss)
         if self._progress is not None:
             self._progress.count_batch(self._schedule.step_count)
         sum_ranks = partial(trainer.strategy.reduce, reduce_op="sum")

@@ -198,6 +198,7 @@ class Site:
         try:
             if loss is not None:
                 self._loss.add(loss)
+                self._schedule.add_loss(loss)
         except (TypeError, ValueError):
             raise UpdateError(
                 f"The loss is {quoted(loss)}: give site.step a number, a tensor or nothing."

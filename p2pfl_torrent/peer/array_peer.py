@@ -29,6 +29,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource, choose_method
+from p2pfl_torrent.peer.local.loss_check import LossCheck
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.connectivity import describe_unreachable
 from p2pfl_torrent.peer.outputs.departures import describe_farewell
@@ -66,6 +67,7 @@ class ArrayPeer:
         model_bytes: of the tensors that it exchanges.
         failure: what has ended the user's block, if that runs in another thread and cancels this.
         start_note: says whose weights have replaced this peer's, if any have.
+        losses: follows the losses that the program gives.
         holds_reports: whether a report without scores waits for those of a trainer's validation.
     """
 
@@ -99,6 +101,7 @@ class ArrayPeer:
         self._is_drawn: bool | None = None  # in the round that `rounds` has yielded
         self.failure: BaseException | None = None
         self.start_note = ""
+        self.losses = LossCheck(config)
         self.holds_reports = False
         self._held: RoundReport | None = None
 
@@ -179,6 +182,13 @@ class ArrayPeer:
         if self._member is None or wait.members >= wait.wanted:
             return ""
         return self._how_others_join() if wait.members == 1 and not self._exchanges else ""
+
+    async def finish(self) -> None:
+        """End this peer's part in order, after the program's last round."""
+        self.release_report()
+        if (warning := self.losses.review()) is not None:
+            self.feed.emit(warning)
+        await self.member.finish()
 
     async def leave(self, error: BaseException) -> None:
         """Announce that this peer leaves after an error. Takes two seconds at most."""

@@ -156,7 +156,7 @@ class AsyncPeer:
         """
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = await trio.to_thread.run_sync(self._parts.score_if_due)
-        arrays = await trio.to_thread.run_sync(self._parts.read_update, samples)
+        arrays = await trio.to_thread.run_sync(self._parts.read_update, samples, values.get("loss"))
         self._inner.feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.
         with self._output.shown(EXCHANGING), keeping_subnormals():

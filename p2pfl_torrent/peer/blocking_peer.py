@@ -382,7 +382,7 @@ class Peer:
         samples = sample_count(num_samples)
         values = metric_values(metrics)
         before = self._parts.score_if_due()
-        arrays = self._parts.read_update(samples)
+        arrays = self._parts.read_update(samples, values.get("loss"))
         self._issue_warnings()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._call(self._inner.exchange, arrays, samples, values)

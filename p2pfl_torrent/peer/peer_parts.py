@@ -100,13 +100,14 @@ class PeerParts:
         self._close_if_over()
         self.model.begin(inner.round, start, is_trained=self._has_kept_checkpoint)
 
-    def read_update(self, samples: int) -> dict[str, Array]:
-        """Return the tensors to exchange, and check them if they will be shared."""
+    def read_update(self, samples: int, loss: float | None) -> dict[str, Array]:
+        """Return the tensors to exchange. If they will be shared, check them and keep the loss."""
         arrays = {**self.model.arrays(), **self._resumed_controls}
         self._resumed_controls = {}
         self._controls = self._controls_in(arrays)
         if samples and self.inner.is_drawn:
             self.model.check_update(arrays)
+            self.inner.losses.record(self.inner.round, loss)
             if not self.has_published():
                 self.output.check_training(partial(self.model.is_as_loaded, arrays))
             if self._checks_moving_average:

@@ -66,8 +66,7 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
                         swarm = await peer.join(nursery, swarm)
                         if swarm is None:
                             yield
-                            peer.release_report()
-                            await peer.member.finish()
+                            await peer.finish()
                     except BaseException as error:  # noqa: BLE001 - raised below, outside the nursery
                         failure, swarm = error, None
                         with trio.CancelScope(shield=True):

@@ -74,6 +74,11 @@ class ScheduleLink:
         if self._parts is not None:
             self._parts.inner.member.expect_metrics_every(rounds)
 
+    def set_end_loss(self, loss: float | None) -> None:
+        """Set ``LossCheck.end_loss`` for the next exchange."""
+        if self._parts is not None:
+            self._parts.inner.losses.end_loss = loss
+
     def print(self, text: str) -> None:
         """Print a line at rank 0, if progress is shown."""
         if self._parts is not None:

@@ -13,6 +13,7 @@ POOR_MODEL = frozenset(
         "unlike statistics",
         "uncorrected",
         "outlier",
+        "failed site",
         "trained outside",
         "copies of the weights",
         "unfrozen",

@@ -77,6 +77,7 @@ def delete_swarm(state_dir: Path) -> None:
         "members.json",
         "absences.json",
         "plan.json",
+        "losses.json",
         "model.json",
         "genesis.json",
     )

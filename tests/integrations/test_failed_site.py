@@ -1,0 +1,103 @@
+"""A small site is told if the swarm's model fails it, however its program drives the peer."""
+
+import json
+
+import pytest
+
+from p2pfl_torrent import attach, join
+from p2pfl_torrent.peer.local.loss_check import LossCheck
+from p2pfl_torrent.report.highlights import findings
+from p2pfl_torrent.report.load_run import load_run
+from tests.integrations.test_delivered_model import recorded_warnings
+from tests.integrations.test_site import ALONE, together
+
+ROUNDS = 6
+STEPS = 6
+SAMPLES = (100, 1)
+WARNING = "The swarm's model may fit this site's data badly"
+
+
+def descend(model, goal, round):
+    """Take a step on a squared error and return that. In the last rounds, the rate is 0."""
+    error = goal - model.value
+    model.learn(0.5 * error if round < ROUNDS - 1 else 0)
+    return error**2
+
+
+def with_attach(goals, *, last_round=ROUNDS, folder=None):
+    def program(number, model, options):
+        if folder is not None:
+            options = options | {
+                "storage__state_dir": str(folder / f"state-{number}"),
+                "storage__run_dir": str(folder / "logs" / str(number)),
+            }
+        site = attach(model, num_samples=SAMPLES[number], steps_per_round=STEPS, **options)
+        while site.steps_done < last_round * STEPS:
+            site.step(descend(model, goals[number], site.steps_done // STEPS + 1))
+        site.close()
+
+    return program
+
+
+def with_join(goals):
+    def program(number, model, options):
+        with join(model, **options) as peer:
+            for round in peer.rounds():
+                losses = [descend(model, goals[number], round) for _ in range(STEPS)]
+                peer.exchange(SAMPLES[number], metrics={"loss": sum(losses) / STEPS})
+
+    return program
+
+
+def warnings_of(program, **keys):
+    with recorded_warnings() as messages:
+        together(program, **{"rounds": ROUNDS} | keys)
+    return [message for message in messages if message.startswith(WARNING)]
+
+
+@pytest.mark.parametrize("caller", [with_attach, with_join])
+def test_only_the_small_site_with_another_goal_is_warned(caller):
+    (message,) = warnings_of(caller([1, -9]))
+    assert "its training loss was 98 in the last round" in message
+    assert "standardise the inputs at each site or set federate.drift_correction: auto" in message
+    assert warnings_of(caller([1, 1])) == []
+
+
+def test_the_correction_of_drift_is_not_advised_where_it_is_refused():
+    (message,) = warnings_of(with_attach([1, -9]), federate__overlap=True)
+    assert "drift" not in message
+
+
+def test_a_loop_that_ends_early_is_warned():
+    assert len(warnings_of(with_attach([1, -9], last_round=ROUNDS - 1))) == 1
+
+
+def test_the_losses_outlast_a_restart_and_the_page_shows_the_warning(tmp_path):
+    assert warnings_of(with_attach([1, -9], last_round=4, folder=tmp_path), rounds=4) == []
+    (message,) = warnings_of(with_attach([1, -9], folder=tmp_path))
+    assert f"1 warned: {message}" in findings(load_run(tmp_path / "logs"))[0]
+
+
+@pytest.mark.parametrize("stored", ["", json.dumps({"version": 2}), "[" * 5000])
+def test_a_damaged_history_is_begun_anew(stored, tmp_path):
+    warnings_of(with_attach([1, -9], last_round=4, folder=tmp_path), rounds=4)
+    (tmp_path / "state-1" / "losses.json").write_text(stored)
+    assert warnings_of(with_attach([1, -9], folder=tmp_path)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # the trainers' own
+@pytest.mark.parametrize("kind", ["huggingface", "lightning"])
+def test_a_callback_knows_the_loss_at_the_end_of_a_round(kind, tmp_path, monkeypatch):
+    jobs = pytest.importorskip("tests.integrations.jobs")
+    recorded = []
+    monkeypatch.setattr(
+        LossCheck, "record", lambda self, round, loss: recorded.append((loss, self.end_loss))
+    )
+    # A job's loss is 0 in its first step, and falls by 1 in each.
+    job = jobs.Job(kind, tmp_path, {"num_samples": 1, **ALONE}, epochs=2, batches=12, saves=100)
+    job.run()
+    if kind == "huggingface" and not hasattr(job._trainer, "_tr_loss"):
+        assert recorded == [(-5.5, None), (-17.5, None)]  # transformers 4 hides single steps
+    else:
+        assert recorded == [(-5.5, -10.5), (-17.5, -22.5)]
