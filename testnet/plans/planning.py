@@ -321,7 +321,9 @@ class _Planner:
         wanted = {n: self.fleet.profiles[device].cpus or 0.0 for n, device in _devices(self.fleet)}
         most = min(largest, max(wanted.values()))
         least = min(most, self.machine.cores)
-        for cores in (most, *range(math.ceil(most) - 1, math.ceil(least) - 1, -1)):
+        fewer = range(math.ceil(most) - 1, math.ceil(least) - 1, -1)
+        choices: list[float] = [most, *fewer]
+        for cores in choices:
             demands = {number: Demand(min(cores, each)) for number, each in wanted.items()}
             if placement.has_room(demands, self.cluster):
                 return cores
