@@ -17,7 +17,7 @@ from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import SMALL_BYTES, MergedRound
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.weights.piece_download import MAX_SENDERS
+from p2pfl_torrent.peer.weights.download_progress import MAX_SENDERS
 from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.peer.weights.state_fetcher import Patching, StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store
