@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault, draw_case
+from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault, draw_case, with_holds
 from tests.virtual.found_cases import FOUND
 from tests.virtual.runner import open_runner
 
@@ -36,7 +36,8 @@ def passes(run):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_seed_passes(seed, run):
-    assert not run(draw_case(seed)).problems, f"see python -m tests.virtual --seed {seed} --log"
+    outcome = run(with_holds(draw_case(seed)))
+    assert not outcome.problems, f"see python -m tests.virtual --seed {seed} --log"
 
 
 @pytest.mark.first_level

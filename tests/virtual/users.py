@@ -23,7 +23,8 @@ def follow_advice_to_restart(sites: Sequence[Site], nursery: trio.Nursery) -> No
     for site in sites:
         if not site.is_gone and (chosen := _asked_for(site, ended)):
             site.note(f"USER: starts {', '.join(each.name for each in chosen)} again")
-            site.printed.clear()
+            # A site that is just ending its rounds still needs all sites to be started again.
+            site.printed = [line for line in site.printed if START_ALL in line.lower()]
             for each in chosen:
                 each.start(nursery)
             return
