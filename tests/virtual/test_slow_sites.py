@@ -63,6 +63,12 @@ def test_one_slow_round_does_not_leave_a_device_out_of_the_mode_reduce(run):
     assert "s3" in depths(outcome, 5).keys() & depths(outcome, 6).keys()
 
 
+def test_an_owner_offers_no_more_layers_than_its_uplink_sends_in_time(run):
+    link = Link(128 * KBIT, downlink_factor=4)
+    outcome = run(case_with(link, route="reduce", deadline=30, width=490, rounds=4))
+    assert all(depths(outcome, round).keys() == {"s0", "s1", "s2", "s3"} for round in (1, 2, 3))
+
+
 def test_fast_sites_send_four_percent_beside_a_slow_one(run):
     outcome = run(case_with(Link(64 * KBIT), route="mesh", sites=5, deadline=None, rounds=6))
     assert all(4 <= depths(outcome, 5)[f"s{site}"] < 100 for site in range(4))

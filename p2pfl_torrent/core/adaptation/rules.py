@@ -274,7 +274,7 @@ def order_delegates(members: Sequence[PeerId], uplinks: Mapping[PeerId, int]) ->
 # --- what an owner offers to leads ---------------------------------------------------------------
 
 DEPTH_MARGIN = 2  # layers more and fewer than counted last; each about doubles the bytes
-ALL_SLOW = "the members' uplinks would not carry more by the deadline"
+SLOW_UPLINKS = "the uplinks would not carry more by the deadline"
 SAFE_SHARE = EXACT_SHARE / 10  # of the time until a deadline that an update must not miss
 
 
@@ -303,13 +303,24 @@ def affordable_depth(seen: Observations, layout: Layout, timeout: float) -> int:
     Args:
         timeout: of the exchange; infinite if the user has not set one.
     """
-    depth = max(MIN_AVERAGE_DEPTH, layout.num_layers)
-    if layout.compression.progressive_share:
-        return depth
     uplink = fmean(seen.uplinks.values() or [math.inf])
-    share = SPREAD_SHARE * timeout * uplink / (2 * exact_bytes(layout))
-    while depth > MIN_AVERAGE_DEPTH and layout.compression.layers.shares[depth] > share:
-        depth -= 1
+    return max(MIN_AVERAGE_DEPTH, sendable_depth(layout, uplink / 2, timeout))
+
+
+def sendable_depth(layout: Layout, uplink: float, timeout: float) -> int:
+    """Return the most layers that an uplink sends well within a deadline; at least one.
+
+    Leads request all layers that are offered. Those that come too late still block the link in the
+    next round, and would make their owner late in that round too.
+
+    Args:
+        timeout: as in ``affordable_depth``.
+    """
+    depth = layout.num_layers
+    if not layout.compression.progressive_share:
+        share = SPREAD_SHARE * timeout * uplink / exact_bytes(layout)
+        while depth > 1 and layout.compression.layers.shares[depth] > share:
+            depth -= 1
     return depth
 
 
@@ -322,7 +333,7 @@ def choose_layers(
 
     Args:
         last: None before the last round.
-        most: the result of ``affordable_depth``.
+        most: the lesser of ``affordable_depth`` and the owner's ``sendable_depth``.
     """
     counted = seen.counted_depths
     is_asked = bool(layout.compression.progressive_share)
@@ -339,7 +350,7 @@ def choose_layers(
     if is_asked:  # leads wait for all layers
         return Choice(sorted({*depths, layout.num_layers}), choose_layers, ASKED)
     if most < layout.num_layers:
-        reason = ALL_SLOW
+        reason = SLOW_UPLINKS
     elif not counted:
         reason = "it has not seen yet what the links deliver"
     elif median_low(counted) == EXACT and seen.was_exact_slow:
@@ -547,7 +558,7 @@ def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float, most: int)
         while depth > MIN_AVERAGE_DEPTH and compression.layers.shares[depth] * exact > allowed:
             depth -= 1
     if most < depth:
-        return Choice(most, choose_average_depth, ALL_SLOW)
+        return Choice(most, choose_average_depth, SLOW_UPLINKS)
     reason = "a member's downlink would hold up the round with more" if depth < usual else ""
     return Choice(depth, choose_average_depth, reason)
 

@@ -33,9 +33,12 @@ def slowest_downlink(exchange: ExchangeState) -> float:
 
 def affordable_depth(exchange: ExchangeState) -> int:
     """Return the most layers that updates and averages should have."""
+    return rules.affordable_depth(exchange.seen, exchange.layout, _timeout(exchange))
+
+
+def _timeout(exchange: ExchangeState) -> float:
     terms = exchange.round_terms
-    timeout = terms.exchange_timeout if terms.is_set("exchange_timeout") else math.inf
-    return rules.affordable_depth(exchange.seen, exchange.layout, timeout)
+    return terms.exchange_timeout if terms.is_set("exchange_timeout") else math.inf
 
 
 def _least_downlink(exchange: ExchangeState) -> float:
@@ -95,6 +98,10 @@ class Planner:
         seen.downlinks[exchange.local] = seen.downlink
         last = self._last_round(now)
         most = affordable_depth(exchange)
+        # A member whose layers have all counted has the uplink for them, whatever its estimate.
+        if min(seen.counted_depths, default=0) < exchange.layout.num_layers:
+            uplink = self.uplinks.reported(exchange.round).get(exchange.local, math.inf)
+            most = min(most, rules.sendable_depth(exchange.layout, uplink, _timeout(exchange)))
         layers = rules.choose_layers(seen, exchange.layout, exchange.round, last, most)
         text = " or ".join(map(describe_depth, [*layers.value[-1:], EXACT]))
         exchange.choices.add(exchange.round, "update", text, layers)
