@@ -57,7 +57,7 @@ def test_a_site_counts_only_those_of_its_own_chunks_that_the_others_count(run):
 
 
 def test_one_slow_round_does_not_leave_a_device_out_of_the_mode_reduce(run):
-    link = Link(512 * KBIT, (2,), 32 * KBIT, downlink_factor=4)
+    link = Link(512 * KBIT, (2,), 64 * KBIT, downlink_factor=4)
     outcome = run(case_with(link, route="reduce", deadline=20, width=512, rounds=7))
     assert "s3" not in depths(outcome, 2)
     assert "s3" in depths(outcome, 5).keys() & depths(outcome, 6).keys()
