@@ -60,6 +60,7 @@ class SumCall:
         self._masking, self._masker, self._bind = masking, masker, bind
         self._replaces_offer = replaces_offer
         self._declined: set[PeerId] = set()  # leads that have had to ask for the offer again
+        self._refreshed: set[PeerId] = set()  # those that have done so
         self._asked: set[PeerId] = set()  # members that have not responded to a request yet
         self._is_collecting = self._is_unmasking = False
         self._lacking: set[PeerId] = set()  # members to which this one must send the result
@@ -103,10 +104,13 @@ class SumCall:
             return self.result
         if isinstance(request, m.Offer):
             self._take_status(member, request)
+            if member in self._declined:
+                self._refreshed.add(member)
             return self._offer
         if member != self._local:
-            # The lead may still have the cancelled call's offer. If it is declined, it asks again.
-            if self._replaces_offer and member not in self._declined:
+            # The lead may still have the cancelled call's offer. If it is declined, it forgets that
+            # offer and asks again, unless a delayed copy of it arrives first.
+            if self._replaces_offer and member not in self._refreshed:
                 self._declined.add(member)
                 return m.Declined(is_final=False)
             # Of two leads, the first goes on, unless the other has all values already.
