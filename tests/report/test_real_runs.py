@@ -346,7 +346,7 @@ def test_rounds_that_a_slow_link_has_cut_short(page_of):
     assert page.plots["completeness"].caption.startswith("In 3 of 3 rounds")
     assert page.sentences[0].endswith("2 of 3 counted in rounds 1-3 (without s2).")
     assert page.says("The average was partial in every round.")
-    assert page.says("After round 3 the peers hold 2 different models.")
+    assert page.says("All 3 peers hold the same model after round 3.")  # by the final download
     assert page.says("s2 was alone in rounds 2-3")
     assert any(each.startswith("s2's link was slow") for each in findings(page.run)[0])
     assert not page.says("Most links were slow")
@@ -387,16 +387,26 @@ def test_lossy_rounds_are_named_with_the_setting_that_makes_them_exact(page_of):
 
 
 @pytest.mark.parametrize(
-    ("name", "sentence", "is_marked"),
+    ("name", "beginnings", "is_marked"),
     [
-        ("leaves", "s2 left in round 2: its training ended before that of the others.", True),
-        ("is killed", "The log of s2 ends in round 2: it was killed, or still runs.", True),
-        ("restarts", "s2 was restarted.", False),
+        ("leaves", ["s2 left in round 2: its training ended before that of the others."], True),
+        (
+            "is killed",
+            [
+                "Some training may have been lost: nothing arrived from s2 in the last 2 rounds",
+                "The log of s2 ends in round 2: it was killed, or still runs.",
+            ],
+            True,
+        ),
+        ("restarts", ["s2 was too late in round 3 and caught up", "s2 was restarted."], False),
     ],
+    ids=["leaves", "is killed", "restarts"],
 )
-def test_the_fate_of_a_site(page_of, name, sentence, is_marked):
+def test_the_fate_of_a_site(page_of, name, beginnings, is_marked):
     page = page_of(name)
-    assert [each for each in page.sentences[1:] if "s2" in each] == [sentence]
+    sentences = [each for each in page.sentences[1:] if "s2" in each]
+    assert len(sentences) == len(beginnings)
+    assert all(map(str.startswith, sentences, beginnings))
     assert page.sentences[0].endswith("2 of 3 counted in rounds 2-3 (without s2).")
     rows = attendance_rows(rounds_by_member(page.run, round_attendance(page.run)))
     assert [row[:2] for row in rows] == [("s0", "1-3"), ("s1", "1-3"), ("s2", "1")]
