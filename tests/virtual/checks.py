@@ -74,6 +74,12 @@ def _spoilt_rounds(case: Case, sites: Sequence[Site]) -> set[int]:
     return restarts if case.is_secure else set()
 
 
+def _averaged_rounds(sites: Sequence[Site]) -> set[int]:
+    history = (event for site in sites for _, event in site.history)
+    reports = (event.report for event in history if isinstance(event, events.RoundFinished))
+    return {report.round for report in reports if report.counted}
+
+
 def _one_model(sites: Sequence[Site]) -> Iterator[str]:
     if len({tuple(site.final[name].tobytes() for name in TENSORS) for site in sites}) > 1:
         yield "the final models differ"
@@ -86,12 +92,13 @@ def _is_warned(site: Site) -> bool:
 
 def _everybody_counts(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[str]:
     """Check that the model and the sums are those of an undisturbed run."""
+    lost = _spoilt_rounds(case, sites) - _averaged_rounds(sites)
     for round, trainers in ledger.trainers.items():
         if round in _spoilt_rounds(case, sites):
             continue
         if len(trainers) != case.settings.get("federate.sample", len(sites)):
             yield f"the sites {sorted(trainers)} have trained round {round}"
-        yield from ledger.errors(sites[0].final, round)
+        yield from ledger.errors(sites[0].final, round, lost=lost)
         # A schedule skips the steps of a site that is not drawn, and so its sums.
         callers = range(len(sites)) if case.program == "rounds" else trainers
         expected = sum(round << number for number in callers)

@@ -49,17 +49,21 @@ class Ledger:
             values[self._places(site, round)] += STEP / parts
         return trained
 
-    def errors(self, final: Weights, round: int, excused: Collection[int] = ()) -> Iterator[str]:
+    def errors(
+        self, final: Weights, round: int, excused: Collection[int] = (), lost: Collection[int] = ()
+    ) -> Iterator[str]:
         """Describe where a model differs from FedAvg in the trainings of a round.
 
         Args:
             excused: sites that may be missing, which raises the shares of the others. A training
                 of an earlier round may also count in this one, which lowers them.
+            lost: rounds without an average, which take no outer step.
         """
         starts = map(self.start_weights, range(self._sites))
         changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)
         change = min(changes, key=lambda each: np.abs(each).sum())  # any site may be the founder
-        change /= sum(self._momentum**power for power in range(self._rounds - round + 2))
+        later_steps = sum(later not in lost for later in range(round + 1, self._rounds + 1))
+        change /= sum(self._momentum**power for power in range(later_steps + 2))
         trainers = self.trainers[round]
         for site in sorted(set(range(self._sites)) - set(excused)):
             least = most = 0.0

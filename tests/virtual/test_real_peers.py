@@ -46,6 +46,12 @@ def test_a_case_that_has_failed_passes(name, run):
     assert not run(FOUND[name]).problems
 
 
+@pytest.mark.xfail(reason="after a restart, a site waits without printing why")
+@pytest.mark.parametrize("seed", [82090, 82101])
+def test_a_wait_after_a_restart_is_explained(seed, run):
+    assert not run(with_holds(draw_case(seed))).problems
+
+
 # --- the tool -----------------------------------------------------------------------------------
 
 
@@ -71,6 +77,10 @@ def test_a_fault_that_was_not_injected_is_reported(run):
 def test_a_model_that_is_not_fedavgs_is_reported(run):
     outcome = run(Case((1, 1, 1), rounds=1, settings={"federate.aggregator": "fedmedian"}))
     assert "s2 has a share of 0.000 to 0.000 in round 1, and 0.500 with FedAvg" in outcome.problems
+
+
+def test_a_lost_round_is_not_expected_to_take_an_outer_step(run):
+    assert not run(draw_case(82187)).problems
 
 
 def test_a_round_that_does_not_wait_is_reported(run):
