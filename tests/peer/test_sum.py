@@ -11,6 +11,7 @@ import trio
 
 from p2pfl_torrent import Peer, SumError
 from p2pfl_torrent.core.value_sums.attendance import SumAttendance
+from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.report.html_page import html_page
 from p2pfl_torrent.report.load_run import load_run
 from tests.peer.sites import NOISE, SECURE, Sites, nudge
@@ -142,23 +143,36 @@ async def test_a_site_without_values_gets_the_sum_and_a_cancelled_call_is_repeat
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("arrives_again", [False, True], ids=["early offer", "delayed offer"])
 async def test_a_lead_does_not_sum_new_values_under_the_offer_of_a_cancelled_call(
-    tmp_path, monkeypatch
+    arrives_again, tmp_path, monkeypatch
 ):
     sites, is_offered, is_repeated = Sites(tmp_path, 3, AUTO), trio.Event(), trio.Event()
     lead, cancels, _ = sorted(sites.ids)
     record, to_ask = SumAttendance.record, SumAttendance.to_ask
+    pause = SumCall._pause
+    offers = []
+    has_arrived = trio.Event()
 
     def record_and_tell(self, member, offer):
         record(self, member, offer)
         if (self._local, member) == (lead, cancels):
+            offers.append(offer)
             is_offered.set()
+
+    async def receive_first_offer_and_pause(self):
+        """The lead pauses after it has been declined. A request may have been under way so long."""
+        if arrives_again and self._local == lead and not has_arrived.is_set():
+            has_arrived.set()
+            await self.answer(cancels, offers[0])
+        await pause(self)
 
     def hold_back_offers(self, now):
         return [] if self._local == cancels else to_ask(self, now)
 
     monkeypatch.setattr(SumAttendance, "record", record_and_tell)
     monkeypatch.setattr(SumAttendance, "to_ask", hold_back_offers)
+    monkeypatch.setattr(SumCall, "_pause", receive_first_offer_and_pause)
 
     async def program(site):
         if sites.ids[site.number] == cancels:
