@@ -212,7 +212,11 @@ def test_a_validation_that_does_not_improve_ends_the_run(trainer, tmp_path):
     assert [report.best_round for report in run.callback.reports] == [None, 1, 1]
     loss = run.model(torch.stack([row["x"] for row in DATA]))["loss"].item()
     assert run.callback.reports[-1].shared_metrics == {"eval_loss": pytest.approx(loss)}
-    assert run.warnings == ""
+    if trainer == "huggingface":  # an epoch lasts one and a half rounds
+        assert run.warnings.startswith("The trainer validates every 1 to 2 rounds")
+        assert run.warnings.endswith(" of 2 rounds.")
+    else:
+        assert run.warnings == ""
 
 
 @both_forms
