@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         UpdateError,
     )
     from p2pfl_torrent.core.membership.credentials import CredentialError
+    from p2pfl_torrent.core.membership.registered_topologies import register_topology
     from p2pfl_torrent.core.model.aggregators import (
         AggregationTerms,
         Aggregator,
@@ -94,13 +95,14 @@ __all__ = [
     "Site",
     "attach",
     "join",
-    # importance, control variates, aggregators
+    # importance, control variates, aggregators, topologies
     "AggregationTerms",
     "Aggregator",
     "GradientStats",
     "Scaffold",
     "register_aggregator",
     "register_importance",
+    "register_topology",
     # reports of rounds, and snapshots of a peer
     "Ban",
     "NeighbourStatistics",
@@ -201,6 +203,8 @@ def _load(name: str) -> Any:
         from p2pfl_torrent.core import errors as home
     elif name == "register_importance":
         from p2pfl_torrent.core.model import importance as home
+    elif name == "register_topology":
+        from p2pfl_torrent.core.membership import registered_topologies as home
     elif name == "HuggingFaceCallback":
         from p2pfl_torrent.integrations import huggingface as home
     elif name == "LightningCallback":

@@ -33,6 +33,7 @@ GROUPS = {
         "GradientStats",
         "Scaffold",
         "register_importance",
+        "register_topology",
         "register_aggregator",
         "Aggregator",
         "AggregationTerms",

@@ -107,7 +107,11 @@ def _fleet(command: argparse.ArgumentParser, *, backend: bool = True) -> None:
     add("--peers", "--clients", dest="clients", type=int, metavar="N",
         help="number of peers; devices keep their shares")  # fmt: skip
     add("--rounds", type=int, metavar="R", help="number of rounds")
-    add("--topology", metavar="T", help="mesh, star, ring, tree, full, groups or custom")
+    add(
+        "--topology",
+        metavar="T",
+        help="mesh, star, ring, tree, full, groups, custom, or a name that the program registers",
+    )
     add("--seed", type=int, metavar="S", help="seed of the fleet, and swarm.seed")
     add("--set", dest="settings", type=_setting, action="append", default=[], metavar="KEY=VALUE",
         help="set a key of the configuration or of the fleet; repeatable")  # fmt: skip

@@ -99,6 +99,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.fixture
+def no_topologies(monkeypatch: pytest.MonkeyPatch) -> dict[str, object]:
+    """Give a test an empty registry of topologies, which is dropped after it."""
+    functions: dict[str, object] = {}
+    monkeypatch.setattr("p2pfl_torrent.core.membership.registered_topologies._functions", functions)
+    return functions
+
+
 @pytest.fixture(autouse=True, scope="module")
 def _freeze_late_imports() -> Generator[None]:
     """Do the same for large libraries that tests import: trainers collect garbage at each start."""

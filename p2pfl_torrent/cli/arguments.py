@@ -116,6 +116,12 @@ def _add_config_argument(command: argparse.ArgumentParser) -> None:
         "those in the first")  # fmt: skip
 
 
+def _add_import_option(command: argparse.ArgumentParser) -> None:
+    command.add_argument("--import", action="append", dest="imports", metavar="FILE",
+        help="Python file to run first, which registers a topology, aggregator or importance "
+        "method that the configuration names; repeatable")  # fmt: skip
+
+
 def _add_json_option(command: argparse.ArgumentParser, what: str) -> None:
     command.add_argument(
         "--json", metavar="FILE", help=f"write {what} as JSON; - is standard output"
@@ -201,6 +207,7 @@ def _next(commands: Any) -> None:
         help="start from the model before round N, which was far out of line")  # fmt: skip
     add("--authority", metavar="DIR", help="directory of the key that invites, if there is one")
     _add_consortium_options(command)
+    _add_import_option(command)
 
 
 def _topology(commands: Any) -> None:
@@ -217,6 +224,7 @@ def _topology(commands: Any) -> None:
     add("--round", type=_whole_number(1), default=1, metavar="R",
         help="round to show, if topology.redraw is on (1)")  # fmt: skip
     _add_link_options(command)
+    _add_import_option(command)
     _add_json_option(command, "the overlay")
 
 
@@ -232,6 +240,7 @@ def _doctor(commands: Any) -> None:
         help="also train two small peers on the GPU, or on a device such as cuda:1, "
         "and check them against the CPU")  # fmt: skip
     _add_link_options(command)
+    _add_import_option(command)
     _add_json_option(command, "every finding")
 
 
@@ -320,6 +329,7 @@ def _join(commands: Any) -> None:
     )  # fmt: skip
     add = command.add_argument
     _add_config_argument(command)
+    _add_import_option(command)
     add("--bootstrap", action="append", metavar="MULTIADDR",
         help="peer to join through, repeatable (the configuration's)")  # fmt: skip
     add("--listen", action="append", metavar="MULTIADDR", help="address to listen on, repeatable")
@@ -360,6 +370,7 @@ def _invite(commands: Any) -> None:
         help="directory of the inviting key, from `p2pfl-torrent id`")  # fmt: skip
     add("--days", type=_positive_number("days", CENTURY_DAYS), default=30.0, metavar="N",
         help="days until the invitation expires (30)")  # fmt: skip
+    _add_import_option(command)
     add("--output", metavar="FILE", help="write the invitation to a file instead of printing it")
     add("--revoke", action="store_true",
         help="revoke the peer's invitation, and send that to the swarm")  # fmt: skip

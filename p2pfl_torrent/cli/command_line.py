@@ -13,6 +13,7 @@ from types import FrameType
 from p2pfl_torrent.cli.arguments import parse_arguments
 from p2pfl_torrent.cli.exit_status import FAILURE, INTERRUPTED, run_command
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
+from p2pfl_torrent.cli.own_methods import run_with_imports
 
 
 def _load_command(name: str) -> Callable[[Namespace], int]:
@@ -52,6 +53,11 @@ def _load_command(name: str) -> Callable[[Namespace], int]:
     return run
 
 
+def _run(arguments: Namespace) -> int:
+    command = _load_command(arguments.command)
+    return run_with_imports(command, arguments) if "imports" in arguments else command(arguments)
+
+
 def _print_completion(arguments: Namespace) -> int:
     """Print a shell script that completes commands with Tab."""
     import argcomplete
@@ -74,11 +80,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with _interruptible(exits_after=argv is None):
             exit_with_parent()
-            return run_command(
-                "p2pfl-torrent",
-                lambda: _load_command(arguments.command)(arguments),
-                debug=arguments.debug,
-            )
+            return run_command("p2pfl-torrent", lambda: _run(arguments), debug=arguments.debug)
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:

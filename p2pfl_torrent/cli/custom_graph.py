@@ -26,10 +26,13 @@ class GraphChanges:
     added: Sequence[Link] = ()
     made_mutual: Sequence[Link] = ()
 
-    def describe_added(self, *, is_example: bool = False) -> str:
+    def describe_added(
+        self, graph: str = "topology.custom_graph", *, is_example: bool = False
+    ) -> str:
         """Return a sentence about the added links; "" if there are none.
 
         Args:
+            graph: what the sentence calls the graph.
             is_example: whether the real PeerIds are unknown, which decide where links are added.
         """
         if not self.added:
@@ -37,7 +40,7 @@ class GraphChanges:
         what = "a link" if len(self.added) == 1 else f"{len(self.added)} links"
         which = f", such as {_listed(self.added)}" if is_example else f": {_listed(self.added)}"
         return (
-            f"topology.custom_graph is not connected, so the peers add {what}{which}. Connect its "
+            f"{graph} is not connected, so the peers add {what}{which}. Connect its "
             f"{len(self.added) + 1} parts yourself, or run them as separate swarms."
         )
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import product
-from typing import get_args, get_type_hints
 
 from p2pfl_torrent.config.combination_checks import check_config
 from p2pfl_torrent.config.config_schema import TopologySection
@@ -16,6 +15,7 @@ from p2pfl_torrent.config.sections import Config, Sections
 from p2pfl_torrent.config.stages import unread_keys
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.membership.registered_topologies import BUILT_IN
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
@@ -86,7 +86,7 @@ def adopt_choice(config: Config, theirs: Terms) -> Config:
     unchanged if it does not have ``auto``, or if that choice does not fit it.
     """
     route, overlay = MODES.get(theirs.mode), theirs.topology.type
-    overlays = get_args(get_type_hints(TopologySection)["type"])
+    overlays = (*BUILT_IN, config.topology.type)
     if not (is_auto(config) and route and route.has_common_model and overlay in overlays):
         return config
     names = (part.partition(":")[0] for part in theirs.compression.split("+"))

@@ -12,7 +12,12 @@ from p2pfl_torrent.config.sections import Sections, aggregation_terms
 from p2pfl_torrent.config.site_settings import check_sites, missing_members
 from p2pfl_torrent.config.stages import check_stages
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.membership.overlay_topology import min_neighbours, validate_topology
+from p2pfl_torrent.core.membership.overlay_topology import (
+    min_neighbours,
+    topology_of_round,
+    validate_topology,
+)
+from p2pfl_torrent.core.membership.registered_topologies import is_registered, topology_names
 from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator
 from p2pfl_torrent.core.model.importance import check_importance_method
 from p2pfl_torrent.core.routes import MODES
@@ -25,6 +30,7 @@ def check_config(config: Sections) -> None:
     check_sites(config)
     _check_admission(config)
     check_importance_method(config.chunk.importance_method)
+    _check_topology_name(config.topology.type)
     federate = config.federate
     if federate.min_members > max(2, federate.client_num):
         raise ConfigError(
@@ -76,14 +82,15 @@ def _check_num_updates(config: Sections, aggregator: Aggregator) -> None:
     """Check that each peer receives enough versions of a chunk for a robust aggregator."""
     federate = config.federate
     mode = MODES[federate.mode]
-    if mode.has_common_model:
-        return
-    near = min_neighbours(config.topology_terms(), federate.client_num)
-    share = federate.fragment_share
-    versions = 1 + mode.updates_per_round(near, federate.client_num, share)
     needed = aggregator.least
     if federate.aggregator in ("krum", "multi_krum"):
         needed = 2 * federate.byzantine + 3
+    if mode.has_common_model or needed <= 1:
+        return
+    first = topology_of_round(config.topology_terms(), config.swarm.seed, 1, federate.client_num)
+    near = min_neighbours(first, federate.client_num)
+    share = federate.fragment_share
+    versions = 1 + mode.updates_per_round(near, federate.client_num, share)
     if versions < needed:
         keys = "topology" if mode.fetches_whole_updates else "topology, federate.fragment_share"
         raise ConfigError(
@@ -121,9 +128,18 @@ def _check_admission(config: Sections) -> None:
             )
 
 
+def _check_topology_name(name: str) -> None:
+    if name not in topology_names():
+        raise ConfigError(
+            f"topology.type may not be {quoted(name)}: use {' or '.join(topology_names())}, or "
+            "register it first (register_topology)."
+        )
+
+
 def _check_topology(config: Sections) -> None:
     topology = config.topology
-    if topology.use and topology.type != "custom" and (topology.custom_graph or topology.members):
+    has_unread_members = topology.members and not is_registered(topology.type)
+    if topology.use and topology.type != "custom" and (topology.custom_graph or has_unread_members):
         unread = "custom_graph" if topology.custom_graph else "members"
         raise ConfigError(
             f"topology.{unread} is given, but topology.type is {topology.type}: make the type "

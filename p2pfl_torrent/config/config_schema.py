@@ -13,6 +13,7 @@ from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.genesis import CRITICAL_SHARE
 from p2pfl_torrent.core.membership.credentials import MAX_AUTHORITIES, TEXT_PREFIX, Policy
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
+from p2pfl_torrent.core.membership.registered_topologies import BUILT_IN, topology_names
 from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.compression import MAX_ZSTD_LEVEL
 from p2pfl_torrent.core.model.importance import MAX_METHOD_NAME, importance_methods
@@ -68,6 +69,7 @@ def config_key(
     bounds: Bounds = Bounds(),
     normalize: Callable[[str], str | list[str]] | None = None,
     unit: QuantityKind | None = None,
+    choices: tuple[str, ...] = (),
 ) -> Any:
     """Define a configuration key.
 
@@ -78,10 +80,11 @@ def config_key(
         normalize: converts a string to a standard form, such as an absolute path. It may split
             an entry of a list, and raise ValueError with the end of a sentence about the key.
         unit: the kind of quantity, if a value may be written with a unit.
+        choices: the built-in values of a text for which a program can register others.
     """
     metadata = {
         "scope": scope, "meaning": meaning, "why": why, "bounds": bounds, "normalize": normalize,
-        "unit": unit,
+        "unit": unit, "choices": choices,
     }  # fmt: skip
     if isinstance(default, (list, dict)):
         return field(default_factory=lambda: type(default)(default), metadata=metadata)
@@ -143,6 +146,10 @@ def _aggregator(text: str) -> str:
 
 def _method(text: str) -> str:
     return match_word(text, importance_methods())
+
+
+def _topology(text: str) -> str:
+    return match_word(text, topology_names())
 
 
 def section(kind: type[Any]) -> Any:
@@ -454,8 +461,13 @@ class TopologySection:
     """Which members are neighbours."""
 
     use: bool = shared_key(True, "false: everybody is everybody's neighbour", "fewer connections")
-    type: Literal["star", "ring", "mesh", "tree", "full", "groups", "custom"] = shared_key(
-        "mesh", "who is whose neighbour; docs/reference/modes.md compares them", "spreads the load"
+    type: str = shared_key(
+        "mesh",
+        "who is whose neighbour; docs/reference/modes.md compares them, and shows how to register "
+        "your own",
+        "spreads the load",
+        normalize=_topology,
+        choices=BUILT_IN,
     )
     connections: int = shared_key(
         3,
@@ -486,7 +498,7 @@ class TopologySection:
     )
     members: list[str] = shared_key(
         [],
-        "for `custom`: PeerIds of members 1, 2, ...; empty: whoever joins",
+        "for `custom` or a registered type: PeerIds of members 1, 2, ...; empty: whoever joins",
         "works without knowing the PeerIds",
         Bounds(most=MAX_MEMBERS),
         normalize=_entries,

@@ -65,6 +65,7 @@ def yaml_with_comments(header: str, written: Settings, commented: Settings) -> s
         margin = "  " * len(groups)
         meaning = item.metadata["meaning"]
         choices = [choice for choice in get_args(hint) if isinstance(choice, str)]
+        choices += item.metadata["choices"]
         if choices and not all(choice in meaning for choice in choices):
             meaning = f"{meaning}; one of {', '.join(choices)}"
         lines += textwrap.wrap(
@@ -115,9 +116,10 @@ def list_keys() -> Iterator[KeyReference]:
     """Yield all keys in the order of the schema."""
     for path, item, hint in iterate_keys(PeerConfig):
         bounds = str(item.metadata["bounds"])
+        type_name = " or ".join(item.metadata["choices"]) or _type_name(hint)
         yield KeyReference(
             path,
-            f"{_type_name(hint)}{_unit(hint) if bounds else ''}{bounds}",
+            f"{type_name}{_unit(hint) if bounds else ''}{bounds}",
             _default_text(item),
             item.metadata["scope"],
             item.metadata["meaning"],

@@ -40,6 +40,11 @@ from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
+from p2pfl_torrent.core.membership.overlay_topology import (
+    first_disconnected_round,
+    hash_first_graphs,
+)
+from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import (
     MAX_CHUNKS,
@@ -255,6 +260,10 @@ class PeerConfig(Sections):
         federate = self.federate
         is_reduced = MODES[federate.mode].has_committees  # which average no late or older chunks
         secure_sums = secure_sum_terms(self)
+        topology = self.topology_terms()
+        graphs = hash_first_graphs(
+            topology, self.swarm.seed, federate.client_num, federate.total_round_num
+        )
         terms = Terms(
             name=self.swarm.name,
             mode="swarm" if federate.mode == "distributed" else federate.mode,
@@ -262,7 +271,7 @@ class PeerConfig(Sections):
             seed=self.swarm.seed,
             model=model_term(spec, with_buffers=self._must_agree_on_buffers(layout.compression)),
             layout=layout.digest,
-            topology=self.topology_terms(),
+            topology=msgspec.structs.replace(topology, graph=graphs),
             rounds=RoundTerms(
                 total=federate.total_round_num,
                 client_num=federate.client_num,
@@ -340,13 +349,14 @@ def keys_from_environment(variable: str) -> dict[str, Any]:
 
 
 def _with_overrides(keys: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keys with the overrides, whose ``topology.members`` apply only to a custom graph.
+    """Return the keys with the overrides, whose ``topology.members`` apply only to a user's graph.
 
     A launcher always lists its copies there, since it cannot know which topology a program sets.
     """
     merged = merge_keys(PeerConfig, keys, overrides)
     topology = merged.get("topology", {})
-    if "members" in overrides.get("topology", {}) and topology.get("type") != "custom":
+    kind = str(topology.get("type"))
+    if "members" in overrides.get("topology", {}) and kind != "custom" and not is_registered(kind):
         merged["topology"] = {**topology, "members": []}
     return merged
 
@@ -444,8 +454,22 @@ def config_warnings(config: PeerConfig) -> Iterator[str]:
     yield from metric_warnings(config)
     yield from privacy_warnings(config)
     yield from _robustness_warnings(config)
+    yield from _graph_warnings(config)
     if problem := missing_members(config):  # round 1 still begins after federate.join_timeout
         yield problem
+
+
+def _graph_warnings(config: PeerConfig) -> Iterator[str]:
+    federate = config.federate
+    round = first_disconnected_round(
+        config.topology_terms(), config.swarm.seed, federate.client_num, federate.total_round_num
+    )
+    if round:
+        yield (
+            f"The graph of topology {config.topology.type!r} is not connected in round {round}, so "
+            "the peers add links between its parts. To decide on all links yourself, return "
+            "connected graphs."
+        )
 
 
 def _robustness_warnings(config: PeerConfig) -> Iterator[str]:

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
 from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms, differences
 from p2pfl_torrent.core.meanings import adopt_meanings, is_meaning
+from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, ModelSpec, TensorSpec
@@ -119,6 +120,9 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     in these explains it.
     """
     found = _switched_features(ours, theirs) + _set_on_one_side(ours.rounds, theirs.rounds)
+    if is_registered(ours.topology.type) or is_registered(theirs.topology.type):
+        found += _graph_differences(ours, theirs)
+        theirs = replace(theirs, topology=replace(theirs.topology, graph=ours.topology.graph))
     theirs = _without_consequences(ours, theirs)
     is_even = EVEN_CUT in (ours.architecture, theirs.architecture)  # no key chooses that
     alike = replace(
@@ -176,6 +180,18 @@ def _switched_features(ours: Terms, theirs: Terms) -> list[str]:
     if _have_other_lists(ours, theirs):
         found.append("security.allow differs")
     return found
+
+
+def _graph_differences(ours: Terms, theirs: Terms) -> list[str]:
+    """Describe a registered topology whose graphs differ although its arguments are the same."""
+    here = ours.seed, ours.rounds.client_num, replace(ours.topology, graph="")
+    there = theirs.seed, theirs.rounds.client_num, replace(theirs.topology, graph="")
+    if here != there or ours.topology.graph == theirs.topology.graph:
+        return []
+    return [
+        f"the function of topology {ours.topology.type!r} returns other graphs here than there "
+        "(compare its code, the versions of networkx, and topology.members)"
+    ]
 
 
 def _set_on_one_side(ours: RoundTerms, theirs: RoundTerms) -> list[str]:

@@ -51,7 +51,7 @@ class TopologyTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """The overlay: which members are neighbours.
 
     Attributes:
-        type: star, ring, mesh, tree, full, groups or custom.
+        type: star, ring, mesh, tree, full, groups, custom, or a registered name.
         connections: neighbours per peer of a mesh.
         arity: children per node of a tree.
         custom_graph: pairs of a member's number and its neighbours' numbers, sorted. Numbers count
@@ -59,7 +59,8 @@ class TopologyTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         members: the peer ids to which the numbers in ``custom_graph`` refer.
         redraw: rounds after which the overlay changes; 0 for never, which is not encoded.
         graph: hex hash of ``custom_graph`` and ``members`` if they are too long for a genesis; both
-            are then empty, and all peers read them from their configurations.
+            are then empty, and all peers read them from their configurations. For a registered
+            topology, it is or includes the hash of the first graphs.
         groups, sections: their numbers for the type groups, see ``membership.groups``; 1 is not
             encoded.
     """
@@ -76,7 +77,7 @@ class TopologyTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
 
     def hashed(self) -> TopologyTerms:
         """Return a copy that contains a hash instead of the graph."""
-        data = msgspec.json.encode([self.custom_graph, self.members])
+        data = msgspec.json.encode([self.graph or self.custom_graph, self.members])
         digest = hashlib.sha256(data).hexdigest()
         return msgspec.structs.replace(self, custom_graph=(), members=(), graph=digest)
 

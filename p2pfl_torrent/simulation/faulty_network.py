@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbours, overlay_seed
+from p2pfl_torrent.core.membership.overlay_topology import Neighbours, overlay_seed, round_overlay
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.simulation.simulated_network import (
@@ -121,7 +121,7 @@ class FaultyNetwork(SimulatedNetwork):
         if key not in self._overlays:
             if len(self._overlays) >= MAX_OVERLAYS:
                 self._overlays.clear()
-            self._overlays[key] = neighbours(roster, terms.topology, key[1])
+            self._overlays[key] = round_overlay(roster, terms, round)
         return self._overlays[key]
 
     # --- resting -----------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from p2pfl_torrent.core.lifecycle.runtime import TakenState
 from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.membership.membership_effects import Member
 from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
+from p2pfl_torrent.core.membership.overlay_topology import round_overlay
 from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.server_optimizers import first_state
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
@@ -187,8 +187,7 @@ class LearningRun:
         """Connect the live peers as the overlay of the newest round says."""
         terms = self.world.genesis.terms
         live = [peer for peer, node in self.world.nodes.items() if not node.killed]
-        seed = overlay_seed(terms.seed, terms.topology, self._overlay_round)
-        overlay = neighbours(live, terms.topology, seed)
+        overlay = round_overlay(live, terms, self._overlay_round)
         wanted = {frozenset((a, b)) for a, near in overlay.items() for b in near}
         for edge in sorted(map(sorted, wanted - self._edges)):
             self.world.link(PeerId(edge[0]), PeerId(edge[1]))

@@ -9,8 +9,13 @@ from p2pfl_torrent.cli.command_output import STDOUT, check_writable, write_json
 from p2pfl_torrent.progress.display import create_console
 from testnet import from_arguments, machine
 from testnet.plans import gpu, plan_table
-from testnet.plans.description import swarm_config
+from testnet.plans.description import own_topology, swarm_config
 from testnet.plans.link_check import describe_needed_link
+
+ONLY_THE_PROGRAM_KNOWS = (
+    "Which link a site needs depends on the program's graph. `p2pfl-torrent topology CONFIG "
+    "--import FILE --model-size MB` computes it."
+)
 
 
 def run(arguments: Namespace) -> int:
@@ -27,7 +32,9 @@ def run(arguments: Namespace) -> int:
     if arguments.json != STDOUT:
         console = create_console()
         plan_table.show(plan, fleet, console)
-        if arguments.model_size:
+        if arguments.model_size and own_topology(fleet):
+            console.print(ONLY_THE_PROGRAM_KNOWS, markup=False, soft_wrap=True)
+        elif arguments.model_size:
             sentence = describe_needed_link(plan, swarm_config(fleet, plan), arguments.model_size)
             console.print(sentence, markup=False, soft_wrap=True)
     return 0

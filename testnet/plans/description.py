@@ -15,6 +15,7 @@ from typing import Any
 from p2pfl_torrent.config import PeerConfig, coerce
 from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.user_input import match_word
 from testnet import profiles, units
 from testnet.plans.fleet_schema import FleetTable, read_toml
 from testnet.plans.plan import Plan
@@ -174,7 +175,7 @@ def from_mapping(
         peers=peers,
         devices=devices,
         profiles=known,
-        topology=table.choice("topology", TOPOLOGIES, "mesh"),
+        topology=_topology(table, workload),
         connections=min(table.integer("connections", 1, MAX_PEERS, 3), max(1, peers - 1)),
         rounds=table.integer("rounds", 1, MAX_ROUNDS, 3),
         deadline=table.quantity("deadline", quantities.TIME, 0.1, WEEK, DEADLINE),
@@ -224,7 +225,8 @@ def peer_config(fleet: Fleet, run: str, bootstrap: str = "", number: int = 0) ->
     """Return the configuration that all peers share, as far as it is known without a program.
 
     If it lists PeerIds, these are placeholders for those that the launcher creates. Where a
-    key names a method that the program registers, it has its default.
+    key names a method that the program registers, it has its default. A mesh stands in for a
+    registered topology.
 
     Args:
         run: name of the swarm.
@@ -240,6 +242,8 @@ def peer_config(fleet: Fleet, run: str, bootstrap: str = "", number: int = 0) ->
     if workload.program:
         for key in own_methods(given):
             del keys[key]
+        if own_topology(fleet):  # so dense that the checks refuse nothing for lack of neighbours
+            keys.update({"topology.type": "mesh", "topology.connections": fleet.peers})
     keys["federate.client_num"] = fleet.peers
     keys["network.bootstrap"] = [bootstrap] if bootstrap else []
     if peer_files.lists_members(given):
@@ -248,6 +252,11 @@ def peer_config(fleet: Fleet, run: str, bootstrap: str = "", number: int = 0) ->
         sites = {f"peer-{n + 1}": Identity.ephemeral().peer_id for n in range(fleet.peers)}
         keys.update(peer_files.member_keys(workload, sites))
     return PeerConfig.from_mapping(keys)
+
+
+def own_topology(fleet: Fleet) -> str:
+    """Return the name of the fleet's topology if only its program knows it; else ""."""
+    return own_methods(fleet.workload.given_keys(1)).get("topology.type", "")
 
 
 def _defaults(fleet: Fleet) -> dict[str, object]:
@@ -380,6 +389,12 @@ def _name(table: FleetTable, otherwise: str) -> str:
             "letter or digit",
         )
     return name
+
+
+def _topology(table: FleetTable, workload: Workload | None) -> str:
+    if workload is None or not workload.program:
+        return table.choice("topology", TOPOLOGIES, "mesh")
+    return match_word(table.text("topology", "mesh"), TOPOLOGIES)  # the program may register others
 
 
 def _congestion(table: FleetTable) -> str:

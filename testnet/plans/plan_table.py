@@ -11,7 +11,7 @@ from rich.console import Console
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from testnet import units
-from testnet.plans.description import Fleet, swarm_config
+from testnet.plans.description import Fleet, own_topology, swarm_config
 from testnet.plans.graph_checks import graph_changes
 from testnet.plans.plan import GpuShare, LinkShape, PeerPlan, Plan
 
@@ -35,8 +35,9 @@ def show(plan: Plan, fleet: Fleet, console: Console) -> None:
     print_line = console.print
     config = swarm_config(fleet, plan)
     rounds = fleet.known_rounds
+    topology = own_topology(fleet) or config.topology_type()
     print_line(
-        f"{plan.run}: {len(plan.peers)} peers on {plan.backend}, {config.topology_type()}, "
+        f"{plan.run}: {len(plan.peers)} peers on {plan.backend}, {topology}, "
         f"{f'{rounds} rounds, ' if rounds else ''}seed {plan.seed}; links: {SHAPINGS[plan.shaping]}"
         f"{f'; TCP by {plan.congestion}' if plan.congestion else ''}",
         markup=False, soft_wrap=True,

@@ -1,4 +1,4 @@
-"""Checks names of importance methods and aggregators that only a user's program knows.
+"""Checks names of importance methods, aggregators and topologies that only a user's program knows.
 
 The program registers them when it runs, which may be hours into a sweep. So its source is read to
 find a misspelt name before anything starts. A name is refused only if the source shows all names
@@ -17,6 +17,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.membership.registered_topologies import topology_names
 from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.importance import importance_methods
 from p2pfl_torrent.core.user_input import match_word
@@ -25,6 +26,7 @@ from testnet.programs.workload import Keys
 REGISTRIES = {
     "chunk.importance_method": ("register_importance", importance_methods),
     "federate.aggregator": ("register_aggregator", aggregator_names),
+    "topology.type": ("register_topology", topology_names),
 }
 """By key: the function that registers a name, and the one that lists the known names."""
 

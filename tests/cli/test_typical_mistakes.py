@@ -39,7 +39,8 @@ MISTAKES = [
     (JOIN, "federate: {total_round_num: 0}", "swarm.yaml: federate.total_round_num is 0: it must "
      "be from 1 to 2,147,483,648."),
     (JOIN, "topology: {type: mash}", "swarm.yaml: topology.type may not be 'mash': use star or "
-     "ring or mesh or tree or full or groups or custom."),
+     "ring or mesh or tree or full or groups or custom, or register it first "
+     "(register_topology). If a file of yours does that, add --import FILE."),
     (JOIN, "topology: {type: custom}", "swarm.yaml: topology.custom_graph is empty: for a custom "
      "topology list each member's neighbours, such as 1: [2, 3]."),
     (JOIN, "federate: {client_num: 2", "swarm.yaml: not valid YAML near line 1: it ends before a "

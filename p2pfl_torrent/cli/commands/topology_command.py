@@ -21,7 +21,13 @@ from p2pfl_torrent.cli.needed_link import NeededLink, estimate_needed_link
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.membership.overlay_topology import diameter, neighbours, overlay_seed
+from p2pfl_torrent.core.membership.overlay_topology import (
+    diameter,
+    neighbours,
+    overlay_seed,
+    topology_of_round,
+)
+from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.membership.roster import first_roster
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes import MODES
@@ -95,11 +101,12 @@ def build_overlay(config: PeerConfig, round: int) -> OverlayGraph:
     Meshes, rings, trees and groups depend on the PeerIds. Unless the configuration lists them,
     numbers are used instead, so each peer's position is only an example.
     """
-    terms = config.topology_terms()
+    seed = config.swarm.seed
+    terms = topology_of_round(config.topology_terms(), seed, round, config.federate.client_num)
     roster = _known_roster(config) or [
         PeerId(str(n + 1)) for n in range(config.federate.client_num)
     ]
-    found = neighbours(roster, terms, overlay_seed(config.swarm.seed, terms, round))
+    found = neighbours(roster, terms, overlay_seed(seed, terms, round))
     number = {peer: place for place, peer in enumerate(roster, 1)}
     by_number = {number[peer]: sorted(number[other] for other in found[peer]) for peer in roster}
     names = SiteNames(config).by_id
@@ -132,7 +139,8 @@ def _description(overlay: OverlayGraph, config: PeerConfig, round: int) -> Itera
         f"peer; at most {overlay.farthest} {'hop' if overlay.farthest == 1 else 'hops'} apart."
     )
     yield f"{summary} {overlay.changes.describe_made_mutual()}".rstrip()
-    if added := overlay.changes.describe_added(is_example=not _known_roster(config)):
+    graph = "The graph" if is_registered(config.topology_type()) else "topology.custom_graph"
+    if added := overlay.changes.describe_added(graph, is_example=not _known_roster(config)):
         yield added
     if overlay.exchange is not None:
         yield str(overlay.exchange)
@@ -159,7 +167,9 @@ def _describe_positions(overlay: OverlayGraph, config: PeerConfig) -> Iterable[s
     kind = config.topology_type()
     if not overlay.sites and kind in ("mesh", "ring", "tree", "groups"):
         yield "In a real run, the PeerIds determine each peer's position."
-    elif overlay.sites and kind == "custom" and not config.topology.members:
+    elif (
+        overlay.sites and (kind == "custom" or is_registered(kind)) and not config.topology.members
+    ):
         yield (
             "The sites have these numbers while all take part from round 1. To choose the numbers, "
             "and to keep them when a site is late or leaves, list the PeerIds in topology.members."

@@ -12,12 +12,22 @@ import difflib
 import hashlib
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 
+from msgspec.structs import replace
+
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import TopologyTerms
+from p2pfl_torrent.core.genesis import Terms, TopologyTerms
 from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
+from p2pfl_torrent.core.membership.registered_topologies import (
+    COMPARED_GRAPHS,
+    NumberedGraph,
+    draw_graph,
+    hash_graphs,
+    is_registered,
+)
 from p2pfl_torrent.core.peers import PeerId
 
 MESH_WINDOW = 8  # positions on a hash ring searched for a missing edge: nearly always enough
@@ -72,6 +82,95 @@ def neighbours(
     return {peer: frozenset(graph.adjacent[peer]) for peer in roster}
 
 
+def round_overlay(
+    roster: Sequence[PeerId], terms: Terms, round: int, hidden: Collection[PeerId] = ()
+) -> Neighbours:
+    """Compute the neighbours of every member in a round, also for a registered topology.
+
+    Any round may be asked for, such as one after the last, or one that another peer names. So if a
+    registered function fails, the members form a chain. A peer that begins such a round stops.
+
+    Args:
+        terms: with the whole topology, and not only its hash.
+    """
+    topology = terms.topology
+    client_num = terms.rounds.client_num
+    try:
+        drawn = topology_of_round(topology, terms.seed, round, client_num, len(roster))
+    except ConfigError:
+        drawn = replace(topology, type="custom")
+    return neighbours(roster, drawn, overlay_seed(terms.seed, topology, round), hidden)
+
+
+def topology_of_round(
+    terms: TopologyTerms, seed: int, round: int, client_num: int, live: int = 0
+) -> TopologyTerms:
+    """Return a registered topology as the custom graph of a round, and any other one unchanged.
+
+    Args:
+        live: the number of live members. The graph grows with it, but does not shrink.
+
+    Raises:
+        ConfigError: the registered function fails.
+    """
+    if not is_registered(terms.type):
+        return terms
+    first_round = 1 + (max(0, round - 1) // terms.redraw * terms.redraw if terms.redraw else 0)
+    graph_seed = overlay_seed(seed, terms, round) % 2**32  # NumPy's RandomState takes no more
+
+    def drawn_for(members: int) -> TopologyTerms:
+        graph = draw_graph(terms.type, members, first_round, graph_seed)
+        return replace(terms, type="custom", custom_graph=graph)
+
+    if live > client_num and not terms.members:
+        with suppress(ConfigError):  # a newcomer must not stop the swarm; it is linked to the graph
+            return drawn_for(live)
+    return drawn_for(len(terms.members) or client_num)
+
+
+def hash_first_graphs(terms: TopologyTerms, seed: int, client_num: int, rounds: int) -> str:
+    """Return the hash of a registered topology's first graphs; "" for other topologies.
+
+    Raises:
+        ConfigError: the function fails for one of these graphs that a run of ``rounds`` needs.
+    """
+    if not is_registered(terms.type):
+        return ""
+
+    def graph_of(round: int) -> NumberedGraph:
+        try:
+            return topology_of_round(terms, seed, round, client_num).custom_graph
+        except ConfigError:
+            if round <= rounds:
+                raise
+            return ()
+
+    return hash_graphs(map(graph_of, _first_draws(terms)))
+
+
+def first_disconnected_round(terms: TopologyTerms, seed: int, client_num: int, rounds: int) -> int:
+    """Return the first round in which a registered topology is not connected; 0 if none is found.
+
+    Only the graphs of ``hash_first_graphs`` are looked at, with the same errors.
+    """
+    if not is_registered(terms.type):
+        return 0
+    for round in itertools.takewhile(lambda round: round <= rounds, _first_draws(terms)):
+        graph = _Graph(())
+        for number, others in topology_of_round(terms, seed, round, client_num).custom_graph:
+            graph.adjacent[PeerId(str(number))] = {PeerId(str(other)) for other in others}
+        if len(graph.components()) > 1:
+            return round
+    return 0
+
+
+def _first_draws(terms: TopologyTerms) -> range:
+    """Return the rounds in which the graphs that peers compare are drawn."""
+    return (
+        range(1, COMPARED_GRAPHS * terms.redraw + 1, terms.redraw) if terms.redraw else range(1, 2)
+    )
+
+
 def min_neighbours(terms: TopologyTerms, client_num: int) -> int:
     """Return how many neighbours every member has at least; in a mesh, a few may have fewer."""
     others = client_num - 1
@@ -104,15 +203,15 @@ def validate_topology(terms: TopologyTerms, client_num: int) -> None:
     Raises:
         ConfigError: the message names the wrong key and its possible values.
     """
-    if terms.type not in _BUILDERS:
+    if terms.type not in _BUILDERS and not is_registered(terms.type):
         raise ConfigError(_unknown_type(terms.type))
-    if terms.type != "custom":
-        return
-    if not terms.custom_graph:
+    if terms.type == "custom" and not terms.custom_graph:
         raise ConfigError(
             "topology.custom_graph is empty: for a custom topology list each member's neighbours, "
             "such as 1: [2, 3]."
         )
+    if terms.type != "custom" and not is_registered(terms.type):
+        return
     if len(set(terms.members)) != len(terms.members):
         raise ConfigError("topology.members lists a peer id twice: each number needs its own peer")
     size, source = (

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.membership.overlay_topology import Neighbours, neighbours, overlay_seed
+from p2pfl_torrent.core.membership.overlay_topology import Neighbours, overlay_seed, round_overlay
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -38,7 +38,7 @@ class PartialRoute(EverybodyRoute):
         epoch = overlay_seed(terms.seed, terms.topology, round)
         overlay = self._overlays.get(epoch)
         if overlay is None:
-            overlay = neighbours(self._roster, terms.topology, epoch)
+            overlay = round_overlay(self._roster, terms, round)
             self._overlays = {**dict(list(self._overlays.items())[-1:]), epoch: overlay}
         return overlay.get(peer, frozenset())
 

@@ -7,7 +7,11 @@ from collections.abc import Mapping
 import trio
 
 from p2pfl_torrent.core.membership.membership_effects import Member
-from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, neighbours, overlay_seed
+from p2pfl_torrent.core.membership.overlay_topology import (
+    REDRAW_INTERVAL,
+    round_overlay,
+    topology_of_round,
+)
 from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
@@ -19,9 +23,6 @@ from p2pfl_torrent.store import StoreError, save_addresses
 class Neighbourhood:
     """Gives the exchange, the membership driver and the gossip topics the same neighbours.
 
-    Args:
-        seed: of the swarm, so that all members compute the same overlay.
-
     Attributes:
         members: the live members in roster order, this peer included.
     """
@@ -29,15 +30,12 @@ class Neighbourhood:
     def __init__(
         self,
         local: LocalPeer,
-        seed: int,
         exchange: ExchangeDriver,
         membership: MembershipDriver,
         topics: GossipTopics,
     ) -> None:
         self.members: Mapping[PeerId, Member] = {}
         self._local = local
-        self._topology = local.config.topology_terms()
-        self._seed = seed
         self._exchange = exchange
         self._membership = membership
         self._topics = topics
@@ -66,15 +64,27 @@ class Neighbourhood:
             await self._save_addresses()
             await trio.sleep(REDRAW_INTERVAL)
 
+    def redraw(self) -> None:
+        """Choose the neighbours of a new round.
+
+        Raises:
+            ConfigError: the function of a registered topology fails for a round of the run.
+        """
+        machine = self._exchange.machine
+        terms = machine.state.terms
+        if machine.round <= terms.rounds.total:
+            topology_of_round(terms.topology, terms.seed, machine.round, terms.rounds.client_num)
+        self.choose_neighbours()
+
     def choose_neighbours(self) -> None:
         """Compute the overlay of the current round, and use this peer's neighbours in it."""
         if self._local.id not in self.members:
             return
-        seed = overlay_seed(self._seed, self._topology, self._exchange.machine.round)
+        machine = self._exchange.machine
         hidden = {peer for peer, member in self.members.items() if is_hidden(member.addrs)}
-        if not self._exchange.machine.route.has_common_model:
+        if not machine.route.has_common_model:
             hidden.clear()  # the overlay decides what is averaged: networks must not change that
-        overlay = neighbours(list(self.members), self._topology, seed, hidden)
+        overlay = round_overlay(list(self.members), machine.state.terms, machine.round, hidden)
         addrs = {peer: self.members[peer].addrs for peer in overlay.get(self._local.id, ())}
         self._exchange.set_neighbours(addrs)
         self._membership.watch(addrs)

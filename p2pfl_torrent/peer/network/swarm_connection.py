@@ -100,9 +100,7 @@ class SwarmConnection:
             on_shared_identity=on_shared_identity,
         )
         self.membership.on_activity = self.exchange.feed
-        self.neighbourhood = Neighbourhood(
-            local, genesis.terms.seed, self.exchange, self.membership, self._topics
-        )
+        self.neighbourhood = Neighbourhood(local, self.exchange, self.membership, self._topics)
         self.connectivity = Connectivity(
             local, self.exchange, self.membership, dialer, local.feed.emit
         )
@@ -163,7 +161,7 @@ class SwarmConnection:
         """Announce the new round, and choose new neighbours if the terms require it."""
         self.membership.round_changed(self.exchange.machine.round)
         if self._genesis.terms.topology.redraw:
-            self.neighbourhood.choose_neighbours()
+            self.neighbourhood.redraw()
 
     # --- callbacks of the membership driver and the admission controller ---------------------
 

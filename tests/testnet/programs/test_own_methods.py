@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -92,6 +93,20 @@ def test_an_unknown_name_stops_a_sweep_before_its_first_run(words, sentence, cap
     assert main(["sweep", "two.toml", *words.split()]) == 1
     assert sentence in capsys.readouterr().err
     assert not run_directory.runs()
+
+
+@pytest.mark.usefixtures("_elsewhere")
+def test_plan_and_vary_take_the_programs_topology(capsys):
+    Path("mine.py").write_text("register_topology('wheel', wheel)")
+    robust = "--peers 8 --set federate.mode=neighbour --set federate.aggregator=krum"
+    assert main(f"plan two.toml mine.py --topology wheel --model-size 1 {robust}".split()) == 0
+    assert re.search(r", wheel, .*--import FILE", capsys.readouterr().out, re.DOTALL)
+    for key in ("topology", "topology.type"):
+        words = f"sweep two.toml mine.py --seeds 1 --vary {key}=ring,wheel"
+        jobs = [trial.job for trial in plan_sweep(parse(words.split()))[1]]
+        assert [job.workload.overrides(1)["topology.type"] for job in jobs] == ["ring", "wheel"]
+    assert main(["plan", "two.toml", "mine.py", "--topology", "weel"]) == 1
+    assert "did you mean wheel?" in capsys.readouterr().err
 
 
 @pytest.mark.slow
