@@ -68,6 +68,7 @@ if TYPE_CHECKING:
         WaitingToLeave,
         WarningIssued,
     )
+    from p2pfl_torrent.integrations.data_split import split_indices
     from p2pfl_torrent.integrations.huggingface import HuggingFaceCallback
     from p2pfl_torrent.integrations.lightning import LightningCallback
     from p2pfl_torrent.integrations.site import Site, attach
@@ -103,6 +104,8 @@ __all__ = [
     "register_aggregator",
     "register_importance",
     "register_topology",
+    # data for experiments
+    "split_indices",
     # reports of rounds, and snapshots of a peer
     "Ban",
     "NeighbourStatistics",
@@ -193,6 +196,8 @@ def _load(name: str) -> Any:
         from p2pfl_torrent import peer as home
     elif name in ("Site", "attach"):
         from p2pfl_torrent.integrations import site as home
+    elif name == "split_indices":
+        from p2pfl_torrent.integrations import data_split as home
     elif name == "SumResult":
         from p2pfl_torrent.peer import sum_result as home
     elif name == "PeerConfig":

@@ -37,6 +37,7 @@ GROUPS = {
         "register_aggregator",
         "Aggregator",
         "AggregationTerms",
+        "split_indices",
     ),
     "Errors": (
         "P2PFLError",

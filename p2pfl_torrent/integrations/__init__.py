@@ -9,6 +9,7 @@ sigterm_watch      notices that a job is being stopped
 site               `attach`, for a program's own loop
 program_end        finds out why a program has ended
 sample_counts      finds out how many samples a data loader trains on
+data_split         gives a site its part of a data set, for experiments
 forked_reports     brings a worker process's reports back to the program
 huggingface        a callback for transformers' Trainer
 lightning          a callback for Lightning's Trainer
