@@ -469,6 +469,9 @@ def _report(commands: Any) -> None:
     add("others", nargs="*", default=[], metavar="RUN",
         help="runs to compare it with; the name of a sweep stands for all its runs")  # fmt: skip
     add("--out", metavar="DIR", help="directory to write to (RUN/report, or comparison)")
+    add("--target", action="append", dest="targets", metavar="SCORE=VALUE",
+        help="compare the rounds, time and bytes until a score reaches a value, such as "
+        "accuracy=0.9; repeatable")  # fmt: skip
     add("--open", action="store_true", help="open the page in the browser")
     _add_json_option(command, "the report's sentences and file names")
 

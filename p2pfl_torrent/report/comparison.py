@@ -14,11 +14,13 @@ from p2pfl_torrent.fleetlog import ALONE, POOLED, NoRunError, read_run
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, score
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.run_summary import RunSummary
+from p2pfl_torrent.report.score_direction import direction
 from p2pfl_torrent.wording import counted, ranges
 
-SECONDS, BYTES = "seconds", "bytes"
+SECONDS, BYTES, COMPLETENESS = "seconds", "bytes", "completeness"
 """Names of the values that every round has, beside its scores."""
 
+ROUND = "round"
 TRAINING_LOSS = "training loss"
 
 
@@ -38,7 +40,7 @@ class RunCurve:
 
     Attributes:
         rounds: each round's values. Scores are the peers' means; seconds and bytes count from the
-            start of round 1.
+            start of round 1. If peers keep models of their own, it has ``extreme_names`` too.
         is_complete: whether a peer has finished the run.
         source: the name of its sweep, or else its own.
         training, fleet: ``training`` and ``settings`` of its ``FleetFile``.
@@ -115,10 +117,22 @@ class Comparison:
     notes: Sequence[str]
 
     @property
+    def extremes(self) -> list[str]:
+        """The ``extreme_names`` of the scores, as far as the runs have them."""
+        names = (name for score in self.scores for name in extreme_names(score))
+        return [name for name in names if any(each.by_round(name) for each in self.variants)]
+
+    @property
     def headline(self) -> str:
         """The comparison in one sentence."""
         runs = sum(len(variant.runs) for variant in self.variants)
         return f"{counted(runs, 'run')} of {counted(len(self.variants), 'variant')}."
+
+
+def extreme_names(score: str) -> tuple[str, str]:
+    """Return the names of the worst and the best peer's score, or of the lowest and the highest."""
+    worst, best = ("worst", "best") if direction(score) else ("lowest", "highest")
+    return f"{score} of the {worst} peer", f"{score} of the {best} peer"
 
 
 def compare_runs(
@@ -142,8 +156,9 @@ def compare_runs(
             notes.append(f"{name} is left out: it has not finished a round.")
     if not runs:
         raise NoRunError("None of these runs has finished a round, so there is nothing to compare.")
-    found = (name for run in runs for values in run.rounds.values() for name in values)
-    scores = [name for name in dict.fromkeys(found) if name not in (SECONDS, BYTES)]
+    found = dict.fromkeys(name for run in runs for values in run.rounds.values() for name in values)
+    extremes = {extreme for name in found for extreme in extreme_names(name)}
+    scores = [name for name in found if name not in (SECONDS, BYTES, COMPLETENESS, *extremes)]
     if not scores:
         notes.append(
             "The runs have no scores: pass evaluate= to attach, join, Peer or the callback."
@@ -175,7 +190,7 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
     if not rounds:
         raise NoRunError(f"{name} has not finished a round.")
     keys = {
-        f"score {what}" if what in (SECONDS, BYTES) else what: f"{what}_after"
+        f"score {what}" if what in (SECONDS, BYTES, COMPLETENESS) else what: f"{what}_after"
         for what in run.score_names()
     }
     shared = {f"shared {what}": f"{what}_shared" for what in run.shared_names()}
@@ -183,6 +198,10 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
     for what, key in (keys | shared | loss).items():
         for number, value in run.means(key).items():
             rounds[number][what] = value
+    if not run.has_common_model and not run.trains_alone:
+        for what, key in keys.items():
+            for number, extremes in _extremes(run, what, key):
+                rounds[number].update(extremes)
     peers = run.peers.values()
     settings = {**next((peer.settings for peer in peers if peer.joined), {}), **fleet.settings}
     for key in ("swarm.seed", "topology.members"):  # these differ among the runs of a variant
@@ -203,6 +222,18 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
     )  # fmt: skip
 
 
+def _extremes(run: RunSummary, name: str, key: str) -> Iterator[tuple[int, dict[str, float]]]:
+    """Yield each round with a score's ``extreme_names``. A peer that has diverged is the worst."""
+    curves = [peer.curve(key) for peer in run.peers.values()]
+    for number in run.means(key):
+        values = [curve[number] for curve in curves if number in curve]
+        ranked = sorted(
+            (each for each in values if not math.isnan(each)), reverse=direction(name) < 0
+        )
+        ranked = [math.nan] * (len(values) - len(ranked)) + ranked
+        yield number, dict(zip(extreme_names(name), (ranked[0], ranked[-1]), strict=True))
+
+
 def _site_result(peer: PeerHistory, keys: Mapping[str, str]) -> SiteResult:
     *_, last = peer.reports.values()
     scores = {what: value for what, key in keys.items() if (value := score(last, key)) is not None}
@@ -210,7 +241,7 @@ def _site_result(peer: PeerHistory, keys: Mapping[str, str]) -> SiteResult:
 
 
 def _costs(run: RunSummary) -> Iterator[tuple[int, dict[str, float]]]:
-    """Yield the seconds and received bytes until the end of each round.
+    """Yield the seconds and received bytes until the end of each round, and its mean completeness.
 
     Times are the peers' medians, so that a single wrong clock or late peer does not move them.
     """
@@ -220,7 +251,8 @@ def _costs(run: RunSummary) -> Iterator[tuple[int, dict[str, float]]]:
         ended = median(done.ended for done in by_peer.values())
         reports = [done.report for done in by_peer.values()]
         received += sum(report.bytes_payload + report.bytes_duplicate for report in reports)
-        yield number, {SECONDS: ended - began, BYTES: received}
+        completeness = fmean(report.completeness for report in reports)
+        yield number, {SECONDS: ended - began, BYTES: received, COMPLETENESS: completeness}
 
 
 def _group(runs: Sequence[RunCurve]) -> list[Variant]:

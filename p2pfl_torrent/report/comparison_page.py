@@ -8,8 +8,14 @@ from collections.abc import Sequence
 from html import escape
 from typing import TYPE_CHECKING
 
-from p2pfl_torrent.report.comparison import BYTES, SECONDS, Comparison, Spread
-from p2pfl_torrent.report.comparison_tables import result_table, tables_by_site
+from p2pfl_torrent.report.comparison import BYTES, ROUND, SECONDS, Comparison, Spread, extreme_names
+from p2pfl_torrent.report.comparison_tables import (
+    completeness_tables,
+    result_table,
+    tables_by_site,
+    tables_of_extremes,
+    target_tables,
+)
 from p2pfl_torrent.report.html_page import MAX_SCORES, html_figure, html_head, html_table
 from p2pfl_torrent.report.plotting import (
     INK,
@@ -22,12 +28,12 @@ from p2pfl_torrent.report.plotting import (
     format_bytes,
     set_round_axis,
 )
+from p2pfl_torrent.report.targets import Target
 from p2pfl_torrent.wording import printable, score_title
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-ROUND = "round"
 AXES = {ROUND: "round", SECONDS: "time", BYTES: "bytes"}
 LABELS = {SECONDS: "seconds since round 1 began", BYTES: "received by all peers"}
 COLOURS, MARKERS = (MERGED, OWN, INK, WRONG, THIRD), "os^Dv<>"  # 35 different pairs
@@ -37,17 +43,21 @@ MAX_MARKERS = 15
 
 
 def comparison_plots(comparison: Comparison) -> list[Plot]:
-    """Return three plots of each score, and the time and the bytes by round."""
+    """Return three plots of each score and one of its worst peer, then time and bytes by round."""
     plots, stems = [], {SECONDS, BYTES}
     for number, score in enumerate(comparison.scores[:MAX_SCORES], 1):
         stem = re.sub(r"[^a-z0-9]+", "-", score.lower())[:40].strip("-")
         stem = stem if stem and stem not in stems else f"{stem}_{number}"
         stems.add(stem)
         plots += [_plot(comparison, stem, score, across) for across in AXES]
+        if (worst := extreme_names(score)[0]) in comparison.extremes:
+            plots.append(_plot(comparison, f"{stem}_worst", worst, ROUND))
     return [*plots, *(_plot(comparison, name, name, ROUND) for name in (SECONDS, BYTES))]
 
 
-def comparison_page(name: str, comparison: Comparison, plots: Sequence[Plot]) -> str:
+def comparison_page(
+    name: str, comparison: Comparison, plots: Sequence[Plot], targets: Sequence[Target] = ()
+) -> str:
     """Return the page's HTML."""
     runs = [
         (
@@ -65,6 +75,9 @@ def comparison_page(name: str, comparison: Comparison, plots: Sequence[Plot]) ->
         f"<header><h1>{escape(name)}</h1><p class=headline>{escape(comparison.headline)}</p><ul>",
         *(f"<li>{escape(note)}</li>" for note in comparison.notes),
         "</ul></header>",
+        *(html_table(*table) for table in target_tables(comparison, targets)),
+        *(html_table(*table) for table in tables_of_extremes(comparison)),
+        *(html_table(*table) for table in completeness_tables(comparison)),
         *(html_table(*table) for table in tables_by_site(comparison)),
         "<main>",
         *map(html_figure, plots),

@@ -7,15 +7,30 @@ import io
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple
+from statistics import fmean
 
-from p2pfl_torrent.report.comparison import BYTES, SECONDS, Comparison, Spread
+from p2pfl_torrent.report.comparison import (
+    BYTES,
+    COMPLETENESS,
+    ROUND,
+    SECONDS,
+    Comparison,
+    Spread,
+    extreme_names,
+)
 from p2pfl_torrent.report.plotting import format_bytes
 from p2pfl_torrent.report.site_scores import OTHER, SiteScore, describe_test_data, site_tables
+from p2pfl_torrent.report.targets import COSTS, Target
 from p2pfl_torrent.wording import number, printable, score_title
 
 MONTHS = "jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec"
 CONVERTED = re.compile(rf"[\W\d].*|true|false|({MONTHS})[a-z]*[-/. ]*\d[-/. \d]*", re.IGNORECASE)
 """Texts that a spreadsheet may take for a formula, a number, a truth value or a date."""
+
+NOT_REACHED = "not reached"
+
+Table = tuple[str, list[str], list[list[str]], str]
+"""A title, heads, rows and a caption."""
 
 
 def result_table(comparison: Comparison) -> tuple[list[str], list[list[str]]]:
@@ -32,7 +47,67 @@ def result_table(comparison: Comparison) -> tuple[list[str], list[list[str]]]:
     return ["variant", "runs", *map(printable, names)], rows
 
 
-def tables_by_site(comparison: Comparison) -> Iterator[tuple[str, list[str], list[list[str]], str]]:
+def target_tables(comparison: Comparison, targets: Sequence[Target]) -> Iterator[Table]:
+    """Yield for each target what the variants needed to reach it."""
+    caption = (
+        "Until the end of the first round with that score: mean ± standard deviation of the runs "
+        "that reached it."
+    )
+    for target in targets:
+        rows = []
+        for variant in comparison.variants:
+            reached = [costs for run in variant.runs if (costs := target.costs(run))]
+            cells = [
+                _cell(name, Spread.of([costs[name] for costs in reached]))
+                if reached
+                else NOT_REACHED
+                for name in COSTS
+            ]
+            rows.append(
+                [printable(variant.label), f"{len(reached)} of {len(variant.runs)}", *cells]
+            )
+        yield f"To {target}", ["variant", "runs", "rounds", SECONDS, BYTES], rows, caption
+
+
+def tables_of_extremes(comparison: Comparison) -> Iterator[Table]:
+    """Yield each score's worst, mean and best peer, if peers keep models of their own."""
+    caption = "After the last round, in the runs whose peers keep models of their own."
+    for score in comparison.scores:
+        worst, best = extreme_names(score)
+        rows = [
+            [
+                printable(each.label),
+                *(_cell(name, each.at_end(name)) for name in (worst, score, best)),
+            ]
+            for each in comparison.variants
+            if each.at_end(worst)
+        ]
+        if rows:
+            heads = [name.removeprefix(f"{score} of the ") for name in (worst, "mean", best)]
+            yield (
+                f"{score_title(printable(score))} of the peers",
+                ["variant", *heads],
+                rows,
+                caption,
+            )
+
+
+def completeness_tables(comparison: Comparison) -> Iterator[Table]:
+    """Yield a table of the share of the bytes that arrived, unless all did in all variants."""
+    shares = {
+        variant.label: fmean(
+            values[COMPLETENESS] for run in variant.runs for values in run.rounds.values()
+        )
+        for variant in comparison.variants
+        if not variant.runs[0].is_baseline
+    }
+    if any(share < 1 for share in shares.values()):
+        rows = [[printable(label), f"{100 * share:.1f} %"] for label, share in shares.items()]
+        caption = "Of the announced bytes that a peer waited for: mean over peers, rounds and runs."
+        yield "What arrived in time", ["variant", COMPLETENESS], rows, caption
+
+
+def tables_by_site(comparison: Comparison) -> Iterator[Table]:
     """Yield the title, heads, rows and caption of each score's table."""
     labels = [variant.label for variant in comparison.variants]
     for name, table in site_tables(comparison).items():
@@ -49,9 +124,12 @@ def _site_cell(name: str, score: SiteScore | None) -> str:
     return f"{text} *" if score and score.test_data == OTHER else text
 
 
-def csv_files(comparison: Comparison) -> dict[str, bytes]:
-    """Return files with each round of each run, the spread over the runs, and the sites' scores."""
-    names = [SECONDS, BYTES, *comparison.scores]
+def csv_files(comparison: Comparison, targets: Sequence[Target] = ()) -> dict[str, bytes]:
+    """Return files with each round of each run, the spread over the runs, and the sites' scores.
+
+    With targets, a further file has what each run needed to reach them.
+    """
+    names = [SECONDS, BYTES, *comparison.scores, *comparison.extremes, COMPLETENESS]
     rounds = (
         [variant.label, run.name, run.seed, round, *map(values.get, names)]
         for variant in comparison.variants
@@ -71,11 +149,26 @@ def csv_files(comparison: Comparison) -> dict[str, bytes]:
         for label, score in row.items()
     )
     heads = ["runs", "mean", "std", "min", "max"]
-    return {
+    files = {
         "runs.csv": _csv(["variant", "run", "seed", "round", *names], rounds),
         "spread.csv": _csv(["variant", "value", "round", *heads], spreads),
         "sites.csv": _csv(["variant", "value", "site", *heads, "test data"], sites),
     }
+    if targets:
+        costs = (
+            [
+                variant.label,
+                run.name,
+                run.seed,
+                str(target),
+                *map((target.costs(run) or {}).get, COSTS),
+            ]
+            for target in targets
+            for variant in comparison.variants
+            for run in variant.runs
+        )
+        files["targets.csv"] = _csv(["variant", "run", "seed", "target", *COSTS], costs)
+    return files
 
 
 def _cell(name: str, spread: Spread | None) -> str:
@@ -84,7 +177,9 @@ def _cell(name: str, spread: Spread | None) -> str:
     values = [spread.mean] if spread.deviation is None else [spread.mean, spread.deviation]
     if name == BYTES:
         return " ± ".join(map(format_bytes, values))
-    return " ± ".join(f"{value:.1f}" if name == SECONDS else number(value) for value in values)
+    return " ± ".join(
+        f"{value:.1f}" if name in (ROUND, SECONDS) else number(value) for value in values
+    )
 
 
 def _csv(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> bytes:

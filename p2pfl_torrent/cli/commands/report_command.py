@@ -20,7 +20,14 @@ from p2pfl_torrent.progress.display import create_console
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from p2pfl_torrent.report.comparison import compare_runs
 from p2pfl_torrent.report.comparison_page import comparison_page, comparison_plots
-from p2pfl_torrent.report.comparison_tables import csv_files, result_table, tables_by_site
+from p2pfl_torrent.report.comparison_tables import (
+    completeness_tables,
+    csv_files,
+    result_table,
+    tables_by_site,
+    tables_of_extremes,
+    target_tables,
+)
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
@@ -32,6 +39,7 @@ from p2pfl_torrent.report.round_attendance import (
     rounds_by_member,
 )
 from p2pfl_torrent.report.site_scores import site_findings
+from p2pfl_torrent.report.targets import parse_target
 from p2pfl_torrent.system.files import replace
 
 PAGE = "report.html"
@@ -46,7 +54,7 @@ def run(arguments: Namespace) -> int:
     check_writable(arguments.json)
     names = [arguments.run, *arguments.others]
     sweeps = [find_sweep(name) for name in names]
-    if sweeps == [None]:
+    if sweeps == [None] and not arguments.targets:
         page = _report(arguments, find_run(arguments.run))
     else:
         found = (runs or [find_run(name)] for name, runs in zip(names, sweeps, strict=True))
@@ -69,9 +77,12 @@ def _compare(arguments: Namespace, directories: Sequence[Path], sweeps: Mapping[
         comparison = compare_runs(directories, sweeps)
         notes = [*dict.fromkeys(site_findings(comparison)), *comparison.notes]
         comparison = dataclasses.replace(comparison, notes=notes)
-        drawn, tables = comparison_plots(comparison), csv_files(comparison)
+        targets = [parse_target(text, comparison) for text in arguments.targets or ()]
+        drawn = comparison_plots(comparison)
+        tables = csv_files(comparison, targets)
         plots = {f"{plot.name}.svg": to_svg_file(plot) for plot in drawn}
-        page = comparison_page("Runs" if arguments.others else arguments.run, comparison, drawn)
+        name = "Runs" if arguments.others else arguments.run
+        page = comparison_page(name, comparison, drawn, targets)
     _write_all(out, {**plots, **tables, PAGE: page.encode()})
     view = progress_stream(arguments.json)
     print(comparison.headline, *(f"- {note}" for note in comparison.notes), sep="\n", file=view)
@@ -84,7 +95,12 @@ def _compare(arguments: Namespace, directories: Sequence[Path], sweeps: Mapping[
         shown.add_row(*map(Text, row))
     console = create_console(view)
     console.print(shown)
-    for title, heads, rows, caption in tables_by_site(comparison):
+    for title, heads, rows, caption in (
+        *tables_by_site(comparison),
+        *completeness_tables(comparison),
+        *tables_of_extremes(comparison),
+        *target_tables(comparison, targets),
+    ):
         _print_table([title, *heads[1:]], rows, console)
         print(caption, file=view)
     console.print()
