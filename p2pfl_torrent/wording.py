@@ -58,6 +58,10 @@ def in_rounds(numbers: Iterable[int]) -> str:
     return f"in round{'s' if len(many) > 1 else ''} {number}"
 
 
+NO_PRIVACY = (
+    "A virtual fleet draws its noise and masks from its seed, so its epsilon and its secure sums "
+    "protect nobody."
+)
 ALONE = "{who} {was} alone {when}: no other update was merged"
 VALUES_CUT = "Changes of {who} were cut {when}: raise federate.secure_range"
 ROUNDED_TO_ZERO = "Most changes of {who} were rounded to 0 {when}: lower federate.secure_range"

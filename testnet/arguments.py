@@ -118,7 +118,8 @@ def _fleet(command: argparse.ArgumentParser, *, backend: bool = True) -> None:
     add("--data", metavar="DIR", help="the peers' data; {part} stands for a peer's number")
     _package(command)
     if backend:
-        add("--backend", metavar="B", help="netns, docker, process or ray (default: the best here)")
+        add("--backend", metavar="B",
+            help="netns, docker, process, ray or virtual (default: the best here)")  # fmt: skip
 
 
 def _package(command: argparse.ArgumentParser) -> None:

@@ -9,7 +9,7 @@ from importlib import import_module
 from types import FrameType
 
 from p2pfl_torrent.cli.exit_status import FAILURE, INTERRUPTED, print_error, run_command
-from p2pfl_torrent.system.processes import RUNS_TESTNETS
+from p2pfl_torrent.system.processes import RUNS_VIRTUAL_FLEETS
 from testnet.arguments import parse
 from testnet.network.command import add_system_tools
 
@@ -25,8 +25,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = parse(argv)
     except SystemExit as ending:  # argparse has printed help or an error
         return ending.code if isinstance(ending.code, int) else FAILURE
-    if not RUNS_TESTNETS:
-        print_error("testnet", "It needs Linux: run it there, or use `p2pfl-torrent demo` here.")
+    if not RUNS_VIRTUAL_FLEETS:
+        print_error(
+            "testnet",
+            "It needs Linux, or macOS for virtual fleets, since Windows cannot fork a process: run "
+            "it in WSL, or use `p2pfl-torrent demo` here.",
+        )
         return FAILURE
     add_system_tools()
     before = signal.signal(signal.SIGTERM, interrupt)

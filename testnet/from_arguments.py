@@ -10,16 +10,18 @@ import yaml
 
 from p2pfl_torrent.config.yaml_file import parse_yaml
 from p2pfl_torrent.core.errors import quoted
+from p2pfl_torrent.system.processes import RUNS_TESTNETS
+from testnet import machine as machines
 from testnet import ray_cluster
 from testnet.faults import fault_checks
 from testnet.machine import Machine
 from testnet.plans import description, graph_checks, planning
 from testnet.plans.description import Fleet
-from testnet.plans.plan import Plan
+from testnet.plans.plan import VIRTUAL, Plan
 from testnet.programs import inputs
 from testnet.programs.workload import DATA_KEY, read_workload
 from testnet.runs.run_directory import NAME
-from testnet.testnet_errors import BackendError, DescriptionError
+from testnet.testnet_errors import BackendError, DescriptionError, Unavailable
 
 
 def load_fleet(arguments: Namespace) -> Fleet:
@@ -41,6 +43,20 @@ def load_fleet(arguments: Namespace) -> Fleet:
     fleet = description.load(arguments.fleet, workload, **changes)
     packages = description.checked_packages([*fleet.packages, *arguments.packages])
     return replace(fleet, packages=packages)
+
+
+def machine_for(fleet: Fleet, known: Machine | None = None) -> Machine:
+    """Inspect this machine as far as a fleet needs it, unless what is known suffices.
+
+    Raises:
+        Unavailable: the fleet needs Linux.
+    """
+    if fleet.backend == VIRTUAL:
+        return known or machines.inspect_resources()
+    if not RUNS_TESTNETS:
+        raise Unavailable("Only virtual fleets run on this system: add --backend virtual.")
+    is_complete = known is not None and known.why_no_namespaces != machines.NOT_TRIED
+    return known if known and is_complete else machines.inspect_machine()
 
 
 def with_cluster(machine: Machine, fleet: Fleet) -> Machine:

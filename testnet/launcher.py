@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 import signal
-import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -24,7 +23,7 @@ from p2pfl_torrent.progress.follower import RunFollower
 from p2pfl_torrent.statistics import RoundStarted
 from p2pfl_torrent.wording import counted, duration, named, printable
 from testnet import node_commands, ray_cluster, units
-from testnet.backends import BOOTSTRAP, Backend, ProcessStatus, docker_labels
+from testnet.backends import BOOTSTRAP, Backend, ProcessStatus, Simulation, docker_labels
 from testnet.backends.factory import open_backend
 from testnet.faults import clocks, fault_checks, limited_disks
 from testnet.faults.fleet_faults import ALIVE, FaultApplier, read_records
@@ -202,7 +201,7 @@ class FleetLauncher:
     _supervisor: Supervisor = field(init=False)
     _ended_once: set[str] = field(default_factory=set)
     _checked_at: float = 0.0
-    _began: float = field(default_factory=time.monotonic)
+    _began: float = field(init=False)
 
     def __post_init__(self) -> None:
         plan = self.job.plan
@@ -227,6 +226,10 @@ class FleetLauncher:
             job.workload.program or federate.patience or job.config.privacy.max_epsilon
         )
         self.backend = open_backend(plan, self.run.path)
+        if isinstance(self.backend, Simulation):
+            self.run = replace(self.run, clock=self.backend.clock)
+            self.backend.patience = job.start_timeout
+        self._began = self.run.clock.monotonic()
 
     def write_files(self) -> None:
         """Write the description and the plan, before anything is created."""
@@ -257,7 +260,7 @@ class FleetLauncher:
             follower = RunFollower(self.run.path, self._fleet, display)
             self._display = display
             follower.skip_fleet_events()
-            deadline = time.monotonic() + self.job.max_seconds
+            deadline = self.run.clock.monotonic() + self.job.max_seconds
             self._start_peers(limiter)
             self._follow(follower, faults, limiter, deadline)
 
@@ -285,7 +288,9 @@ class FleetLauncher:
 
     def _write_end(self, left: Sequence[str], *, removed: bool) -> None:
         self._note_missing_gpus()
-        self.outcome.seconds = time.monotonic() - self._began
+        self.outcome.seconds = self.run.clock.monotonic() - self._began
+        if isinstance(self.backend, Simulation):
+            self.outcome.simulation = self.backend.summary()
         needed = [f"`python -m testnet down {self.run.name}` is needed: {why}" for why in left]
         self.outcome.problem = self.outcome.problem or "".join(needed[:1])
         for sentence in needed:
@@ -319,6 +324,9 @@ class FleetLauncher:
         if 0 < len(self.links) < len(self.state.peers):
             self.console.print(f"{of_all(len(self.links), len(self.state.peers))} were measured")
         print_results(self.console, self.state, self.outcome, read_records(self.run))
+        if (simulation := self.outcome.simulation) is not None:
+            for sentence in simulation.sentences(has_secrets=self._has_secrets()):
+                self.console.print(sentence, markup=False, soft_wrap=True)
         hints = [f"`p2pfl-torrent report {self.run.name}` writes a page about it"]
         if self.job.workload.program:
             hints.append(f"The program's files are in {self.run.node_folder('*') / layout.WORK}")
@@ -327,12 +335,20 @@ class FleetLauncher:
         self.console.print("\n".join(hints), markup=False, soft_wrap=True)
         return self._result()
 
+    def _has_secrets(self) -> bool:
+        """Return whether the peers have masked their updates, or added noise to them."""
+        reports = (peer.last_report for peer in self.state.peers.values())
+        has_noise = any(report and report.privacy for report in reports)
+        return has_noise or bool(self.job.config.federate.secure_sums)
+
     def _result(self) -> dict[str, Any]:
         records = read_records(self.run)
         return run_summary(self.state, self.job.plan, self.outcome, records, self.links)
 
     def _prepare(self) -> None:
         """Prepare what faults need from the start: disks of limited size, and clocks to change."""
+        if self.job.plan.is_virtual:
+            return
         affected = {what: set[str]() for what in ("disk_full", "clock_skew")}
         for timed in self.actions:
             affected.get(timed.action.what, set()).update(timed.action.peers)
@@ -357,6 +373,8 @@ class FleetLauncher:
         Raises:
             TestnetError: a link differs from the plan.
         """
+        if self.job.plan.is_virtual:
+            return
         if self.job.plan.shaping == "none":
             self._log_and_print("links", "links are not shaped, so none is measured")
             return
@@ -377,16 +395,16 @@ class FleetLauncher:
 
     def _start_bootstrap(self) -> str:
         self.backend.start(BOOTSTRAP, node_commands.bootstrap_process(self.run, self.backend))
-        deadline = time.monotonic() + BOOTSTRAP_TIMEOUT
+        deadline = self.run.clock.monotonic() + BOOTSTRAP_TIMEOUT
         while (address := node_commands.address(self.run.log(BOOTSTRAP))) is None:
             if (status := self.backend.status()[BOOTSTRAP]).state == "exited":
                 words = status.problem or node_commands.last_line(self.run.log(BOOTSTRAP))
                 raise LauncherError(f"The bootstrap node failed: {words}")
-            if time.monotonic() > deadline:
+            if self.run.clock.monotonic() > deadline:
                 raise LauncherError(
                     f"The bootstrap node printed nothing for {BOOTSTRAP_TIMEOUT:.0f} s."
                 )
-            time.sleep(POLL)
+            self.run.clock.sleep(POLL)
         return address
 
     def _configure_peers(self, bootstrap: str) -> None:
@@ -415,10 +433,14 @@ class FleetLauncher:
         def start(name: str) -> None:
             self.backend.start(name, node_commands.peer_process(self.run, self.backend, name))
             limiter.started(name)
-            self._supervisor.started(name, time.monotonic())
+            self._supervisor.started(name, self.run.clock.monotonic())
 
         names = [peer.name for peer in self.job.plan.peers]
         self.run.log_event(STARTED, f"starting {counted(len(names), 'peer')}")
+        if self.job.plan.is_virtual:  # in order, so that the run repeats
+            for name in names:
+                start(name)
+            return
         with ThreadPoolExecutor(AT_ONCE) as pool:
             try:
                 for _ in pool.map(start, names):
@@ -439,7 +461,7 @@ class FleetLauncher:
         ended = EndedCopies({name: self.run.state(name) for name in self.state.peers})
         has_begun = False
         while True:
-            now = time.monotonic()
+            now = self.run.clock.monotonic()
             status = self._status(now)  # before reading the logs, so that they are complete below
             known_faults = len(self.state.faults)
             events = follower.poll()
@@ -473,7 +495,7 @@ class FleetLauncher:
                     f"The fleet did not finish within {self.job.max_seconds:.0f} s, the sum of its "
                     f"own deadlines: see `python -m testnet logs {self.run.name}`."
                 )
-            time.sleep(POLL)
+            self.run.clock.sleep(POLL)
 
     def _end_waits(self, ended: EndedCopies, player: ActionScheduler) -> None:
         """End the waits for peers that nobody will start again."""

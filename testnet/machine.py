@@ -25,6 +25,7 @@ from testnet.testnet_errors import TestnetError, Unavailable
 
 NAMESPACE_TOOLS = ("ip", "tc", "nsenter", "unshare", "setsid", "sysctl")
 CONTAINER_TOOLS = ("nsenter", "ip", "tc")
+NOT_TRIED = "It was not tried."
 TRY_SECONDS = 10.0
 TCP = "/proc/sys/net/ipv4/tcp"
 MPS_PIPES = "/tmp/nvidia-mps"  # the daemon's default
@@ -114,6 +115,25 @@ def inspect_machine() -> Machine:
         mps=_mps(),
         subnets=_subnets(),
         why_no_sites=no_namespaces or why_no_sites(),
+    )
+
+
+def inspect_resources() -> Machine:
+    """Inspect only this machine's cores, memory and GPUs. A virtual fleet needs nothing else."""
+    return Machine(
+        linux=sys.platform == "linux",
+        root=False,
+        cores=cores(),
+        memory=_memory(),
+        why_no_namespaces=NOT_TRIED,
+        why_no_limits=NOT_TRIED,
+        why_no_engine=NOT_TRIED,
+        rates=False,
+        netem=False,
+        queue=False,
+        shapes_containers=False,
+        ray=find_spec("ray") is not None,
+        gpus=_gpus(),
     )
 
 

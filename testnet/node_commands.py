@@ -48,7 +48,7 @@ def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
         ),
     ]
     environment = {**gpu.environment(who.gpu), **clocks.environment(run, name, backend)}
-    if who.site:  # no cable leads to this machine's proxy
+    if who.site and not plan.is_virtual:  # no cable leads to this machine's proxy
         environment["no_proxy"] = "*"
     if (program := _program_file(run, name)).exists():
         environment.update(peer_files.thread_variables(plan, who))
@@ -85,7 +85,7 @@ def _program_file(run: RunDir, name: str) -> Path:
 def _network_options(run: RunDir, plan: Plan, peer: PeerPlan) -> list[str]:
     """Return where a peer listens, and the bootstrap node's address if its site needs another."""
     site = peer.router
-    if site is None:
+    if site is None or plan.is_virtual:
         return ["--listen", f"/ip4/{peer.address}/tcp/{peer.port}"]
     options = []
     if site.kind.ipv4:

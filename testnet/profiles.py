@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +15,17 @@ from testnet.plans.plan import LinkShape
 from testnet.testnet_errors import DescriptionError
 
 FILE = Path(__file__).with_name("data") / "profiles.toml"
-KEYS = ("like", "cpus", "memory", "up", "down", "delay", "loss", "gpu", "disk", "site")
+KEYS = (
+    "like", "cpus", "memory", "up", "down", "delay", "loss", "gpu", "disk", "site", "step_time",
+    "round_time",
+)  # fmt: skip
 
 LEAST_RATE, MOST_RATE = 1e3, 1e12  # bit/s: the minimum of htb; more than any link has
 LEAST_CPUS, MOST_CPUS = 0.01, 4096.0  # the kernel's smallest quota; more cores than machines have
 LEAST_MEMORY, MOST_MEMORY = 2.0**24, 2.0**50  # Python needs more; more must be a typing error
 LEAST_DISK = 2.0**20  # for the database of an empty state directory
 MOST_DELAY = 60.0  # seconds: longer delays are outages
+MOST_WORK = 7 * 86400.0  # seconds of a step or a round
 MOST_LOSS = 0.99  # losing all packets is a partition
 
 
@@ -37,6 +41,7 @@ class Profile:
         loss: share of packets lost there, each way, from 0 to 1.
         gpu: share of one GPU, from 0 to 1.
         site: the kind of NAT or firewall that the device is behind; "" for none.
+        step_time, round_time: replace those of the fleet, as there not part of ``repr``.
     """
 
     cpus: float | None = None
@@ -48,6 +53,8 @@ class Profile:
     gpu: float = 0.0
     disk: int | None = None
     site: str = ""
+    step_time: float | None = field(default=None, repr=False)
+    round_time: float | None = field(default=None, repr=False)
 
     @property
     def link(self) -> LinkShape:
@@ -105,6 +112,8 @@ def _read(table: FleetTable, base: Profile) -> Profile:
         gpu=table.quantity("gpu", quantities.SHARE, 0.0, 1.0, base.gpu),
         disk=None if disk is None else round(disk),
         site=table.choice("site", ("", *sites.KINDS), base.site),
+        step_time=table.quantity("step_time", quantities.TIME, 0.0, MOST_WORK, base.step_time),
+        round_time=table.quantity("round_time", quantities.TIME, 0.0, MOST_WORK, base.round_time),
     )
 
 

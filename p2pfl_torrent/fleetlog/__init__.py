@@ -138,6 +138,18 @@ class FleetEvent:
 N = TypeVar("N", bound=FleetEvent)
 
 
+def describe_simulated_time(settings: Mapping[str, str]) -> str:
+    """Return a sentence on the times of a fleet with these settings; "" if they are real."""
+    if settings.get("backend") != "virtual":
+        return ""
+    charges = [
+        f"{key} {value}"
+        for key, value in settings.items()
+        if key.endswith("step_time") or (key.endswith("round_time") and not value.startswith("0 "))
+    ]
+    return f"All times are simulated, with {', '.join(charges)} on one core."
+
+
 def runs_root(environment: Mapping[str, str] = os.environ) -> Path:
     """Return the directory for new runs that are known by their name."""
     return runs_roots(environment)[0]

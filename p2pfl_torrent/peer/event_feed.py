@@ -34,6 +34,11 @@ class Subscription(Iterator[PeerEvent]):
         self._changed = threading.Condition(self._lock)
         self._ended = False
 
+    @property
+    def has_events(self) -> bool:
+        """Whether an event is waiting."""
+        return bool(self._events)
+
     def put(self, event: PeerEvent, t: float) -> None:
         """Add an event that happened at Unix time ``t``. Called by the feed."""
         with self._lock:

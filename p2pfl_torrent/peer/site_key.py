@@ -10,6 +10,7 @@ from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.store.virtual_mark import refuse_virtual_state
 
 KEY_FILE = "identity.key"
 
@@ -18,11 +19,14 @@ def existing_key(config: PeerConfig) -> Identity | None:
     """Return the key with which this peer starts; None if it gets a new one. Creates nothing.
 
     Raises:
-        ConfigError: the configuration names a key, and there is none or another.
+        ConfigError: the configuration names a key, and there is none or another; or a state
+            directory is that of a virtual fleet.
         IdentityError: the key cannot be used.
     """
     storage, site, security = config.storage, config.swarm.site, config.security
     folders = [Path(each) for each in (storage.state_dir, storage.previous_dir) if each]
+    for each in folders:
+        refuse_virtual_state(each)
     folder = next((each for each in folders if _may_have_key(each)), None)
     if folder is None:
         is_named = site or storage.previous_dir or security.invitation or security.allow

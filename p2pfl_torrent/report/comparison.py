@@ -10,7 +10,7 @@ from pathlib import Path
 from statistics import fmean, median, stdev
 
 from p2pfl_torrent.core.user_input import repair_text
-from p2pfl_torrent.fleetlog import ALONE, POOLED, NoRunError, read_run
+from p2pfl_torrent.fleetlog import ALONE, POOLED, NoRunError, describe_simulated_time, read_run
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, score
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.run_summary import RunSummary
@@ -168,7 +168,18 @@ def compare_runs(
             f"Runs with the same seed ({ranges(seeds)}) had other graphs and leads, since their "
             "peers had other keys. Differences between them may come from that."
         )
+    notes += _simulated_times(runs)
     return Comparison(_group(runs), scores, notes)
+
+
+def _simulated_times(runs: Sequence[RunCurve]) -> list[str]:
+    """Return a note if some runs were on virtual time."""
+    sentences = {describe_simulated_time(run.fleet) for run in runs}
+    if len(sentences) == 1:
+        return list(filter(None, sentences))
+    return [
+        "Runs on the back end virtual have simulated times, with the step_time in their settings."
+    ]
 
 
 def _seeds_with_other_keys(runs: Sequence[RunCurve]) -> set[int]:

@@ -24,6 +24,7 @@ from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
+    NO_PRIVACY,
     ROUNDED_TO_ZERO,
     VALUES_CUT,
     change,
@@ -110,6 +111,8 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
     sentences = highlights(run)
     firsts = (next((each for each in kind if each in sentences), None) for kind in kinds)
     main = list(filter(None, firsts))[:MAX_FINDINGS]
+    if run.simulated_time:
+        main.append(run.simulated_time)
     return main, [sentence for sentence in sentences if sentence not in main]
 
 
@@ -117,6 +120,7 @@ def highlights(run: RunSummary) -> list[str]:
     """Return a sentence for each notable fact, ordered by topic."""
     links = slow_links(run)
     return [
+        *filter(None, [run.simulated_time]),
         *_learning(run),
         *_models(run),
         *_weak_links(run),
@@ -317,7 +321,10 @@ def _privacy(run: RunSummary) -> Iterator[str]:
     losses = [report.privacy for report in reports if report and report.privacy]
     if losses:
         worst = max(losses, key=lambda loss: loss.epsilon)
-        yield describe_privacy_loss(worst.updates, worst.epsilon, worst.record_epsilon, worst.delta)
+        text = describe_privacy_loss(
+            worst.updates, worst.epsilon, worst.record_epsilon, worst.delta
+        )
+        yield f"{text} {NO_PRIVACY}" if run.simulated_time else text
 
 
 def _secure_sums(run: RunSummary) -> Iterator[str]:

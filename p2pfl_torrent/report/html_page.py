@@ -57,6 +57,8 @@ def create_plots(run: RunSummary) -> list[Plot]:
 def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
     """Return the page's HTML."""
     when = datetime.fromtimestamp(run.began, timezone.utc).strftime("%Y-%m-%d %H:%M UTC")
+    if run.simulated_time:
+        when = "simulated time"
     took = duration(run.ended - run.began)
     attended = round_attendance(run)
     main, details = findings(run)

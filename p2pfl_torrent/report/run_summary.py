@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import ChoiceMade, ChunkReceived, Participation
-from p2pfl_torrent.fleetlog import FleetEvent, FleetFile
+from p2pfl_torrent.fleetlog import FleetEvent, FleetFile, describe_simulated_time
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, RunHistory
 from p2pfl_torrent.runlog import Sample
 
@@ -149,6 +149,7 @@ class RunSummary(RunHistory[PeerSummary]):
         shown_scores: the scores that members have shown in sums, by round and PeerId.
         unreadable_lines: number of log lines that could not be read.
         is_running: whether the run has not ended yet.
+        simulated_time: a sentence if the run was on virtual time; else "".
     """
 
     def __init__(self, fleet: FleetFile, *, is_running: bool) -> None:
@@ -157,6 +158,7 @@ class RunSummary(RunHistory[PeerSummary]):
         self.shown_scores: dict[tuple[int, str], dict[str, float]] = {}
         self.unreadable_lines = 0
         self.is_running = is_running
+        self.simulated_time = describe_simulated_time(fleet.settings)
 
     @property
     def began(self) -> float:

@@ -25,6 +25,9 @@ else:
 RUNS_TESTNETS = sys.platform == "linux"
 """Whether this system has the namespaces, control groups and ``/proc`` that the testnet needs."""
 
+RUNS_VIRTUAL_FLEETS = sys.platform != "win32"
+"""Whether this system can fork, which is all that the testnet's back end ``virtual`` needs."""
+
 OPEN_FILES = 1024  # a peer with 50 neighbours has about 200 open: streams, chunks, its database
 NICENESS = 10
 FEW_THREADS = 4

@@ -8,9 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol, runtime_checkable
 
+from testnet.clock import Clock
 from testnet.plans.plan import Limits, LinkShape, Plan
+
+if TYPE_CHECKING:
+    from testnet.runs.simulation_summary import SimulationSummary
 
 BOOTSTRAP = "bootstrap"
 """Name of the bootstrap node, which is not among the peers of the plan."""
@@ -65,7 +69,7 @@ class Backend(Protocol):
 
     A back end keeps no state that it could not find out again from the plan and the system. So any
     process may create one for a run, even if the process that built the run was killed. Every
-    method may be repeated after it was interrupted.
+    method may be repeated after it was interrupted. Only a ``Simulation`` lives in its launcher.
 
     All methods raise ``BackendError`` if the system refuses.
     """
@@ -133,4 +137,25 @@ class Backend(Protocol):
 
     def remove(self) -> None:
         """Remove everything of the run except its directory, in whatever state it is."""
+        ...
+
+
+@runtime_checkable
+class Simulation(Protocol):
+    """What a back end has in addition if its time is simulated.
+
+    Attributes:
+        clock: the fleet runs only while its launcher sleeps on this clock.
+        patience: real seconds for which a node may compute while its clock stands.
+    """
+
+    clock: Clock
+    patience: float
+
+    def set_clock_offset(self, node: str, seconds: float) -> None:
+        """Make a node's date wrong by some seconds."""
+        ...
+
+    def summary(self) -> SimulationSummary:
+        """Return what the run's summary says about the simulation."""
         ...

@@ -54,10 +54,17 @@ def _ray(plan: Plan, run_dir: Path) -> Backend:
     return RayBackend(plan, run_dir)
 
 
+def _virtual(plan: Plan, run_dir: Path) -> Backend:
+    from testnet.backends.virtual import VirtualBackend
+
+    return VirtualBackend(plan, run_dir)
+
+
 BACKEND_FACTORIES: Mapping[str, Callable[[Plan, Path], Backend]] = {
     "process": _process,
     "netns": _netns,
     "docker": _docker,
     "ray": _ray,
+    "virtual": _virtual,
 }
 """Each imports its module when it is called: docker and ray need packages that are extras."""

@@ -34,6 +34,11 @@ def run(arguments: Namespace) -> int:
     """Apply the fault and wait until it is over. Ctrl-C ends it early."""
     found = run_directory.find(arguments.run) if arguments.run else _active_run()
     plan = found.read_plan()
+    if plan.is_virtual:
+        raise RunError(
+            f"Run {found.name} is on virtual time, where a fault by hand would come at no definite "
+            "moment: add it to the fleet's file, under [[faults]]."
+        )
     backend = open_backend(plan, found.path)
     faults = FaultApplier(found, backend)
     if arguments.action == CLEAR:

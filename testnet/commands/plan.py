@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from p2pfl_torrent.cli.command_output import STDOUT, check_writable, write_json
 from p2pfl_torrent.progress.display import create_console
-from testnet import from_arguments, machine
+from testnet import from_arguments
 from testnet.plans import gpu, plan_table
 from testnet.plans.description import own_topology, swarm_config
 from testnet.plans.link_check import describe_needed_link
@@ -22,7 +22,7 @@ def run(arguments: Namespace) -> int:
     """Print the plan, or write it as JSON."""
     check_writable(arguments.json)
     fleet = from_arguments.load_fleet(arguments)
-    here = machine.inspect_machine()
+    here = from_arguments.machine_for(fleet)
     if arguments.gpus is not None:
         here = replace(here, gpus=gpu.simulated_gpus(arguments.gpus))
     else:

@@ -20,12 +20,13 @@ from pathlib import Path
 from p2pfl_torrent.fleetlog import ALONE, POOLED, runs_root, write_sweep
 from p2pfl_torrent.progress.display import create_console
 from p2pfl_torrent.wording import some_of
-from testnet import from_arguments, machine
+from testnet import from_arguments
 from testnet.commands import down, up
 from testnet.entry import interrupt
 from testnet.launcher import FleetJob, LauncherError, run_fleet
 from testnet.plans.baselines import with_baselines
 from testnet.plans.description import Fleet
+from testnet.plans.plan import VIRTUAL
 from testnet.runs.run_directory import RunDir, lock_holder
 from testnet.runs.run_settings import describe_settings
 from testnet.testnet_errors import DescriptionError
@@ -99,12 +100,12 @@ def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:
     Raises:
         P2PFLError: a value is wrong, or does not fit the other settings.
     """
-    here = machine.inspect_machine()
+    here = None
     name = ""
     trials = {}
     for title, own in _variants(arguments):
         fleet = from_arguments.load_fleet(own)
-        here = from_arguments.with_cluster(here, fleet)
+        here = from_arguments.with_cluster(from_arguments.machine_for(fleet, here), fleet)
         name = from_arguments.run_name(own, fleet) + ("" if arguments.name else "-sweep")
         has_baselines = own.alone or own.pooled is not None
         for training, each in with_baselines(fleet, own.pooled) if has_baselines else [("", fleet)]:
@@ -174,6 +175,9 @@ def _variants(arguments: Namespace) -> Iterator[tuple[str, Namespace]]:
 def _fingerprint(fleet: Fleet, origin: str = "") -> str:
     program = Path(fleet.workload.program).read_bytes() if fleet.workload.program else b""
     defining = replace(fleet, start_timeout=0.0, tolerance=0.0)  # these do not change a result
+    if fleet.backend == VIRTUAL:
+        charged = (fleet, *fleet.profiles.values())
+        origin += repr([(each.step_time, each.round_time) for each in charged])
     return hashlib.sha256(f"{defining!r}{origin}".encode() + program).hexdigest()[:8]
 
 

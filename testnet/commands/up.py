@@ -19,18 +19,21 @@ from testnet import from_arguments, machine
 from testnet.entry import interrupt
 from testnet.launcher import FleetJob, LauncherError, run_fleet
 from testnet.plans.description import Fleet, swarm_config
-from testnet.plans.plan import Plan
+from testnet.plans.plan import VIRTUAL, Plan
 from testnet.processes.daemonize import LOG, start_in_background
 from testnet.programs import inputs
 from testnet.runs.run_directory import RunDir, root_id
 from testnet.runs.run_settings import describe_settings
+from testnet.testnet_errors import DescriptionError
 
 
 def run(arguments: Namespace) -> int:
     """Run a fleet to its end, or start it in the background."""
     check_writable(arguments.json)
     fleet = from_arguments.load_fleet(arguments)
-    here = from_arguments.with_cluster(machine.inspect_machine(), fleet)
+    if arguments.keep and fleet.backend == VIRTUAL:
+        raise DescriptionError("The nodes of a virtual fleet end with it: leave out --keep.")
+    here = from_arguments.with_cluster(from_arguments.machine_for(fleet), fleet)
     job = create_job(arguments, fleet, here)
     prepare(job, yes=arguments.yes, stream=progress_stream(arguments.json))
     if arguments.detach and not arguments.detached:

@@ -16,7 +16,7 @@ from testnet.machine import Machine
 from testnet.plans.description import Fleet
 from testnet.plans.plan import Plan
 from testnet.plans.planning import LOOPBACK_BACKENDS
-from testnet.testnet_errors import Unavailable
+from testnet.testnet_errors import DescriptionError, Unavailable
 
 
 def read_faults(
@@ -39,12 +39,24 @@ def add_fault_problems(fleet: Fleet, plan: Plan, machine: Machine) -> Plan:
     """Return the plan with a sentence for each fault that this machine cannot carry out.
 
     Raises:
-        DescriptionError: a fault is wrong.
+        DescriptionError: a fault is wrong, or cannot be simulated.
     """
     timed = read_faults(fleet.faults, plan, fleet.deadline * fleet.rounds, fleet.known_rounds)
+    if plan.is_virtual:
+        _check_simulated(timed)
+        return plan
     return replace(
         plan, not_enforced=(*plan.not_enforced, *find_fault_problems(timed, plan, machine))
     )
+
+
+def _check_simulated(timed: Sequence[TimedAction]) -> None:
+    for action in (each.action for each in timed):
+        if action.what == "disk_full":
+            raise DescriptionError(
+                f"{action.fault}, disk_full: the back end virtual does not simulate disks. Remove "
+                "the fault, or use --backend netns."
+            )
 
 
 def find_fault_problems(

@@ -7,7 +7,6 @@ The active faults are read from the run's ``faults.jsonl`` each time, under a lo
 from __future__ import annotations
 
 import fcntl
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -19,7 +18,7 @@ from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.fleetlog import FleetEvent, decode_fleet_event
 from p2pfl_torrent.runlog import LineTail
 from testnet import node_commands
-from testnet.backends import Backend, ProcessStatus
+from testnet.backends import Backend, ProcessStatus, Simulation
 from testnet.faults import clocks, limited_disks
 from testnet.faults.fault_effects import (
     LASTING_ACTIONS,
@@ -171,7 +170,9 @@ class FaultApplier:
         limits = becomes.limits(planned, cores())
         if was.limits(planned, cores()) != limits:
             self._backend.set_limits(peer, limits)
-        if was.skew != becomes.skew:
+        if was.skew != becomes.skew and isinstance(self._backend, Simulation):
+            self._backend.set_clock_offset(peer, becomes.skew)
+        elif was.skew != becomes.skew:
             clocks.skew(self._run, peer, becomes.skew)
         if becomes.disk_full and not was.disk_full:
             limited_disks.fill(self._run, peer)
@@ -213,8 +214,8 @@ class FaultApplier:
             else describe_action(action, peers)
         )
         return FaultRecord(
-            time.time(), action.what, f"{text}: {why}" if why else text, action.fault, peers,
-            action.others, action.ends, not why, action.value, by,
+            self._run.clock.time(), action.what, f"{text}: {why}" if why else text, action.fault,
+            peers, action.others, action.ends, not why, action.value, by,
         )  # fmt: skip
 
     @contextmanager

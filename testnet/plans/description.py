@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -18,8 +18,8 @@ from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_input import match_word
 from testnet import profiles, units
 from testnet.plans.fleet_schema import FleetTable, read_toml
-from testnet.plans.plan import Plan
-from testnet.profiles import Profile
+from testnet.plans.plan import VIRTUAL, Plan
+from testnet.profiles import MOST_WORK, Profile
 from testnet.programs import peer_files
 from testnet.programs.own_methods import check_own_methods, own_methods
 from testnet.programs.workload import SET_BY_TESTNET, Workload, checked_keys
@@ -28,9 +28,9 @@ from testnet.testnet_errors import DescriptionError
 KEYS = (
     "name", "seed", "backend", "peers", "devices", "profiles", "topology", "connections", "rounds",
     "deadline", "network_simulation", "tolerance", "congestion", "swarm", "task", "faults",
-    "packages", "start_timeout",
+    "packages", "start_timeout", "step_time", "round_time",
 )  # fmt: skip
-BACKENDS = ("netns", "docker", "process", "ray")
+BACKENDS = ("netns", "docker", "process", "ray", VIRTUAL)
 TOPOLOGIES = ("mesh", "star", "ring", "tree", "full", "groups", "custom")
 SECTIONS = (
     "federate",
@@ -67,6 +67,7 @@ CONFIGURED_BY = {
 
 PACKAGE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\w,. -]+\])? *([<>=!~][\w<>=!~.,*+ -]+)?")
 START_TIMEOUT = 300.0  # seconds for a program to load its data and model, and to join
+STEP_TIME = 0.1  # seconds of an optimizer's step on one simulated core
 MAX_PEERS = 1000  # processes on one machine; for more peers there is the simulation
 MAX_ROUNDS = 1_000_000
 WEEK = 7 * 86400.0  # seconds; the peers accept no longer deadline
@@ -93,6 +94,9 @@ class Fleet:
         packages: what the peers need besides this package, as arguments for pip.
         start_timeout: seconds within which a user's program must join.
         workload: what the peers run, with all keys that were given for their configuration.
+        step_time: in a virtual fleet, the seconds of an optimizer's step on one core.
+        round_time: likewise of a round's other training. Both are left out of ``repr``, by which
+            sweeps on the other back ends find their finished runs.
     """
 
     name: str
@@ -114,6 +118,8 @@ class Fleet:
     packages: tuple[str, ...]
     start_timeout: float
     workload: Workload
+    step_time: float = field(default=STEP_TIME, repr=False)
+    round_time: float = field(default=0.0, repr=False)
 
     @property
     def known_rounds(self) -> int | None:
@@ -190,6 +196,8 @@ def from_mapping(
             "start_timeout", quantities.TIME, 1.0, WEEK, max(START_TIMEOUT, JOIN_EACH * peers)
         ),
         workload=workload or Workload(),
+        step_time=table.quantity("step_time", quantities.TIME, 0.0, MOST_WORK, STEP_TIME),
+        round_time=table.quantity("round_time", quantities.TIME, 0.0, MOST_WORK, 0.0),
     )
     try:
         fleet = _with_written_keys(fleet, table.data.keys(), given.keys())
@@ -214,7 +222,8 @@ def checked_packages(packages: object) -> tuple[str, ...]:
 
 def swarm_config(fleet: Fleet, plan: Plan, bootstrap: str = "") -> PeerConfig:
     """Return the configuration of a run's peers. They use GPUs if the plan gives them shares."""
-    config = peer_config(fleet, plan.run, bootstrap)
+    # The name is part of messages, whose sizes must not change with the name of a virtual run.
+    config = peer_config(fleet, plan.fleet if plan.is_virtual else plan.run, bootstrap)
     is_chosen = "task.device" in fleet.workload.given_keys(1)
     if not is_chosen and any(peer.gpu is not None for peer in plan.peers):
         return config.with_values(task__device="auto")

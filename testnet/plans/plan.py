@@ -11,9 +11,12 @@ from typing import Literal
 
 from testnet.sites import KINDS, Router
 
-Shaping = Literal["netem", "queue", "rates", "none"]
+Shaping = Literal["netem", "queue", "rates", "simulated", "none"]
 """How links are shaped: ``netem`` (htb for rates, netem for delay and loss), ``queue`` (htb, and a
-queue in user space for delay and loss), ``rates`` (htb alone), or not at all."""
+queue in user space for delay and loss), ``rates`` (htb alone), ``simulated``, or not at all."""
+
+VIRTUAL = "virtual"
+"""The back end whose links and time are simulated."""
 
 Enforcement = Literal["mig", "mps", "cooperative", "none"]
 """What enforces a peer's share of a GPU. If "cooperative", only the peer itself does."""
@@ -83,6 +86,7 @@ class PeerPlan:
         site: a key of ``sites.KINDS``; "" if the peer is not behind a router.
         mounts: paths of this machine that its container sees, read-only and under the same names.
         threads: its share of the cores of its machine in a cluster; None without a cluster.
+        step_time, round_time: as in ``Fleet``, for this device; None unless time is simulated.
     """
 
     number: int
@@ -96,6 +100,8 @@ class PeerPlan:
     site: str = ""
     mounts: tuple[str, ...] = ()
     threads: int | None = None
+    step_time: float | None = None
+    round_time: float | None = None
 
     @property
     def router(self) -> Router | None:
@@ -110,7 +116,7 @@ class Plan:
     Attributes:
         run: name of the run, unique in the directory of runs.
         fleet: the name in the fleet's file.
-        backend: ``process``, ``netns``, ``docker`` or ``ray``.
+        backend: ``process``, ``netns``, ``docker``, ``ray`` or ``virtual``.
         bootstrap: address of the bootstrap node, whose link is not limited.
         bootstrap_port: TCP; 0 lets the system choose.
         shaping: how links are shaped.
@@ -144,7 +150,13 @@ class Plan:
     @property
     def has_ipv6(self) -> bool:
         """Return whether a site has IPv6. The bootstrap node then has it too."""
-        return any(KINDS[peer.site].ipv6 for peer in self.peers if peer.site)
+        has_sites = any(KINDS[peer.site].ipv6 for peer in self.peers if peer.site)
+        return has_sites and not self.is_virtual
+
+    @property
+    def is_virtual(self) -> bool:
+        """Return whether links and time are simulated."""
+        return self.backend == VIRTUAL
 
     def peer(self, name: str) -> PeerPlan:
         """Return the peer with this name; KeyError if there is none."""

@@ -14,6 +14,7 @@ from testnet import units
 from testnet.plans.description import Fleet, own_topology, swarm_config
 from testnet.plans.graph_checks import graph_changes
 from testnet.plans.plan import GpuShare, LinkShape, PeerPlan, Plan
+from testnet.runs.simulation_summary import describe_charges
 
 COLUMNS = ("peers", "device", "cores", "memory", "up", "down", "delay", "loss")
 ENFORCEMENTS = {
@@ -26,6 +27,7 @@ SHAPINGS = {
     "netem": "rates by htb, delay and loss by netem",
     "queue": "rates by htb, delay and loss by a queue in user space",
     "rates": "rates by htb",
+    "simulated": "simulated, with slow start and loss roughly as under bbr",
     "none": "not shaped",
 }
 
@@ -43,6 +45,8 @@ def show(plan: Plan, fleet: Fleet, console: Console) -> None:
         markup=False, soft_wrap=True,
     )  # fmt: skip
     print_line(_describe_workload(fleet, config), markup=False, soft_wrap=True)
+    if plan.is_virtual:
+        print_line(_describe_time(plan), markup=False, soft_wrap=True)
     if sentence := graph_changes(fleet).describe_made_mutual():
         print_line(sentence, markup=False, soft_wrap=True)
     table = FittedTable(["memory", "cores"])
@@ -100,6 +104,14 @@ def _or_all(value: float | None, written: Callable[[float], str]) -> str:
 
 def _describe_gpu(share: GpuShare) -> str:
     return f"{share.thousandths / 10:g} % of GPU {share.device}, {ENFORCEMENTS[share.enforced]}"
+
+
+def _describe_time(plan: Plan) -> str:
+    charges = describe_charges(
+        [peer.step_time or 0.0 for peer in plan.peers],
+        [peer.round_time or 0.0 for peer in plan.peers],
+    )
+    return f"Time is simulated, with {charges}, divided by a device's cores."
 
 
 def _describe_workload(fleet: Fleet, config: PeerConfig) -> str:

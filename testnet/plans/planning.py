@@ -17,8 +17,9 @@ from testnet.machine import Machine
 from testnet.plans import gpu, placement, run_addresses
 from testnet.plans.description import Fleet
 from testnet.plans.placement import ClusterMachine, Demand
-from testnet.plans.plan import Enforcement, GpuShare, Limits, PeerPlan, Plan, Shaping
+from testnet.plans.plan import VIRTUAL, Enforcement, GpuShare, Limits, PeerPlan, Plan, Shaping
 from testnet.plans.run_addresses import Addresses
+from testnet.plans.virtual_planning import plan_virtual
 from testnet.profiles import Profile
 
 PIDS = 512  # a peer has some fifty processes and threads; this stops one that starts ever more
@@ -40,6 +41,9 @@ def plan(fleet: Fleet, machine: Machine, run: str = "") -> Plan:
     planner = _Planner(fleet, machine, backend)
     planner.check_backend()
     planner.check_size()
+    if backend == VIRTUAL:
+        made = plan_virtual(fleet, run, planner.gpus(fleet.profiles))
+        return replace(made, not_enforced=(*planner.sentences, *made.not_enforced))
     shaping = planner.shaping()
     profiles = {name: planner.clamped(name) for name, _ in fleet.devices}
     profiles = planner.with_possible_sites(profiles, shaping)
@@ -90,6 +94,7 @@ class _Planner:
             "docker": machine.why_no_engine,
             "ray": "" if machine.ray else f"Ray is not installed: {install_command('ray')}.",
             "process": "" if machine.linux else "Plain processes of a fleet need Linux.",
+            VIRTUAL: "",
         }[self.backend]
         if why:
             self.note(f"The back end {self.backend} cannot run here. {why}")

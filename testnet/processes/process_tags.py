@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import ChildProcess, ProcessFailedError
+from p2pfl_torrent.system.processes import RUNS_TESTNETS
 from testnet.backends import NODE_VARIABLE, RUN_VARIABLE
 from testnet.testnet_errors import BackendError
 
@@ -195,6 +196,8 @@ def _parse_process(pid: int, words: Sequence[bytes], fields: Sequence[str]) -> T
 
 
 def _pids() -> Iterator[int]:
+    if not RUNS_TESTNETS:  # only virtual fleets run here, and their nodes end with the launcher
+        return iter(())
     try:
         names = os.listdir(PROC)
     except OSError as error:

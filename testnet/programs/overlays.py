@@ -210,14 +210,19 @@ def _make_writable(folder: Path, changes: Path) -> None:
                 _under(changes, path).mkdir(parents=True)
 
 
+def enter(folder: str) -> None:
+    """Mount a peer's overlays for this process, which must have a single thread."""
+    mounts.enter_namespace()
+    os.environ[WORK_VARIABLE] = str(_View(Path(folder).resolve()).mount())
+
+
 def main(folder: str, backend: str = "", *command: str) -> None:
     """Mount the overlays, and run the module. It never runs without one that was requested."""
-    mounts.enter_namespace()
-    view = _View(Path(folder).resolve())
     if not command:
-        print(json.dumps(view.cover_originals()))
+        mounts.enter_namespace()
+        print(json.dumps(_View(Path(folder).resolve()).cover_originals()))
         return
-    os.environ[WORK_VARIABLE] = str(view.mount())
+    enter(folder)
     if backend == "netns":
         drop_privileges()
     os.execv(sys.executable, [sys.executable, "-m", *command])

@@ -93,6 +93,8 @@ def peer_file(
 def thread_variables(plan: Plan, peer: PeerPlan) -> dict[str, str]:
     """Return the variable that limits a program's threads; numpy reads it when it is imported."""
     threads = peer.threads or program_copy.threads_per_copy(len(plan.peers))
+    if plan.is_virtual:  # sums round differently with another number of threads
+        threads = 1
     threads = min(threads, math.ceil(peer.limits.cpus or threads))
     return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(threads)}
 

@@ -23,7 +23,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
@@ -34,6 +34,7 @@ from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.fleetlog import FleetEvent, runs_root
 from testnet.backends import BOOTSTRAP
+from testnet.clock import Clock
 from testnet.plans.plan import Plan, key
 from testnet.testnet_errors import TestnetError
 
@@ -57,9 +58,14 @@ class RunError(TestnetError):
 
 @dataclass(frozen=True, slots=True)
 class RunDir:
-    """The paths of a run's files."""
+    """The paths of a run's files.
+
+    Attributes:
+        clock: gives the times in its logs.
+    """
 
     path: Path
+    clock: Clock = field(default_factory=Clock, compare=False, repr=False)
 
     @property
     def name(self) -> str:
@@ -143,7 +149,7 @@ class RunDir:
 
     def log_event(self, what: str, text: str) -> None:
         """Log what the launcher did."""
-        append(self.event_log, FleetEvent(time.time(), what, text))
+        append(self.event_log, FleetEvent(self.clock.time(), what, text))
 
     def ended(self) -> bool:
         """Return whether the launcher has logged the end of the run."""

@@ -14,7 +14,7 @@ from testnet.programs.peer_files import without_replaced
 
 FORMATS = {
     "up": units.rate, "down": units.rate, "delay": units.time, "loss": units.percent,
-    "memory": units.size, "disk": units.size,
+    "memory": units.size, "disk": units.size, "step_time": units.time, "round_time": units.time,
 }  # fmt: skip
 
 
@@ -27,13 +27,16 @@ def describe_settings(fleet: Fleet, plan: Plan) -> dict[str, str]:
     }
     found.update(backend=plan.backend, network_simulation=fleet.network_simulation)
     found["congestion"] = fleet.congestion
+    if plan.is_virtual:
+        found["step_time"] = units.time(fleet.step_time)
+        found["round_time"] = units.time(fleet.round_time)
     if workload.program:
         found["program"] = shlex.join([Path(workload.program).name, *workload.arguments])
         found["program hash"] = hashlib.sha256(Path(workload.program).read_bytes()).hexdigest()[:6]
     for device, count in fleet.devices:
         found[f"devices.{device}"] = count
         for key, value in asdict(fleet.profiles[device]).items():
-            if value:
+            if value or (key.endswith("_time") and value is not None):
                 found[f"profiles.{device}.{key}"] = FORMATS[key](value) if key in FORMATS else value
     faults = (" ".join(f"{key} {value}" for key, value in each.items()) for each in fleet.faults)
     found["faults"] = "; ".join(faults) or "none"

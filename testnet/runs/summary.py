@@ -20,6 +20,7 @@ from p2pfl_torrent.wording import mean, named, number, printable
 from testnet.faults.fleet_faults import FaultRecord
 from testnet.plans.plan import Plan
 from testnet.processes.resource_limits import LimitCheck
+from testnet.runs.simulation_summary import SimulationSummary
 
 MANY = 40  # in a larger fleet, only peers that did not finish have a line in the table
 
@@ -35,6 +36,7 @@ class RunOutcome:
         limits: limits of each peer, read back after each of its starts.
         may_end_early: whether a peer may finish before the last round, as a user's program may.
         without_gpu: peers that have a share of a GPU, but have found none.
+        simulation: None unless the run's time is simulated.
     """
 
     seconds: float = 0.0
@@ -44,6 +46,7 @@ class RunOutcome:
     limits: list[LimitCheck] = field(default_factory=list)
     may_end_early: bool = False
     without_gpu: list[str] = field(default_factory=list)
+    simulation: SimulationSummary | None = None
 
     def wrong_limits(self) -> dict[str, str]:
         """Return a sentence for each peer whose limits differ from the plan."""
@@ -106,6 +109,7 @@ def run_summary(
         "rounds": [_round(n, reports) for n, reports in by_round(state)],
         "by_peer": [_peer(state, outcome, peer) for peer in state.peers.values()],
         "faults": faults,
+        **({"simulation": outcome.simulation} if outcome.simulation else {}),
     }
 
 

@@ -31,7 +31,8 @@ from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import recorded_hash
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
 from p2pfl_torrent.store.unshared_tensors import UnsharedTensor, load_unshared
-from p2pfl_torrent.wording import some_of
+from p2pfl_torrent.store.virtual_mark import is_virtual_state
+from p2pfl_torrent.wording import NO_PRIVACY, some_of
 
 __all__ = ["ExportError", "ExportedModel", "export_model"]
 
@@ -128,6 +129,8 @@ def export_model(
             f"Despite its name, {output.name} is a safetensors file: read it with "
             "safetensors.torch.load_file."
         )
+    if is_virtual_state(state_dir):
+        notes.append(NO_PRIVACY)
     _check_replaced_file(output, tensors, is_whole=unshared is not None and not lacking)
     file_hash, record = _write(output, tensors), record_path(output)
     names = {name: tensor.in_swarm for name, tensor in tensors.items() if tensor.in_swarm}

@@ -1,0 +1,65 @@
+"""Plans a fleet for the back end ``virtual``. Pure.
+
+Nothing in this plan depends on the machine or on the run's name, except for GPUs. So a seed gives
+the same run everywhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from testnet.plans import run_addresses
+from testnet.plans.description import Fleet
+from testnet.plans.plan import VIRTUAL, GpuShare, Limits, LinkShape, PeerPlan, Plan
+from testnet.profiles import Profile
+
+
+def plan_virtual(fleet: Fleet, run: str, gpus: Mapping[int, GpuShare]) -> Plan:
+    """Plan a virtual fleet, given the shares of GPUs by peer number."""
+    where = run_addresses.subnet_addresses(run_addresses.BLOCK, fleet.peers)
+    peers = []
+    for number, address in enumerate(where.peers, 1):
+        device = fleet.device(number)
+        profile = fleet.profiles[device]
+        peer = PeerPlan(
+            number=number,
+            name=f"peer-{number}",
+            device=device,
+            address=address,
+            port=where.port,
+            link=profile.link if fleet.network_simulation else LinkShape(),
+            limits=Limits(cpus=profile.cpus or 1.0),
+            gpu=gpus.get(number),
+            site=profile.site,
+            step_time=fleet.step_time if profile.step_time is None else profile.step_time,
+            round_time=fleet.round_time if profile.round_time is None else profile.round_time,
+        )
+        peers.append(peer)
+    return Plan(
+        run=run,
+        fleet=fleet.name,
+        backend=VIRTUAL,
+        seed=fleet.seed,
+        peers=tuple(peers),
+        bootstrap=where.bootstrap,
+        bootstrap_port=where.port,
+        shaping="simulated",
+        congestion="",
+        not_enforced=tuple(_left_out(fleet, [fleet.profiles[name] for name, _ in fleet.devices])),
+        packages=fleet.packages,
+    )
+
+
+def _left_out(fleet: Fleet, used: list[Profile]) -> Iterator[str]:
+    """Yield a sentence on each thing that the fleet asks for, and that is not simulated."""
+    if not fleet.network_simulation and any(profile.link != LinkShape() for profile in used):
+        yield "Links have no rate, delay or loss: network_simulation is false."
+    if any(profile.memory or profile.disk for profile in used):
+        yield "Memory and disks have no limits: the back end virtual does not simulate them."
+    if any(profile.site not in ("", "forward") for profile in used):
+        yield (
+            "A device with a site accepts no connections, so two of them use the relay. NAT, hole "
+            "punching, blocked ports and IPv6 are not simulated."
+        )
+    if fleet.congestion not in ("", "bbr"):
+        yield f"Loss slows TCP roughly as under bbr: {fleet.congestion} is not simulated."

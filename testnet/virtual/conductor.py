@@ -1,0 +1,207 @@
+"""Keeps the nodes of a virtual fleet on one clock.
+
+Nothing can reach a node sooner than the delay of its link after the earliest thing that any other
+node may do. That time is its *horizon*. All nodes that have something to do before their horizon
+run side by side, and their reports are handled in a fixed order. So neither the number of cores nor
+the machine's load changes what happens.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import socket
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from testnet.testnet_errors import TestnetError
+from testnet.virtual.links import Host
+from testnet.virtual.messages import Channel, Credit, Data, Report, RoundWork, ToNode, Turn
+from testnet.virtual.network import Network
+
+SEGMENT_RECORD = struct.Struct("!dqq")
+
+
+class NodeHangs(TestnetError):
+    """A node has not ended its turn in time.
+
+    Attributes:
+        node: its name.
+    """
+
+    def __init__(self, node: str) -> None:
+        super().__init__(f"{node} does not answer.")
+        self.node = node
+
+
+@dataclass(slots=True)
+class WorkTotals:
+    """The sums of all ``RoundWork`` of a fleet."""
+
+    steps: int = 0
+    cpu_seconds: float = 0.0
+    rounds: int = 0
+    uncharged_rounds: int = 0
+
+    def add(self, work: RoundWork) -> None:
+        """Count a program's round."""
+        self.steps += work.steps
+        self.cpu_seconds += work.cpu_seconds
+        self.rounds += 1
+        self.uncharged_rounds += not work.is_charged
+
+
+class Seat:
+    """A node's process as the conductor sees it.
+
+    Attributes:
+        due: the time of its next turn.
+        blocked: its connections that wait for credit.
+    """
+
+    host: Host
+
+    def __init__(self, channel: Channel[Report], now: float) -> None:
+        self.channel = channel
+        self.due = now
+        self.inbox: list[ToNode] = []
+        self.blocked: list[int] = []
+        self.is_frozen = False
+        self.has_ended = False
+
+
+class Conductor:
+    """Runs nodes and their network.
+
+    Args:
+        on_end: called with the name of a node whose process ends by itself.
+
+    Attributes:
+        now: the virtual time up to which all nodes have run.
+        is_in_step: false if a turn was interrupted, after which no node can go on.
+        trace: a hash of the time and size of every segment so far.
+    """
+
+    def __init__(self, seed: int, on_end: Callable[[str], None]) -> None:
+        self.now = 0.0
+        self.network = Network(seed)
+        self.seats: dict[str, Seat] = {}
+        self.work = WorkTotals()
+        self.trace = hashlib.sha256()
+        self.is_in_step = True
+        self._on_end = on_end
+        self._running: list[Seat] = []
+        self._earliest = math.inf  # at which a node's next message can be in the network
+
+    def add(self, name: str, address: str, end: socket.socket) -> Seat:
+        """Add a process that starts now, and waits for its first turn at the other end."""
+        seat = Seat(Channel(end, Report), self.now)
+        seat.host = Host(name, address, lambda message: self.post(seat, message))
+        self.network.add(seat.host)
+        self.seats[name] = seat
+        self._list_running()
+        return seat
+
+    def remove(self, seat: Seat, when: float) -> None:
+        """Forget a process that has ended at a time, and close its connections."""
+        seat.has_ended = True
+        seat.inbox.clear()
+        seat.channel.socket.close()
+        self._list_running()
+        self.network.agenda.call_at(when + seat.host.delay, self.network.remove, seat.host)
+
+    def set_frozen(self, seat: Seat, is_frozen: bool) -> None:
+        """Stop giving a node turns, or give it turns again."""
+        seat.is_frozen = is_frozen
+        seat.due = max(seat.due, self.now)
+        self._list_running()
+
+    def post(self, seat: Seat, message: ToNode) -> None:
+        """Deliver a message with a node's next turn."""
+        if seat.has_ended:
+            return
+        seat.inbox.append(message)
+        if isinstance(message, Data):
+            record = SEGMENT_RECORD.pack(message.at, message.connection, len(message.data))
+            self.trace.update(record)
+        elif isinstance(message, Credit) and message.connection not in seat.blocked:
+            return  # not worth a turn
+        if message.at < seat.due:
+            seat.due = message.at
+            if not seat.is_frozen:
+                self._earliest = min(self._earliest, seat.due + seat.host.delay)
+
+    def run_until(self, until: float) -> None:
+        """Run everything that happens before a virtual time.
+
+        Raises:
+            NodeHangs: a node has not ended its turn within the time-out of its socket.
+        """
+        self.is_in_step = False
+        while turns := self._next_turns(until):
+            for seat, horizon in turns:
+                self._give_turn(seat, horizon)
+            for seat, _ in turns:
+                self._take_report(seat)
+        self.now = until
+        self.is_in_step = True
+
+    def _list_running(self) -> None:
+        seats = self.seats.values()
+        self._running = [seat for seat in seats if not (seat.is_frozen or seat.has_ended)]
+
+    def _next_turns(self, until: float) -> list[tuple[Seat, float]]:
+        """Run the network as far as is safe, and return the nodes that can run, with horizons."""
+        agenda = self.network.agenda
+        running = self._running
+        self._earliest = min([seat.due + seat.host.delay for seat in running], default=math.inf)
+        while (when := agenda.next_time) <= self._earliest and when < until:
+            agenda.call_next()
+        first = second = agenda.next_time
+        leader = None
+        for seat in running:
+            reach = seat.due + seat.host.delay
+            if reach < first:
+                second = first
+                first = reach
+                leader = seat
+            elif reach < second:
+                second = reach
+        turns = []
+        for seat in running:
+            horizon = min(until, (second if seat is leader else first) + seat.host.delay)
+            if seat.due < horizon:
+                turns.append((seat, horizon))
+        return turns
+
+    def _give_turn(self, seat: Seat, horizon: float) -> None:
+        try:
+            seat.channel.send(Turn(seat.due, horizon, seat.inbox))
+        except TimeoutError:
+            raise NodeHangs(seat.host.name) from None
+        except OSError:
+            pass  # it has crashed, which the missing report will show
+        seat.inbox = []
+
+    def _take_report(self, seat: Seat) -> None:
+        try:
+            report = seat.channel.receive()
+            if report.is_last:
+                seat.channel.socket.recv(1)  # returns when the process has its exit code
+        except TimeoutError:
+            raise NodeHangs(seat.host.name) from None
+        except OSError:
+            report = Report(seat.due, [], [], is_last=True)
+        host = seat.host
+        for message in report.messages:
+            if isinstance(message, RoundWork):
+                self.work.add(message)
+            else:
+                when = message.at + host.delay
+                self.network.agenda.call_at(when, self.network.handle, host, message)
+        seat.due = report.due
+        seat.blocked = report.blocked
+        if report.is_last:
+            self.remove(seat, report.due)
+            self._on_end(host.name)

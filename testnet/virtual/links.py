@@ -1,0 +1,286 @@
+"""TCP over the links of a virtual fleet: shared rates, delay, slow start and loss. Pure.
+
+The model works in the middle of the network. What a node sends arrives here after the delay of its
+link, and what is passed on arrives after the delay of the other link. It simulates segments of
+several packets, which take turns on a link, and no single packets.
+"""
+
+from __future__ import annotations
+
+import errno
+import heapq
+import itertools
+import math
+import random
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from testnet.plans.plan import LinkShape
+from testnet.virtual.messages import Credit, Data, Failed, ToNode
+
+PAYLOAD = 1448  # bytes in a full packet
+HEADERS = 66  # bytes of Ethernet, IP and TCP in each packet
+FIRST_WINDOW = 10 * PAYLOAD
+MAX_WINDOW = 4 << 20  # Linux's largest send buffer
+MAX_SEGMENT = 44 * PAYLOAD  # as with segmentation offload
+SEGMENT_SECONDS = 0.02  # how long a segment of several packets may occupy a link
+UNLIMITED_RATE = 10e9  # bit/s
+MIN_DELAY = 0.0005  # seconds; nodes can run side by side only within the delays of their links
+MIN_RETRANSMISSION = 0.2  # seconds that Linux adds to a round trip before it repeats a lone packet
+FAST_RETRANSMISSION = 1.25  # round trips after which later packets reveal a loss
+CREDIT_STEP = 2048  # bytes; less than the smallest credit, so that no sender waits for ever
+UNANSWERED_TIMEOUT = 60.0  # seconds after which peers let TCP give up
+
+
+class Agenda:
+    """Calls functions in the order of their virtual times, with the time as first argument."""
+
+    def __init__(self) -> None:
+        self._calls: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
+        self._numbers = itertools.count()
+
+    @property
+    def next_time(self) -> float:
+        """The time of the next call; infinity if there is none."""
+        return self._calls[0][0] if self._calls else math.inf
+
+    def call_at(self, when: float, function: Callable[..., None], *arguments: object) -> None:
+        """Plan a call. Calls of the same time keep their order."""
+        heapq.heappush(self._calls, (when, next(self._numbers), function, arguments))
+
+    def call_next(self) -> None:
+        """Make the next call."""
+        when, _, function, arguments = heapq.heappop(self._calls)
+        function(when, *arguments)
+
+
+@dataclass(slots=True)
+class Lane:
+    """One direction of a link.
+
+    Attributes:
+        rate: bytes per second.
+        flows: how many have data waiting for it.
+    """
+
+    rate: float = UNLIMITED_RATE / 8
+    flows: int = 0
+    free_at: float = 0.0
+
+    def occupy(self, now: float, size: float) -> float:
+        """Queue some bytes, and return when they will have passed."""
+        self.free_at = max(now, self.free_at) + size / self.rate
+        return self.free_at
+
+
+@dataclass(slots=True, eq=False)
+class Host:
+    """A node's process as the network sees it.
+
+    Attributes:
+        post: delivers a message to the node.
+        inbound: the ``errno`` of a connection from outside: 0 if there is no firewall, ETIMEDOUT if
+            that drops it.
+        blocked: names of the nodes that it is cut off from.
+    """
+
+    name: str
+    address: str
+    post: Callable[[ToNode], None]
+    inbound: int = 0
+    delay: float = MIN_DELAY
+    loss: float = 0.0
+    up: Lane = field(default_factory=Lane)
+    down: Lane = field(default_factory=Lane)
+    blocked: frozenset[str] = frozenset()
+    listening: set[int] = field(default_factory=set)
+    flows: dict[int, Flow] = field(default_factory=dict)  # that it sends, by connection
+    is_gone: bool = False
+
+    def shape(self, link: LinkShape) -> None:
+        """Set the properties of its link."""
+        self.up.rate = (link.up or UNLIMITED_RATE) / 8
+        self.down.rate = (link.down or UNLIMITED_RATE) / 8
+        self.delay = max(MIN_DELAY, link.delay)
+        self.loss = link.loss
+
+    def reaches(self, other: Host) -> bool:
+        """Return whether no partition separates two hosts."""
+        return other.name not in self.blocked and self.name not in other.blocked
+
+    def round_trip(self, other: Host) -> float:
+        """Return the seconds of a round trip on idle links."""
+        return 2 * (self.delay + other.delay)
+
+    def path_loss(self, other: Host) -> float:
+        """Return the share of packets that are lost between two hosts."""
+        return 1 - (1 - self.loss) * (1 - other.loss)
+
+
+class Flow:
+    """One direction of a connection.
+
+    Args:
+        connection, far_end: the numbers by which the sender and the receiver know the connection.
+        chance: decides which packets are lost.
+        opens_at: the time before which nothing arrives.
+
+    Attributes:
+        reverse: the other direction.
+        is_closed: whether the sender has closed its end, and so reads nothing either.
+    """
+
+    reverse: Flow
+
+    def __init__(
+        self,
+        agenda: Agenda,
+        connection: int,
+        far_end: int,
+        source: Host,
+        target: Host,
+        chance: random.Random,
+        opens_at: float,
+    ) -> None:
+        self.source = source
+        self.target = target
+        self.is_closed = False
+        self._agenda = agenda
+        self._connection = connection
+        self._far_end = far_end
+        self._chance = chance
+        self._last_arrival = opens_at
+        self._unsent = bytearray()
+        self._is_ending = False  # the sender has no more bytes
+        self._has_ended = False  # nothing more is sent
+        self._is_sending = False
+        self._free_at = 0.0  # when the last segment has left
+        self._sent = 0
+        self._limit = FIRST_WINDOW
+        self._window = FIRST_WINDOW
+        self._in_flight = 0
+        self._acknowledgements: deque[tuple[float, int]] = deque()
+
+    def write(self, now: float, data: bytes) -> None:
+        """Send bytes; no bytes end the flow."""
+        if self._has_ended:
+            return
+        self._unsent += data
+        self._is_ending = self._is_ending or not data
+        if self._is_sending:
+            return
+        self._set_sending(True)
+        if now >= self._free_at:
+            self._send(now)
+        else:
+            self._agenda.call_at(self._free_at, self._send)
+
+    def close(self, now: float) -> None:
+        """Close the sender's end. What it has written is still sent."""
+        self.is_closed = True
+        self.source.flows.pop(self._connection, None)
+        self.write(now, b"")
+
+    def fail(self, when: float, error: int) -> None:
+        """Break the sender's end, which learns of it no earlier than of the data on its way."""
+        self._has_ended = True
+        self._unsent.clear()
+        self._set_sending(False)
+        if not self.is_closed:
+            at = max(when + self.source.delay, self.reverse._last_arrival)
+            self.source.post(Failed(at, self._connection, error))
+        self.is_closed = True
+        self.source.flows.pop(self._connection, None)
+
+    def _set_sending(self, is_sending: bool) -> None:
+        change = is_sending - self._is_sending
+        self.source.up.flows += change
+        self.target.down.flows += change
+        self._is_sending = is_sending
+
+    def _send(self, now: float, waited: float = 0.0) -> None:
+        """Send the next segment, or plan another attempt."""
+        if self._has_ended:
+            return
+        round_trip = self.source.round_trip(self.target)
+        self._count_acknowledged(now)
+        is_cut = not self.source.reaches(self.target)
+        if is_cut and waited >= UNANSWERED_TIMEOUT:
+            self.fail(now, errno.ETIMEDOUT)
+        elif is_cut:
+            pause = min(waited + round_trip + MIN_RETRANSMISSION, UNANSWERED_TIMEOUT - waited)
+            self._agenda.call_at(now + pause, self._send, waited + pause)
+        elif self.reverse.is_closed and self._unsent and not self.reverse._is_sending:
+            self.fail(now + 2 * self.target.delay, errno.ECONNRESET)
+        elif self._in_flight >= self._window:
+            self._agenda.call_at(self._acknowledgements[0][0], self._send)
+        else:
+            self._send_segment(now, round_trip)
+
+    def _count_acknowledged(self, now: float) -> None:
+        """Widen the window by what has arrived, if it was in use: TCP's slow start."""
+        is_used = 2 * self._in_flight >= self._window
+        while self._acknowledgements and self._acknowledgements[0][0] <= now:
+            _, size = self._acknowledgements.popleft()
+            self._in_flight -= size
+            if is_used:
+                self._window = min(MAX_WINDOW, self._window + size)
+
+    def _send_segment(self, now: float, round_trip: float) -> None:
+        source = self.source
+        target = self.target
+        fitting = int(SEGMENT_SECONDS * min(source.up.rate, target.down.rate))
+        room = min(MAX_SEGMENT, fitting, self._window - self._in_flight)
+        data = bytes(self._unsent[: max(PAYLOAD, room - room % PAYLOAD)])
+        del self._unsent[: len(data)]
+        packets = max(1, math.ceil(len(data) / PAYLOAD))
+        repeats, lateness = self._draw_losses(packets, round_trip)
+        size = (len(data) + HEADERS * packets) * (1 + repeats / packets)
+        self._free_at = max(source.up.occupy(now, size), target.down.occupy(now, size))
+        answers = HEADERS * math.ceil(packets / 2)
+        target.up.occupy(now, answers)
+        source.down.occupy(now, answers)
+        self._last_arrival = max(self._last_arrival, self._free_at + target.delay + lateness)
+        if not self.reverse.is_closed:
+            target.post(Data(self._last_arrival, self._far_end, data))
+        self._in_flight += len(data)
+        self._acknowledgements.append((self._free_at + round_trip, len(data)))
+        self._sent += len(data)
+        self._grant_credit(now, len(data))
+        self._has_ended = not data
+        if self._unsent or (self._is_ending and data):
+            self._agenda.call_at(self._free_at, self._send)
+        else:
+            self._set_sending(False)
+
+    def _draw_losses(self, packets: int, round_trip: float) -> tuple[int, float]:
+        """Return how many packets are repeated, and by how many seconds that delays the segment.
+
+        As under BBR, a loss does not lower the rate.
+        """
+        loss = self.source.path_loss(self.target)
+        repeats = 0
+        lateness = 0.0
+        for number in range(packets if loss else 0):
+            is_last = number == packets - 1 and not self._unsent
+            pause = round_trip + MIN_RETRANSMISSION if is_last else FAST_RETRANSMISSION * round_trip
+            waited = 0.0
+            while waited < UNANSWERED_TIMEOUT and self._chance.random() < loss:
+                repeats += 1
+                waited += pause
+                pause *= 2 if is_last else 1
+            lateness = max(lateness, waited)
+        return repeats, lateness
+
+    def _grant_credit(self, now: float, segment: int) -> None:
+        """Let the sender hand over what keeps the flow busy until its next bytes can be here."""
+        up = self.source.up
+        down = self.target.down
+        share = min(up.rate / up.flows, down.rate / down.flows)
+        needed = 3 * self.source.delay * share + 2 * max(PAYLOAD, segment)
+        limit = self._sent + int(min(self._window, needed))
+        if limit >= self._limit + CREDIT_STEP and not self.is_closed:
+            self._limit = limit
+            self.source.post(Credit(now + self.source.delay, self._connection, limit))

@@ -1,0 +1,207 @@
+"""Connects the peer's modules to a node's threads, sockets and processor.
+
+This replaces names in those modules, and only in the processes of a virtual fleet. So every other
+peer runs without a check or an indirection for it.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import socket
+import sys
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, NoReturn
+
+import trio
+
+from p2pfl_torrent.cli import live_view
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.overlay import addresses, identify, isolation
+from p2pfl_torrent.overlay.connection import ciphers
+from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
+from p2pfl_torrent.overlay.reach import punch_port
+from p2pfl_torrent.peer import bootstrap_node
+from p2pfl_torrent.system import sockets as system_sockets
+from testnet.virtual.node import task_order, threads, trio_run
+from testnet.virtual.node.processor import Processor
+from testnet.virtual.node.sockets import FIRST_DESCRIPTOR, Sockets, os_error
+
+# isort: split
+from libp2p.network.connection.swarm_connection import SwarmConn
+from libp2p.network.stream.net_stream import NetStream
+from libp2p.tools.timed_cache import base_timed_cache
+
+AGENT = "p2pfl_torrent/0.2.20200101000000+g0000000"  # the length of the real one varies
+PROGRESS_INTERVAL = 2.0  # seconds; a copy's progress goes to a file, which needs no animation
+NO_ASYNC_PEER = "A virtual fleet cannot run AsyncPeer: use Peer, or another --backend."
+NO_RANKS = (
+    "A virtual fleet cannot run a site with several ranks, since its clock follows one process: "
+    "start the program with one rank, or use another --backend."
+)
+
+THREADING = SimpleNamespace(Thread=threads.Thread, Lock=threads.Lock, Event=threads.Event)
+
+
+def replace(owner: object, name: str, value: object) -> None:
+    """Set an attribute; AttributeError if it does not exist, as after it was renamed."""
+    getattr(owner, name)
+    setattr(owner, name, value)
+
+
+def adapt_network(sockets: Sockets, seed: str) -> None:
+    """Adapt what every node needs, also the bootstrap node."""
+    task_order.install(seed, trio_run.before_batch)
+    isolation.rng.seed(f"{seed} libp2p")
+    _adapt_trio(sockets)
+    _adapt_socket_calls(sockets)
+    replace(bootstrap_node, "trio", _trio_with(sockets))
+    replace(base_timed_cache, "threading", THREADING)
+    replace(ciphers, "aes_is_fast", lambda: True)  # a measurement
+    replace(identify, "AGENT", AGENT)
+    for name in ("fsync", "fdatasync"):  # no fault of a fleet loses what the kernel has
+        if hasattr(os, name):
+            replace(os, name, lambda descriptor: None)
+    # Peers iterate over sets of these objects, whose order would depend on addresses in memory.
+    numbers = itertools.count()
+    for kind in (NetStream, SwarmConn, ExactTcpStream):
+        replace(kind, "__hash__", lambda self: vars(self).setdefault("_hash", next(numbers)))
+
+
+def adapt_training(sockets: Sockets, processor: Processor) -> None:
+    """Adapt what only the members of a swarm have."""
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    from p2pfl_torrent.learning.demo.sgd import SGD
+    from p2pfl_torrent.peer import (
+        async_peer,
+        blocking_peer,
+        interruption,
+        peer_parts,
+        peer_runner,
+        program_sensor,
+        progress_output,
+        site_key,
+    )
+    from testnet.virtual.node import run_log
+
+    for module in (blocking_peer, interruption, progress_output, live_view):
+        replace(module, "threading", THREADING)
+    replace(blocking_peer, "trio", _trio_with(sockets))
+    replace(progress_output, "INTERVAL", PROGRESS_INTERVAL)
+    replace(live_view, "PLAIN_INTERVAL", PROGRESS_INTERVAL)
+    replace(peer_runner, "record_run", run_log.record_run)
+    replace(peer_runner, "check_arithmetic", lambda: None)  # the server has done that for all
+    replace(site_key, "refuse_virtual_state", lambda folder: None)
+    replace(async_peer.AsyncPeer, "__init__", _refusal(NO_ASYNC_PEER))
+    sensor = program_sensor.ProgramSensor
+    replace(
+        peer_parts, "ProgramSensor", lambda: sensor(processor_seconds=processor.program_seconds)
+    )
+    _charge_rounds(peer_parts.PeerParts, processor)
+    # Before the step, since `attach` may exchange right after it.
+    register_optimizer_step_pre_hook(lambda *_: processor.charge_step())
+    recipe_step = SGD.step
+
+    def charged_recipe_step(optimizer: SGD) -> None:
+        processor.charge_step()
+        recipe_step(optimizer)
+
+    replace(SGD, "step", charged_recipe_step)
+
+
+def _refusal(message: str) -> Callable[..., NoReturn]:
+    def refuse(*arguments: object, **options: object) -> NoReturn:
+        raise ConfigError(message)
+
+    return refuse
+
+
+def _charge_rounds(parts_class: Any, processor: Processor) -> None:
+    """Wrap the first step of an exchange, and those that load weights.
+
+    A wrapper around ``Peer.exchange`` itself would be named in warnings, in place of the program.
+    """
+    score_if_due = parts_class.score_if_due
+
+    def end_training(parts: Any) -> Any:
+        if parts.inner.is_drawn:
+            processor.charge_round()
+        return score_if_due(parts)
+
+    def then_training(load: Callable[..., Any]) -> Callable[..., Any]:
+        def load_and_begin(*arguments: Any) -> Any:
+            result = load(*arguments)
+            processor.begin_round()
+            return result
+
+        return load_and_begin
+
+    replace(parts_class, "score_if_due", end_training)
+    for name in ("load_start", "apply_result"):
+        replace(parts_class, name, then_training(getattr(parts_class, name)))
+
+
+def _trio_with(sockets: Sockets) -> SimpleNamespace:
+    """Return a stand-in for the module ``trio`` whose ``run`` is virtual. The user's stays real."""
+
+    def run(function: Callable[..., Any], *arguments: Any) -> Any:
+        ranks = sys.modules.get("torch.distributed")
+        if ranks and ranks.is_available() and ranks.is_initialized() and ranks.get_world_size() > 1:
+            raise ConfigError(NO_RANKS)
+        return trio_run.TrioRun().run(sockets, function, *arguments)
+
+    return SimpleNamespace(**{**vars(trio), "run": run})
+
+
+def _adapt_trio(sockets: Sockets) -> None:
+    real_pair = trio.socket.socketpair
+    real_wait_readable = trio.lowlevel.wait_readable
+    real_wait_writable = trio.lowlevel.wait_writable
+
+    def is_virtual(descriptor: Any) -> bool:
+        return isinstance(descriptor, int) and not 0 <= descriptor < FIRST_DESCRIPTOR
+
+    def pair(*arguments: Any) -> Any:
+        return sockets.pair() if trio_run.is_in_run() else real_pair(*arguments)
+
+    def wait_readable(descriptor: Any) -> Any:
+        if is_virtual(descriptor):
+            return sockets.find(descriptor).wait_readable()
+        return real_wait_readable(descriptor)
+
+    def wait_writable(descriptor: Any) -> Any:
+        if is_virtual(descriptor):
+            return sockets.find(descriptor).wait_writable()
+        return real_wait_writable(descriptor)
+
+    replace(trio.socket, "socketpair", pair)
+    replace(trio.lowlevel, "wait_readable", wait_readable)
+    replace(trio.lowlevel, "wait_writable", wait_writable)
+    replace(trio.lowlevel.TrioToken, "run_sync_soon", trio_run.run_sync_soon)
+    replace(trio.to_thread, "run_sync", trio_run.to_thread)
+    replace(trio.from_thread, "run", trio_run.from_thread)
+    replace(trio.from_thread, "run_sync", trio_run.from_thread_sync)
+
+
+def _adapt_socket_calls(sockets: Sockets) -> None:
+    def receive_into(descriptor: int, buffer: memoryview) -> int:
+        data = sockets.find(descriptor).take(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def send(descriptor: int, data: memoryview) -> int:
+        return sockets.find(descriptor).send_nowait(data)
+
+    def refuse_real_port(*arguments: object) -> NoReturn:
+        raise os_error(errno.EADDRNOTAVAIL)
+
+    own = SimpleNamespace(family=socket.AF_INET, address=sockets.address, netmask="255.255.0.0")
+    replace(system_sockets, "receive_into", receive_into)
+    replace(system_sockets, "send", send)
+    replace(system_sockets, "wake_at_bytes", lambda end, size: setattr(end, "wake_at_bytes", size))
+    replace(system_sockets, "limit_unsent", lambda end, size: setattr(end, "max_unsent", size))
+    replace(punch_port, "bind_shared", refuse_real_port)
+    replace(addresses, "psutil", SimpleNamespace(net_if_addrs=lambda: {"eth0": [own]}))

@@ -1,0 +1,69 @@
+"""What `plan` says about a virtual fleet, and what is refused before it starts."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from testnet.arguments import parse
+from testnet.commands.sweep import plan_sweep
+from testnet.entry import main
+from testnet.testnet_errors import Unavailable
+from testnet.virtual.node import task_order
+
+
+def plan_of(*arguments):
+    assert main(["plan", *arguments, "--json", "plan.json"]) == 0
+    return json.loads(Path("plan.json").read_text())
+
+
+def test_the_plan_shows_the_step_time_and_what_is_left_out(capsys):
+    plan = plan_of("hospitals", "--backend", "virtual")
+    printed = capsys.readouterr().out
+    assert "Time is simulated, with step_time 100 ms on one core" in printed
+    assert "NAT, hole punching, blocked ports and IPv6 are not simulated" in printed
+    assert all(peer["site"] for peer in plan["peers"])
+
+
+def test_a_device_keeps_more_cores_than_the_machine_has_and_may_have_its_own_step_time():
+    changes = ["profiles.fast.cpus=512", "profiles.fast.step_time=20ms", "step_time=2s"]
+    fast, slow = plan_of("two.toml", *(f"--set={each}" for each in changes))["peers"]
+    assert (fast["limits"]["cpus"], fast["step_time"], slow["step_time"]) == (512, 0.02, 2)
+
+
+def test_the_name_of_a_run_changes_no_address():
+    assert (
+        plan_of("two.toml", "--name", "a")["peers"] == plan_of("two.toml", "--name", "b")["peers"]
+    )
+
+
+def test_a_sweep_tells_step_times_apart():
+    _, trials = plan_sweep(parse(["sweep", "two.toml", "--seeds", "1", "--vary", "step_time=1,2"]))
+    assert [trial.job.settings["step_time"] for trial in trials] == ["1 s", "2 s"]
+
+
+def test_a_full_disk_is_refused(capsys):
+    with Path("two.toml").open("a") as file:
+        file.write('[[faults]]\naction = "disk_full"\npeers = "all"\nat = 1\n')
+    assert main(["plan", "two.toml"]) == 1
+    assert "faults[1], disk_full: the back end virtual does not simulate" in capsys.readouterr().err
+
+
+def test_its_nodes_cannot_be_kept(capsys):
+    assert main(["up", "two.toml", "--keep"]) == 1
+    assert "leave out --keep" in capsys.readouterr().err
+
+
+def test_other_systems_are_sent_to_this_back_end(monkeypatch, capsys):
+    monkeypatch.setattr("testnet.from_arguments.RUNS_TESTNETS", False)
+    assert main(["plan", "mixed"]) == 1
+    assert "add --backend virtual" in capsys.readouterr().err
+
+
+def test_a_trio_without_the_private_names_is_refused(monkeypatch):
+    task_order.check()
+    monkeypatch.setattr(task_order, "SWITCH", "_RENAMED")
+    with pytest.raises(Unavailable, match="install a version from"):
+        task_order.check()
