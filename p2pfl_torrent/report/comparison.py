@@ -235,7 +235,7 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
 
 def _extremes(run: RunSummary, name: str, key: str) -> Iterator[tuple[int, dict[str, float]]]:
     """Yield each round with a score's ``extreme_names``. A peer that has diverged is the worst."""
-    curves = [peer.curve(key) for peer in run.peers.values()]
+    curves = [_with_skipped_rounds(peer, key) for peer in run.peers.values()]
     for number in run.means(key):
         values = [curve[number] for curve in curves if number in curve]
         ranked = sorted(
@@ -243,6 +243,15 @@ def _extremes(run: RunSummary, name: str, key: str) -> Iterator[tuple[int, dict[
         )
         ranked = [math.nan] * (len(values) - len(ranked)) + ranked
         yield number, dict(zip(extreme_names(name), (ranked[0], ranked[-1]), strict=True))
+
+
+def _with_skipped_rounds(peer: PeerHistory, key: str) -> dict[int, float]:
+    """Return a score by round. A slow peer keeps its score in the rounds that it then skips."""
+    return {
+        number: value
+        for round, value in peer.curve(key).items()
+        for number in range(round, max(round + 1, peer.reports[round].next_round))
+    }
 
 
 def _site_result(peer: PeerHistory, keys: Mapping[str, str]) -> SiteResult:

@@ -25,10 +25,12 @@ def scored_run(tmp_path, monkeypatch):
     """Write a run of two peers, given their accuracies in each round. The loss is the rest to 1."""
     usual = written_runs._report
 
-    def write(seed, codec, accuracies, **written):
+    def write(seed, codec, accuracies, next_round=0, **written):
         def report(run, round, number, *others):
             value = accuracies[round - 1][number - 1]
             found = usual(run, round, number, *others)
+            if number == 2 and next_round:
+                found = replace(found, next_round=next_round)
             return replace(found, accuracy_after=value, loss_after=1 - value)
 
         monkeypatch.setattr(written_runs, "_report", report)
@@ -68,6 +70,13 @@ def test_the_worst_peer_has_the_lowest_accuracy_and_the_highest_loss(scored_run)
     [curve] = comparison.variants[0].runs
     assert parse_target("accuracy=0.5", comparison).costs(curve)["round"] == 1
     assert parse_target("accuracy of the worst peer=0.5", comparison).costs(curve)["round"] == 2
+
+
+def test_a_peer_that_skips_rounds_still_counts_as_the_worst(scored_run):
+    # Its log ends after round 1, whose report says that it continues with round 3.
+    run = scored_run(1, "none", [(0.9, 0.1)] * 3, next_round=3, mode="neighbour", killed={2: 2})
+    worst = compare_runs([run]).variants[0].by_round("accuracy of the worst peer")
+    assert [spread.mean for spread in worst.values()] == [0.1, 0.1, 0.9]
 
 
 def test_a_variant_shows_the_share_that_arrived(scored_run):
