@@ -207,6 +207,10 @@ def _sweep(commands: Any) -> None:
     add("--alone", action="store_true", help="also train each site alone, to compare by site")
     add("--pooled", metavar="DIR",
         help="as --alone, and also train on all sites' data, which is in DIR")  # fmt: skip
+    add("--report", action="store_true",
+        help="then compare the runs, on a page in the folder comparison")  # fmt: skip
+    add("--target", dest="targets", action="append", default=[], metavar="SCORE=VALUE",
+        help="as --report, with rounds, time and bytes to a score like accuracy=0.9")  # fmt: skip
 
 
 def _status(commands: Any) -> None:

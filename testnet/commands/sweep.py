@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
+from p2pfl_torrent.cli.arguments import parse_arguments
 from p2pfl_torrent.fleetlog import ALONE, POOLED, runs_root, write_sweep
 from p2pfl_torrent.progress.display import create_console
 from p2pfl_torrent.wording import some_of
@@ -85,13 +86,24 @@ def run(arguments: Namespace) -> int:
         if problem:
             problems.append(f"{trial.run.name} ({trial.title}): {problem}")
     if len(problems) < len(trials):
-        print(f"`p2pfl-torrent report {name}` compares the runs")
+        _report(name, arguments)
     if problems:
         raise LauncherError(
             f"{len(problems)} of {len(trials)} runs failed, and the same command repeats them. The "
             f"first was {problems[0]}"
         )
     return 0
+
+
+def _report(name: str, arguments: Namespace) -> None:
+    """Compare the runs if the command asks for that, and else say how to."""
+    if not (arguments.report or arguments.targets):
+        print(f"`p2pfl-torrent report {name}` compares the runs")
+        return
+    from p2pfl_torrent.cli.commands import report_command  # slow to import
+
+    targets = [f"--target={target}" for target in arguments.targets]
+    report_command.run(parse_arguments(["report", name, *targets]))
 
 
 def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:

@@ -81,7 +81,8 @@ def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update():
 def test_a_sweep_runs_only_what_is_missing_and_its_results_can_be_read(capsys):
     sweep = ["sweep", *WITH_DATA, "--seeds", "1", "--vary"]
     assert main([*sweep, "chunk.compression=none"]) == 0
-    assert main([*sweep, "chunk.compression=none"]) == 0
+    assert main([*sweep, "chunk.compression=none", "--report"]) == 0
+    assert Path("comparison/report.html").exists()
     assert "Run 1 of 1 has finished before" in capsys.readouterr().out
     [run] = run_directory.runs()
     summary = json.loads(run.summary.read_text())
