@@ -46,6 +46,7 @@ from p2pfl_torrent.overlay.identify import answer_identify
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id
 from p2pfl_torrent.overlay.isolation import isolate_library
 from p2pfl_torrent.overlay.limits import HostLimits
+from p2pfl_torrent.overlay.peer_ids import libp2p_id
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken, StreamPipe
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ class Host:
 
     def path_to(self, peer_id: str) -> ConnectionPath | None:
         """The path that a new stream to a peer would take; None if it is not connected."""
-        conn = self.network.best_connection(ID.from_base58(peer_id))
+        conn = self.network.best_connection(libp2p_id(peer_id))
         return None if conn is None else path_of(conn)
 
     def relay_of(self, peer_id: str) -> str:
@@ -166,7 +167,7 @@ class Host:
             DialError: the handshake failed, or another peer answered.
         """
         socket = self._as_socket(stream)
-        return await self.connector.connect_socket(socket, ID.from_base58(peer_id), path)
+        return await self.connector.connect_socket(socket, libp2p_id(peer_id), path)
 
     async def accept_over(
         self, stream: trio.abc.Stream, path: ConnectionPath | None = None
@@ -197,7 +198,7 @@ class Host:
     async def disconnect(self, peer_id: str) -> None:
         """Close every connection to a peer, in at most about two seconds."""
         async with trio.open_nursery() as nursery:
-            for conn in self.network.open_connections(ID.from_base58(peer_id)):
+            for conn in self.network.open_connections(libp2p_id(peer_id)):
                 nursery.start_soon(self.network.close_connection, conn)
 
     # Streams
@@ -252,7 +253,7 @@ class Host:
         """
         is_public = public or protocol in self._public_protocols.handlers
         if conn is None and peer_id:  # public protocols send so little that any circuit will do
-            conn = self.network.best_connection(ID.from_base58(peer_id), or_limited=is_public)
+            conn = self.network.best_connection(libp2p_id(peer_id), or_limited=is_public)
         if conn is None:
             raise StreamBroken(f"not connected to {peer_id}")
         try:

@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
 
-from libp2p.peer.id import ID
-
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.peer_ids import libp2p_id
 
 if TYPE_CHECKING:
     from libp2p.network.connection.swarm_connection import SwarmConn
@@ -40,7 +39,7 @@ class SilentConnections:
 
     def is_silent(self, peer: str) -> bool:
         """Whether the connection that a new stream to a peer would take is silent."""
-        conn = self._network.best_connection(ID.from_base58(peer))
+        conn = self._network.best_connection(libp2p_id(peer))
         silence = None if conn is None else self._silences.get(conn)
         return silence is not None and silence.checks >= SILENT_CHECKS
 

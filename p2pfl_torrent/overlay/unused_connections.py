@@ -6,10 +6,10 @@ from collections.abc import Set
 from typing import TYPE_CHECKING, cast
 
 import trio
-from libp2p.peer.id import ID
 
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.peer_ids import libp2p_id
 
 if TYPE_CHECKING:
     from libp2p.network.connection.swarm_connection import SwarmConn
@@ -46,7 +46,7 @@ class ConnectionTrimmer:
         unused = {
             peer
             for peer in connected & dispensable
-            if not any(map(is_in_use, network.open_connections(ID.from_base58(peer))))
+            if not any(map(is_in_use, network.open_connections(libp2p_id(peer))))
         }
         closable, self._unused = sorted(unused & self._unused), unused
         async with trio.open_nursery() as nursery:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from p2pfl_torrent.fleetlog import (
@@ -85,7 +86,7 @@ class RunFollower:
     def _update_statistics(self, label: str) -> None:
         """Read a peer's statistics if the file has changed, as decoding takes time."""
         try:
-            written = (self._dirs[label] / STATISTICS).stat().st_mtime_ns
+            written = os.stat(os.path.join(self._dirs[label], STATISTICS)).st_mtime_ns
         except OSError:
             return
         if written != self._statistics_read.get(label):

@@ -32,7 +32,7 @@ class Server:
     def __init__(self, control: socket.socket) -> None:
         self._channel: Channel[NodeRequest | int] = Channel(control, NodeRequest | int)
         self._nodes: set[int] = set()
-        self._has_checked_arithmetic = False
+        self._has_prepared_arithmetic = False
 
     def serve(self) -> tuple[NodeRequest, socket.socket]:
         """Answer requests. Returns only in a fork, with its request and its end of a channel."""
@@ -73,13 +73,25 @@ class Server:
         for module in (*FOR_ALL, *(FOR_MEMBERS if request.is_member else ()), *request.imports):
             with suppress(ImportError):  # a node that needs it will report it
                 importlib.import_module(module)
-        if not self._has_checked_arithmetic:
-            from p2pfl_torrent.core.arithmetic_check import check_arithmetic
-
-            check_arithmetic()
-            self._has_checked_arithmetic = True
+        if request.is_member and not self._has_prepared_arithmetic:
+            _prepare_arithmetic()
+            self._has_prepared_arithmetic = True
         gc.freeze()  # else the garbage collector of a fork would write to every shared page
         gc.enable()
+
+
+def _prepare_arithmetic() -> None:
+    """Do once what each peer would do at its start. With many nodes, kernels pay for any model."""
+    from p2pfl_torrent.core.arithmetic_check import check_arithmetic
+    from p2pfl_torrent.core.model.kernels import install
+    from p2pfl_torrent.kernels import loading
+
+    check_arithmetic()
+    if loading.has_numba() and not loading.is_switched_off():
+        try:
+            install(loading.load())
+        except loading.KernelError as error:
+            print(error, file=sys.stderr)
 
 
 def _redirect_output(log: str) -> None:

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import error_message
-from p2pfl_torrent.kernels.loading import SWITCH_VARIABLE
 from testnet.processes import forkserver, process_tags
 from testnet.testnet_errors import BackendError
 from testnet.virtual.messages import Channel, NodeRequest
@@ -40,7 +39,6 @@ class ServerProcess:
         self._log = log
         near, far = socket.socketpair()
         self._channel: Channel[int] = Channel(near, int)
-        kernels = {SWITCH_VARIABLE: "off"}  # each node would load them, for the same bits
         tags = process_tags.tag_variables(key, "virtual")
         with far, log.open("ab") as output:
             self._process = subprocess.Popen(
@@ -48,7 +46,7 @@ class ServerProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env={**kernels, **os.environ, **VARIABLES, **tags},
+                env={**os.environ, **VARIABLES, **tags},
                 pass_fds=[far.fileno()],
                 start_new_session=True,
             )

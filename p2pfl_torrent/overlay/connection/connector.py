@@ -28,6 +28,7 @@ from p2pfl_torrent.overlay.connection.websocket_transport import (
     WebSocketDialer,
 )
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
+from p2pfl_torrent.overlay.peer_ids import libp2p_id
 
 if TYPE_CHECKING:
     from libp2p.network.connection.swarm_connection import SwarmConn
@@ -56,12 +57,12 @@ class Connector:
         Raises:
             DialError: no address worked.
         """
-        if not self._network.best_connection(ID.from_base58(peer_id)):
+        if not self._network.best_connection(libp2p_id(peer_id)):
             await self.dial(peer_id, addrs)
 
     async def dial(self, peer_id: str, addrs: Sequence[str]) -> None:
         """Open a new connection to a peer, beside any others; DialError if no address works."""
-        peer = ID.from_base58(peer_id)
+        peer = libp2p_id(peer_id)
         if self._network.is_full():
             raise DialError(f"there are {self._network.limits.connections} connections already")
         if not addrs:

@@ -94,6 +94,7 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
     replace(live_view, "PLAIN_INTERVAL", PROGRESS_INTERVAL)
     replace(peer_runner, "record_run", run_log.record_run)
     replace(peer_runner, "check_arithmetic", lambda: None)  # the server has done that for all
+    replace(peer_runner, "install_in_background", lambda *_: None)  # and loaded the kernels
     replace(site_key, "refuse_virtual_state", lambda folder: None)
     replace(async_peer.AsyncPeer, "__init__", _refusal(NO_ASYNC_PEER))
     sensor = program_sensor.ProgramSensor
@@ -177,6 +178,7 @@ def _adapt_trio(sockets: Sockets) -> None:
             return sockets.find(descriptor).wait_writable()
         return real_wait_writable(descriptor)
 
+    replace(trio, "sleep", trio_run.sleep)
     replace(trio.socket, "socketpair", pair)
     replace(trio.lowlevel, "wait_readable", wait_readable)
     replace(trio.lowlevel, "wait_writable", wait_writable)

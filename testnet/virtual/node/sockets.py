@@ -10,7 +10,7 @@ from collections import deque
 from typing import Any
 
 import trio
-from trio.lowlevel import Abort, Task
+from trio.lowlevel import Task
 
 from testnet.virtual.links import FIRST_WINDOW
 from testnet.virtual.messages import (
@@ -26,7 +26,7 @@ from testnet.virtual.messages import (
 )
 from testnet.virtual.node.processor import Processor
 from testnet.virtual.node.scheduler import Scheduler
-from testnet.virtual.node.trio_run import current_run
+from testnet.virtual.node.trio_run import TrioRun, current_run, wait_in
 
 FIRST_DESCRIPTOR = 1 << 24  # above the real ones
 FIRST_PORT = 32768
@@ -112,7 +112,7 @@ class BaseSocket(trio.socket.SocketType):
         self.wake_at_bytes = 1
         self.max_unsent = MAX_UNSENT
         self._sockets = sockets
-        self._run: Any = current_run() if like is None else like._run
+        self._run: TrioRun = current_run() if like is None else like._run
         self._descriptor = next(sockets.descriptors)
         self._received = bytearray()
         self._has_received_end = False
@@ -206,17 +206,12 @@ class BaseSocket(trio.socket.SocketType):
             self._run.wake_tasks(tasks)
 
     async def _wait(self, tasks: list[Task], is_ready: bool) -> None:
-        def abort(raise_cancel: object) -> Abort:
-            tasks.clear()
-            return Abort.SUCCEEDED
-
         if is_ready or self._error or self._descriptor < 0:
             await trio.lowlevel.checkpoint()
         elif tasks:
             raise trio.BusyResourceError
         else:
-            tasks.append(trio.lowlevel.current_task())
-            await trio.lowlevel.wait_task_rescheduled(abort)
+            await wait_in(tasks)
         if self._descriptor < 0:
             raise trio.ClosedResourceError
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextvars
+import heapq
+import itertools
+import math
 from collections.abc import Awaitable, Callable
 from threading import get_ident
 from typing import Any
 
 import outcome
 import trio
-from trio.lowlevel import Task, TrioToken
+from trio.lowlevel import Abort, Task, TrioToken
 
 from testnet.virtual.node.scheduler import current_strand
 from testnet.virtual.node.threads import Event, own_strand
@@ -18,6 +21,7 @@ BATCH_SECONDS = 1e-6  # for each batch of tasks, so that a loop which polls the 
 LONGEST_TURN = 0.01  # seconds after which busy tasks let messages and other threads in
 
 _real_run = trio.run
+_real_sleep = trio.sleep
 _real_run_sync_soon = TrioToken.run_sync_soon
 _real_to_thread = trio.to_thread.run_sync
 _real_from_thread = trio.from_thread.run
@@ -39,6 +43,8 @@ class TrioRun(trio.abc.Clock):
         self._strand = own_strand()
         self._scheduler = self._strand.scheduler
         self._woken: list[list[Task]] = []
+        self._sleepers: list[tuple[float, int, list[Task]]] = []
+        self._sleeper_numbers = itertools.count()
         self._has_calls = False
         self._is_ending = False
         self._turn_ends = 0.0
@@ -66,6 +72,11 @@ class TrioRun(trio.abc.Clock):
             for token in tokens:
                 del _by_token[token]
 
+    def add_sleeper(self, seconds: float, tasks: list[Task]) -> None:
+        """Let the tasks run that are still in a list after some seconds."""
+        entry = (self._scheduler.now + seconds, next(self._sleeper_numbers), tasks)
+        heapq.heappush(self._sleepers, entry)
+
     def wake_tasks(self, tasks: list[Task]) -> None:
         """Let the tasks run that are still in a list when trio's thread runs next."""
         self._woken.append(tasks)
@@ -82,7 +93,7 @@ class TrioRun(trio.abc.Clock):
         scheduler.now += BATCH_SECONDS
         if scheduler.now >= self._turn_ends:
             self._wait(scheduler.now)
-        if self._woken:
+        if self._woken or (self._sleepers and self._sleepers[0][0] <= scheduler.now):
             self._reschedule()
 
     def start_clock(self) -> None:
@@ -92,6 +103,11 @@ class TrioRun(trio.abc.Clock):
         return self._scheduler.now
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
+        sleepers = self._sleepers
+        while sleepers and not sleepers[0][2]:  # cancelled
+            heapq.heappop(sleepers)
+        if sleepers and sleepers[0][0] < deadline:
+            deadline = sleepers[0][0]
         has_work = self._has_calls or self._woken or self._is_ending
         if not has_work and deadline > self._scheduler.now:
             self._wait(deadline)
@@ -106,6 +122,8 @@ class TrioRun(trio.abc.Clock):
         self._turn_ends = self._scheduler.now + LONGEST_TURN
 
     def _reschedule(self) -> None:
+        while self._sleepers and self._sleepers[0][0] <= self._scheduler.now:
+            self._woken.append(heapq.heappop(self._sleepers)[2])
         for tasks in self._woken:
             while tasks:
                 trio.lowlevel.reschedule(tasks.pop())
@@ -133,6 +151,28 @@ def run_sync_soon(token: TrioToken, *args: Any, idempotent: bool = False) -> Non
     _real_run_sync_soon(token, *args, idempotent=idempotent)
     if (run := _by_token.get(token)) is not None:
         run.notice_call()
+
+
+async def wait_in(tasks: list[Task]) -> None:
+    """Wait in a list of its own until ``TrioRun`` takes the task from it."""
+
+    def abort(raise_cancel: object) -> Abort:
+        tasks.clear()
+        return Abort.SUCCEEDED
+
+    tasks.append(trio.lowlevel.current_task())
+    await trio.lowlevel.wait_task_rescheduled(abort)
+
+
+async def sleep(seconds: float) -> None:
+    """As ``trio.sleep``, but without its cancel scope, which is much of an idle peer's work."""
+    run = _by_thread.get(get_ident())
+    if run is None or not 0 < seconds < math.inf:
+        await _real_sleep(seconds)
+    else:
+        tasks: list[Task] = []
+        run.add_sleeper(seconds, tasks)
+        await wait_in(tasks)
 
 
 async def to_thread(function: Callable[..., Any], *args: Any, **options: Any) -> Any:
