@@ -44,6 +44,7 @@ BENCHMARKS = {
     "secure_sums": "a round with secure sums, beside plain reduce and Flower's SecAgg+",
     "soak": "half an hour of rounds: do memory, files, threads and tasks stay constant",
     "transport": "sending bytes between processes: ours, py-libp2p's, trio's SSL and TCP",
+    "virtual_error": "six fleets on the back end virtual, beside the same in network namespaces",
     "whole_run": "from join to the last model on slow links, beside their bound and a server",
 }
 
