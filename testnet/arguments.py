@@ -157,6 +157,12 @@ def _seed_count(text: str) -> int:
     return int(text)
 
 
+def _job_count(text: str) -> int:
+    if not text.isdecimal() or not int(text):
+        raise argparse.ArgumentTypeError("give the number of runs at a time, such as your cores")
+    return int(text)
+
+
 def _fleet_file(text: str) -> Path:
     """Return the path of a file, or of a fleet that comes with the package, given by its name."""
     if text.endswith((".py", ".yaml", ".yml")):
@@ -204,6 +210,9 @@ def _sweep(commands: Any) -> None:
         help="a key as for --set, and its values; several keys give all combinations")  # fmt: skip
     add("--seeds", type=_seed_count, default=3, metavar="N",
         help="number of seeds, counted from --seed or from 1 (3)")  # fmt: skip
+    add("--jobs", type=_job_count, metavar="N",
+        help="run N virtual fleets at a time; with RAY_ADDRESS, on that cluster")  # fmt: skip
+    add("--only", metavar="RUN", help=argparse.SUPPRESS)
     add("--alone", action="store_true", help="also train each site alone, to compare by site")
     add("--pooled", metavar="DIR",
         help="as --alone, and also train on all sites' data, which is in DIR")  # fmt: skip

@@ -19,8 +19,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
@@ -134,13 +134,28 @@ def inspect_cluster() -> tuple[ClusterMachine, ...]:
     Raises:
         BackendError: it does not answer.
     """
+    with named_cluster() as machines:
+        return machines
+
+
+@contextmanager
+def named_cluster() -> Iterator[tuple[ClusterMachine, ...]]:
+    """Connect to the cluster in ``RAY_ADDRESS`` for the block, and yield its machines.
+
+    Yields none if the variable is not set.
+
+    Raises:
+        BackendError: it does not answer.
+    """
     if not (address := _named_address()):
-        return ()
+        yield ()
+        return
+    require()
     if re.fullmatch(r"[\w.-]+:\d+", address) and not is_reachable(RayCluster(address, False)):
         raise BackendError(f"The Ray cluster at {address} does not answer.")
     _connect_to(address)
     try:
-        return live_machines()
+        yield live_machines()
     finally:
         disconnect()
 

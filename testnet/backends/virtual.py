@@ -110,15 +110,16 @@ class VirtualBackend:
         """Run the fleet for some virtual seconds.
 
         Raises:
-            BackendError: a node hangs.
+            NodeHangs: a node has not ended its turn in time.
         """
         try:
             self._conductor.run_until(self._conductor.now + seconds)
         except NodeHangs as error:
-            raise BackendError(
+            raise NodeHangs(
+                error.node,
                 f"{error.node} has run for {duration(self.patience)} of real time without a step "
                 f"of an optimizer or a call of its peer: see `python -m testnet logs "
-                f"{self.plan.run} {error.node}`. If it does not hang, raise --start-timeout."
+                f"{self.plan.run} {error.node}`. If it does not hang, raise --start-timeout.",
             ) from None
 
     def stop(self, nodes: Sequence[str], grace: float) -> None:

@@ -1,4 +1,4 @@
-"""``python -m testnet sweep``: runs a fleet with several values and seeds, one run at a time.
+"""``python -m testnet sweep``: runs a fleet with several values and seeds.
 
 A run's name has a hash of all that defines the run. So the same command finds the runs that have
 finished, also after values or seeds were added, and repeats those whose program has changed.
@@ -18,10 +18,11 @@ from itertools import product
 from pathlib import Path
 
 from p2pfl_torrent.cli.arguments import parse_arguments
+from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 from p2pfl_torrent.fleetlog import ALONE, POOLED, runs_root, write_sweep
 from p2pfl_torrent.progress.display import create_console
 from p2pfl_torrent.wording import some_of
-from testnet import from_arguments
+from testnet import from_arguments, ray_cluster
 from testnet.commands import down, up
 from testnet.entry import interrupt
 from testnet.launcher import FleetJob, LauncherError, run_fleet
@@ -30,7 +31,11 @@ from testnet.plans.description import Fleet
 from testnet.plans.plan import VIRTUAL
 from testnet.runs.run_directory import RunDir, lock_holder
 from testnet.runs.run_settings import describe_settings
+from testnet.sweeps.side_by_side import PendingRun, run_side_by_side
+from testnet.sweeps.workers import LocalWorker, RayWorker, Worker
 from testnet.testnet_errors import DescriptionError
+from testnet.virtual.conductor import NodeHangs
+from testnet.virtual.memory import available_memory, check_memory, least_memory
 
 NAME_LENGTH = 31  # of the sweep's name in that of a run, which has up to 40 characters
 
@@ -63,10 +68,26 @@ class Trial:
 def run(arguments: Namespace) -> int:
     """Run all trials that have not finished yet. A failed trial does not stop the others."""
     name, trials = plan_sweep(arguments)
+    if arguments.only:
+        return _run_only(trials, arguments)
     write_sweep(name, [trial.run.name for trial in trials])
     signal.signal(signal.SIGHUP, interrupt)
     if warning := describe_other_graphs(trials):
         print(warning, flush=True)
+    run_all = _run_in_turn if arguments.jobs is None else _run_side_by_side
+    problems = run_all(trials, arguments)
+    if len(problems) < len(trials):
+        _report(name, arguments)
+    if problems:
+        raise LauncherError(
+            f"{len(problems)} of {len(trials)} runs failed, and the same command repeats them. The "
+            f"first was {problems[0]}"
+        )
+    return 0
+
+
+def _run_in_turn(trials: Sequence[Trial], arguments: Namespace) -> list[str]:
+    """Run and show one trial after the other; return a sentence for each that has failed."""
     problems = []
     checked_links = set()
     for number, trial in enumerate(trials, 1):
@@ -85,13 +106,53 @@ def run(arguments: Namespace) -> int:
             checked_links.add(links)
         if problem:
             problems.append(f"{trial.run.name} ({trial.title}): {problem}")
-    if len(problems) < len(trials):
-        _report(name, arguments)
-    if problems:
-        raise LauncherError(
-            f"{len(problems)} of {len(trials)} runs failed, and the same command repeats them. The "
-            f"first was {problems[0]}"
+    return problems
+
+
+def _run_side_by_side(trials: Sequence[Trial], arguments: Namespace) -> list[str]:
+    """Run several virtual trials at a time; return a sentence for each that has failed."""
+    if not all(trial.job.plan.is_virtual for trial in trials):
+        raise DescriptionError(
+            "--jobs needs --backend virtual: real fleets would slow each other down."
         )
+    pending = {}
+    for number, trial in enumerate(trials, 1):
+        title = f"Run {number} of {len(trials)}"
+        if trial.has_finished():
+            print(f"{title} has finished before: {trial.title}", flush=True)
+        else:
+            up.prepare(trial.job, yes=arguments.yes, stream=sys.stdout)
+            pending[PendingRun(trial.run, title, trial.title)] = trial.job.plan
+    if not pending:
+        return []
+    largest = max(pending.values(), key=least_memory)
+    jobs = min(arguments.jobs, len(pending))
+    with ray_cluster.named_cluster() as cluster:
+        if cluster:
+            check_memory(largest, max(machine.memory for machine in cluster) or sys.maxsize)
+        else:
+            check_memory(largest, available_memory(), jobs)
+
+        def start(run: RunDir) -> Worker:
+            words = [*arguments.words, "--only", run.name, "--", *arguments.program_arguments]
+            return RayWorker(words, least_memory(largest)) if cluster else LocalWorker(words)
+
+        try:
+            problems = run_side_by_side(list(pending), jobs, start)
+        except KeyboardInterrupt:
+            print("The same command continues with the runs that have not finished.")
+            raise
+    return [f"{each.run.name} ({each.values}): {why}" for each, why in problems.items() if why]
+
+
+def _run_only(trials: Sequence[Trial], arguments: Namespace) -> int:
+    """Run the one trial for which another ``sweep`` has started this process."""
+    exit_with_parent()
+    trial = next((each for each in trials if each.run.name == arguments.only), None)
+    if trial is None:
+        raise LauncherError("The program or its settings have changed since the sweep began.")
+    if problem := _run_trial(trial, arguments, are_links_checked=True):
+        raise LauncherError(problem)
     return 0
 
 
@@ -198,8 +259,10 @@ def _run_trial(trial: Trial, arguments: Namespace, *, are_links_checked: bool) -
     if trial.run.plan.exists() and not trial.run.removed() and lock_holder(trial.run) is None:
         down.take_down(trial.run)  # an earlier sweep was killed
     job = replace(trial.job, checks_links=trial.job.checks_links and not are_links_checked)
+    if job.plan.is_virtual:
+        check_memory(job.plan, available_memory())
     up.prepare(job, yes=arguments.yes, stream=sys.stdout)
     try:
         return str(run_fleet(job, lambda _: create_console(plain=arguments.plain))["problem"])
-    except LauncherError as error:
+    except (LauncherError, NodeHangs) as error:
         return str(error)

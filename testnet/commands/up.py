@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from argparse import Namespace
 from collections.abc import Sequence
@@ -20,11 +21,13 @@ from testnet.entry import interrupt
 from testnet.launcher import FleetJob, LauncherError, run_fleet
 from testnet.plans.description import Fleet, swarm_config
 from testnet.plans.plan import VIRTUAL, Plan
+from testnet.plans.virtual_planning import suggest_virtual
 from testnet.processes.daemonize import LOG, start_in_background
 from testnet.programs import inputs
 from testnet.runs.run_directory import RunDir, root_id
 from testnet.runs.run_settings import describe_settings
 from testnet.testnet_errors import DescriptionError
+from testnet.virtual.memory import available_memory, check_memory
 
 
 def run(arguments: Namespace) -> int:
@@ -35,6 +38,10 @@ def run(arguments: Namespace) -> int:
         raise DescriptionError("The nodes of a virtual fleet end with it: leave out --keep.")
     here = from_arguments.with_cluster(from_arguments.machine_for(fleet), fleet)
     job = create_job(arguments, fleet, here)
+    if job.plan.is_virtual:
+        check_memory(job.plan, available_memory())
+    elif suggestion := suggest_virtual(fleet, job.plan, here.cores, os.getloadavg()[0]):
+        print(suggestion, file=progress_stream(arguments.json))
     prepare(job, yes=arguments.yes, stream=progress_stream(arguments.json))
     if arguments.detach and not arguments.detached:
         return _detach(arguments, job.plan)

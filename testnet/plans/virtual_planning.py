@@ -50,6 +50,24 @@ def plan_virtual(fleet: Fleet, run: str, gpus: Mapping[int, GpuShare]) -> Plan:
     )
 
 
+def suggest_virtual(fleet: Fleet, plan: Plan, cores: float, load: float) -> str:
+    """Return a sentence if a virtual fleet would be closer to the description than this plan.
+
+    Args:
+        cores, load: of this machine; the latter is the number of processes that want to run.
+    """
+    has_links = fleet.network_simulation and any(peer.link != LinkShape() for peer in plan.peers)
+    needed = sum(peer.limits.cpus or 0.0 for peer in plan.peers)
+    if has_links and plan.shaping == "none":
+        return "The links are not shaped here: --backend virtual simulates them."
+    if plan.backend != "ray" and (load >= cores or needed > cores):
+        return (
+            "This machine is too busy or too small for the devices, so the times will partly be "
+            "its own: with --backend virtual, they do not depend on it."
+        )
+    return ""
+
+
 def _left_out(fleet: Fleet, used: list[Profile]) -> Iterator[str]:
     """Yield a sentence on each thing that the fleet asks for, and that is not simulated."""
     if not fleet.network_simulation and any(profile.link != LinkShape() for profile in used):

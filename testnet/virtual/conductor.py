@@ -30,8 +30,8 @@ class NodeHangs(TestnetError):
         node: its name.
     """
 
-    def __init__(self, node: str) -> None:
-        super().__init__(f"{node} does not answer.")
+    def __init__(self, node: str, message: str = "") -> None:
+        super().__init__(message or f"{node} does not answer.")
         self.node = node
 
 

@@ -10,8 +10,11 @@ import pytest
 from testnet.arguments import parse
 from testnet.commands.sweep import plan_sweep
 from testnet.entry import main
+from testnet.plans import description, planning
+from testnet.plans.virtual_planning import suggest_virtual
 from testnet.testnet_errors import Unavailable
 from testnet.virtual.node import task_order
+from tests.testnet.machines import a_machine
 
 
 def plan_of(*arguments):
@@ -60,6 +63,21 @@ def test_other_systems_are_sent_to_this_back_end(monkeypatch, capsys):
     monkeypatch.setattr("testnet.from_arguments.RUNS_TESTNETS", False)
     assert main(["plan", "mixed"]) == 1
     assert "add --backend virtual" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("backend", "cores", "load", "reason"),
+    [
+        ("process", 8, 0, "links are not shaped"),
+        ("netns", 8, 9, "too busy"),
+        ("netns", 2, 0, "too small"),
+        ("netns", 8, 1, None),
+    ],
+)
+def test_up_suggests_it_where_a_real_fleet_falls_short(backend, cores, load, reason):
+    fleet = description.load(Path("two.toml"), backend=backend)
+    suggestion = suggest_virtual(fleet, planning.plan(fleet, a_machine(cores=cores)), cores, load)
+    assert reason in suggestion if reason else not suggestion
 
 
 def test_a_trio_without_the_private_names_is_refused(monkeypatch):
