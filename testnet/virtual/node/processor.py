@@ -7,10 +7,10 @@ import time
 from testnet.virtual.messages import RoundWork
 from testnet.virtual.node.scheduler import Scheduler, current_strand
 
-MESSAGE_SECONDS = 250e-6
-"""The peer's work on one core for each read or write of a socket."""
+MESSAGE_SECONDS = 1e-3
+"""The peer's work on one core for each read or write of a socket, with the decisions it causes."""
 
-BYTE_SECONDS = 6e-9
+BYTE_SECONDS = 4e-9
 """The same for each byte sent or received: encryption, hashing, coding, storing and averaging."""
 
 
