@@ -35,7 +35,8 @@ def main(width: int) -> None:
         for _ in peer.rounds():
             for inputs in torch.randn(STEPS, 16, 64):
                 optimizer.zero_grad()
-                nn.functional.cross_entropy(model(inputs), (inputs @ rule).argmax(1)).backward()
+                loss = nn.functional.cross_entropy(model(inputs), (inputs @ rule).argmax(1))
+                torch.autograd.backward(loss)
                 optimizer.step()
             time.sleep(PAUSE)
             shares.append(peer.exchange(num_samples=16 * STEPS).completeness)

@@ -10,6 +10,7 @@ import errno
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -129,18 +130,20 @@ class VirtualBackend:
             self.thaw(node)
             conductor.post(self._seat(node), Terminate(conductor.now))
         if self._pids.keys() <= {BOOTSTRAP, *nodes}:  # nobody trains on, so no turn should be long
-            self.patience = min(self.patience, STOP_PATIENCE)
             for node in self._pids:
-                self._seat(node).channel.socket.settimeout(self.patience)
-        deadline = conductor.now + grace
-        try:
-            while (
-                conductor.is_in_step and conductor.now < deadline and self._pids.keys() & {*nodes}
-            ):
-                self.run_for(STOP_POLL)
-        finally:
-            for node in nodes:
-                self.kill(node)
+                self._seat(node).channel.socket.settimeout(min(self.patience, STOP_PATIENCE))
+            with suppress(NodeHangs):
+                self._wait_for_end(nodes, grace)
+        else:
+            self._wait_for_end(nodes, grace)
+        for node in nodes:
+            self.kill(node)
+
+    def _wait_for_end(self, nodes: Sequence[str], seconds: float) -> None:
+        conductor = self._conductor
+        deadline = conductor.now + seconds
+        while conductor.is_in_step and conductor.now < deadline and self._pids.keys() & {*nodes}:
+            self.run_for(STOP_POLL)
 
     def kill(self, node: str) -> None:
         """See ``Backend``."""

@@ -249,8 +249,8 @@ def _fingerprint(fleet: Fleet, origin: str = "") -> str:
     program = Path(fleet.workload.program).read_bytes() if fleet.workload.program else b""
     defining = replace(fleet, start_timeout=0.0, tolerance=0.0)  # these do not change a result
     if fleet.backend == VIRTUAL:
-        charged = (fleet, *fleet.profiles.values())
-        origin += repr([(each.step_time, each.round_time) for each in charged])
+        of_devices = [(each.step_time, each.round_time) for each in fleet.profiles.values()]
+        origin += repr([(fleet.step_time, fleet.round_time), *of_devices])
     return hashlib.sha256(f"{defining!r}{origin}".encode() + program).hexdigest()[:8]
 
 

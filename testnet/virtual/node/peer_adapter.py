@@ -66,8 +66,12 @@ def adapt_network(sockets: Sockets, seed: str) -> None:
             replace(os, name, lambda descriptor: None)
     # Peers iterate over sets of these objects, whose order would depend on addresses in memory.
     numbers = itertools.count()
+
+    def numbered_hash(instance: object) -> int:
+        return int(instance.__dict__.setdefault("_hash", next(numbers)))
+
     for kind in (NetStream, SwarmConn, ExactTcpStream):
-        replace(kind, "__hash__", lambda self: vars(self).setdefault("_hash", next(numbers)))
+        replace(kind, "__hash__", numbered_hash)
 
 
 def adapt_training(sockets: Sockets, processor: Processor) -> None:

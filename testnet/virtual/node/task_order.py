@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from importlib import import_module
+from importlib.metadata import version
 
 import trio
 
@@ -39,7 +40,7 @@ def check() -> None:
         names = {}
     if SWITCH not in names or GENERATOR not in names:
         raise Unavailable(
-            f"The back end virtual cannot repeat a run with trio {trio.__version__}: install a "
+            f"The back end virtual cannot repeat a run with trio {version('trio')}: install a "
             f"version from {WORKING_VERSIONS}."
         )
 

@@ -213,7 +213,11 @@ def test_a_program_that_hangs_is_named_and_leaves_no_process(capsys):
     assert not process_tags.find_processes(run_directory.find("two").key)
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT], ids=["killed", "Ctrl-C"])
+@pytest.mark.parametrize(
+    "number",
+    [pytest.param(signal.SIGKILL, marks=pytest.mark.first_level), signal.SIGINT],
+    ids=["killed", "Ctrl-C"],
+)
 def test_no_process_outlives_the_launcher(number, tmp_path, capsys):
     Path("mine.py").write_text(f"{STARTS_A_WORKER}    threading.Event().wait()\n")
     command = [sys.executable, "-m", "testnet", "up", "two.toml", "mine.py"]
