@@ -164,8 +164,9 @@ class Stream:
 
     @property
     def partial_bytes(self) -> int:
-        """Bytes received so far of the body that is being received, for readers of frames."""
-        return self._muxed.receive_buffer.partial_bytes
+        """Bytes of the body that is being received, and of an incomplete encrypted message."""
+        undecrypted = self.connection.secured_conn.poll_partial_message()
+        return self._muxed.receive_buffer.partial_bytes + undecrypted
 
     def _end_error(self) -> StreamBroken:
         if self._muxed.receive_buffer.has_unread_data:

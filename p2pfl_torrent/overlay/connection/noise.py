@@ -166,14 +166,26 @@ class NoiseSession(BaseSession):
                 raise SessionBroken("the connection ended within a message")
             return 0
 
+    def poll_partial_message(self) -> int:
+        """Return how many bytes of an incomplete message were read, and read on at the next byte.
+
+        On a slow link, a message can take longer than a peer may be silent. The kernel would keep
+        its beginning until all of it is here, so the next call would show no progress.
+        """
+        self._wake_at(1)
+        return len(self._undecrypted)
+
     def _wake_when_message_is_here(self) -> None:
         """Let the kernel collect the rest of a message: a slow link delivers it in many packets."""
         have, missing = self._undecrypted, 1
         if len(have) >= LENGTH_BYTES:
             missing = LENGTH_BYTES + int.from_bytes(have[:LENGTH_BYTES], "big") - len(have)
-        if missing != self._wake_at_bytes:
-            self._wake_at_bytes = missing
-            sockets.wake_at_bytes(self._socket, missing)
+        self._wake_at(missing)
+
+    def _wake_at(self, count: int) -> None:
+        if count != self._wake_at_bytes:
+            self._wake_at_bytes = count
+            sockets.wake_at_bytes(self._socket, count)
 
     async def _wait_readable(self) -> None:
         self._wake_when_message_is_here()

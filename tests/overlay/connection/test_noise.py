@@ -194,6 +194,18 @@ async def test_end_within_a_message_is_an_error() -> None:
         assert sink.data == b"whole"
 
 
+async def test_the_progress_of_an_incomplete_message_can_be_seen() -> None:
+    async with sessions() as (near, far), trio.open_nursery() as nursery:
+        message = seal(near, bytes(9000))
+        nursery.start_soon(far.receive_all, Collected())
+        for start in range(0, 3000, 1000):
+            await wire(near).send_all(message[start : start + 1000])
+            with trio.fail_after(PATIENCE):
+                while far.poll_partial_message() < start + 1000:
+                    await trio.lowlevel.checkpoint()
+        nursery.cancel_scope.cancel()
+
+
 async def test_end_between_messages_is_no_error() -> None:
     async with sessions() as (near, far):
         await near.write(b"all of it")
