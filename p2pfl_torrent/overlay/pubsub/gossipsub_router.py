@@ -73,6 +73,9 @@ class GossipsubRouter(GossipSub):
         self.broadcast_topics: set[str] = set()
         # New links, with the number of heartbeats for which they count as new.
         self._new_links: dict[tuple[str, ID], int] = {}
+        # For each recent message, its publisher, its forwarder and those that were sent its id.
+        # Streams lose nothing, so a further IHAVE would only take up their links.
+        self._told: dict[bytes, set[ID]] = {}
 
     async def join(self, topic: str) -> None:
         """Create the mesh of a topic, unless its messages are not forwarded."""
@@ -88,14 +91,12 @@ class GossipsubRouter(GossipSub):
             return
         self.mcache.put(pubsub_msg)
         mid = pubsub_msg.from_id + pubsub_msg.seqno
+        told = self._told[mid] = {msg_forwarder, ID(pubsub_msg.from_id)}
         if len(pubsub_msg.data) >= IDONTWANT_MIN_BYTES:
             await self._emit_idontwant_for_message(mid, [topic])
         packet = rpc_pb2.RPC(publish=[pubsub_msg])
         for peer in self._receivers(topic, own=msg_forwarder == self._own_id):
-            if peer not in (
-                msg_forwarder,
-                ID(pubsub_msg.from_id),
-            ) and mid not in self.dont_send_message_ids.get(peer, ()):
+            if peer not in told and mid not in self.dont_send_message_ids.get(peer, ()):
                 self.send_rpc(peer, packet)
 
     def _receivers(self, topic: str, own: bool) -> set[ID]:
@@ -148,6 +149,7 @@ class GossipsubRouter(GossipSub):
             link: beats_left - 1 for link, beats_left in self._new_links.items() if beats_left > 1
         }
         self.mcache.shift()
+        self._told = {mid: told for mid, told in self._told.items() if self.mcache.get(mid)}
         self._prune_idontwant_entries()
         self._periodic_security_cleanup()
         self._remove_expired_back_offs()
@@ -176,7 +178,11 @@ class GossipsubRouter(GossipSub):
             # Neighbours with a new link may have missed the messages just before it.
             receivers |= {peer for peer in links if (topic, peer) in self._new_links}
             for peer in receivers:
-                await self.emit_ihave(topic, mids[:MAX_IHAVE_IDS], peer)
+                new = [mid for mid in mids if peer not in self._told.get(mid, ())][:MAX_IHAVE_IDS]
+                for mid in new:
+                    self._told.setdefault(mid, set()).add(peer)
+                if new:
+                    await self.emit_ihave(topic, new, peer)
 
     def _notify_mesh_peer_added(self, peer_id: ID, topic: str) -> None:
         super()._notify_mesh_peer_added(peer_id, topic)
