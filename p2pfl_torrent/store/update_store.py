@@ -321,6 +321,11 @@ class Store:
         rows = self._db.query("SELECT round, model_hash FROM rounds ORDER BY round DESC LIMIT 1")
         return (rows[0][0], rows[0][1]) if rows else None
 
+    def last_rounds(self, count: int) -> list[tuple[int, bytes]]:
+        """The last finished rounds with their model hashes, the latest first."""
+        query = "SELECT round, model_hash FROM rounds ORDER BY round DESC LIMIT ?"
+        return [(round, model_hash) for round, model_hash in self._db.query(query, count)]
+
     def last_reports(self, count: int) -> list[bytes]:
         """The reports of the last finished rounds, as passed to ``finish_round``."""
         query = "SELECT report FROM rounds ORDER BY round DESC LIMIT ?"

@@ -6,7 +6,7 @@ every round to the attempt, so it merges from its own weights until the link is 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Set
+from collections.abc import Collection, Iterator, Sequence, Set
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -99,6 +99,11 @@ class ModelDownloads:
             close.round + pause, set(holders), rate, _is_cut(close), start is None
         )
         return start
+
+    async def patch_start(self, start_hash: bytes, holders: Sequence[PeerId]) -> Arrays | None:
+        """Get start weights from an earlier checkpoint and patches; None if none lead there."""
+        patience = self._share_of_timeout(1.0)
+        return await self._life.runtime.fetch_by_patches(lambda: holders, start_hash, patience)
 
     def _is_paused(self, close: ev.CloseRound, holders: Collection[PeerId]) -> bool:
         """Whether a download would probably be in vain, and the last one was too costly to risk it.

@@ -76,6 +76,7 @@ class RoundMerger:
         self._storage = context.storage
         self._bases = BaseChooser(context)
         self._fetched: dict[bytes, Arrays] = {}  # other members' start weights of this round
+        self._may_lack_averages = False  # in the last merge, that the others have used
 
     # --- the end of a round ------------------------------------------------------------------
 
@@ -113,6 +114,7 @@ class RoundMerger:
             close.round, lambda write: merge(write, bases.base_of, threads)
         )
         self._report_refused(result.refused, close.round)
+        self._may_lack_averages = close.closed_by != "complete" or close.unconfirmed > 0
         return MergedRound(
             result,
             new_hash,
@@ -156,9 +158,26 @@ class RoundMerger:
         deciding = self._start_votes_for_merge(close)
         is_own = common is None and all(m.header.base_hash == base_hash for m in deciding)
         with nullcontext() if is_own else downloads.timed():
+            if self._may_lack_averages and not is_own:
+                await self._patch_start(base_hash, deciding, downloads)
             start_hash, start = await self._start(close.round, base_hash, deciding, common)
         self._fetched.clear()
         return MergeBases(start_hash, start)
+
+    async def _patch_start(
+        self, base_hash: bytes, deciding: Sequence[Manifest], downloads: ModelDownloads
+    ) -> None:
+        """Get the others' start weights from the averages that the last round has lacked here.
+
+        A link that was too slow for those averages would need many rounds for a whole model.
+        """
+        wanted = common_start(manifest.header for manifest in deciding)
+        if wanted is None or wanted == base_hash or wanted in self._fetched:
+            return
+        signers = {each.owner for each in deciding if each.header.base_hash == wanted}
+        holders = sorted(signers - {self._context.local})
+        if holders and (start := await downloads.patch_start(wanted, holders)) is not None:
+            self._fetched[wanted] = start
 
     def _start_votes_for_merge(self, close: ev.CloseRound) -> list[Manifest]:
         """The manifests whose most common start weights the merge needs; none if any will do."""

@@ -172,7 +172,8 @@ def _missing_updates(
         yield (
             "unusable updates",
             f"chunks of the updates of {named(sorted(invalid))} were left out, because their "
-            "values were invalid. Look at the logs of those sites.",
+            "values were invalid, or belong to a model that this peer could not download. Look at "
+            "the logs of those sites.",
         )
     if rebased := {each.owner for each in others if each.is_rebased and each.merged}:
         yield (

@@ -62,7 +62,7 @@ class Patching:
     """What a peer needs in order to catch up by patches.
 
     Attributes:
-        own: returns the checkpoint of this peer's last round, by its hash; empty without one.
+        own: returns the checkpoints of this peer's last rounds by their hashes, the latest first.
         apply: as ``apply_patch``, with the swarm's plan.
     """
 

@@ -56,7 +56,7 @@ class WeightSharing:
         self._patches = PatchFiles(local.state_dir)
         size = checkpoint_layout(plan.state).plain_size(0)
         self.files = SharedFiles(size, self._find_checkpoint, self._patches, local.rng)
-        patching = Patching(self._last_checkpoint, partial(apply_patch, plan))
+        patching = Patching(self._last_checkpoints, partial(apply_patch, plan))
         self.fetcher = StateFetcher(
             plan.state,
             plan.swarm,
@@ -75,10 +75,11 @@ class WeightSharing:
             return None
         return self._checkpoints.path(round or 0)
 
-    def _last_checkpoint(self) -> dict[bytes, Path]:
-        round, base_hash = self._store.last_round() or (0, self._initial)
-        path = self._checkpoints.path(round)
-        return {base_hash: path} if path.exists() else {}
+    def _last_checkpoints(self) -> dict[bytes, Path]:
+        """Return the last two: if a round lacked averages here, only its start is the swarm's."""
+        rounds = [*self._store.last_rounds(2), (0, self._initial)][:2]
+        paths = {base_hash: self._checkpoints.path(round) for round, base_hash in rounds}
+        return {base_hash: path for base_hash, path in paths.items() if path.exists()}
 
     def _helpers(self) -> list[PeerId]:
         """Return a fixed random sample of the joining peers, then members that may be behind."""
