@@ -92,7 +92,8 @@ class Task:
             sites = [site for site in range(len(case.links)) if counts(site, round)]
             total = sum(len(self.samples[site]) for site in sites)
             updates = [(len(self.samples[n]) / total, self.train(weights, n, round)) for n in sites]
-            weights = {name: sum(w * each[name] for w, each in updates) for name in weights}
+            if updates:
+                weights = {name: sum(w * each[name] for w, each in updates) for name in weights}
             if round > case.rounds - JUDGED_ROUNDS:
                 scores.append(self.score(weights))
         return mean_scores(scores)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -57,7 +58,7 @@ def test_a_site_counts_only_those_of_its_own_chunks_that_the_others_count(run):
 
 
 def test_one_slow_round_does_not_leave_a_device_out_of_the_mode_reduce(run):
-    link = Link(512 * KBIT, (2,), 64 * KBIT, downlink_factor=4)
+    link = Link(512 * KBIT, (2,), 32 * KBIT, downlink_factor=4)
     outcome = run(case_with(link, route="reduce", deadline=20, width=512, rounds=7))
     assert "s3" not in depths(outcome, 2)
     assert "s3" in depths(outcome, 5).keys() & depths(outcome, 6).keys()
@@ -92,10 +93,26 @@ def test_sites_on_equally_slow_links_keep_their_deadline(run):
     assert max(map(float, seconds)) < 10 + 3
 
 
-FALLS_BEHIND = pytest.mark.xfail(reason="a site with a model of its own misses many rounds")
+def test_a_slow_site_merges_what_its_neighbour_has_merged_and_not_all_that_it_holds(run):
+    case = replace(draw_learning_case(101), rounds=13)
+    assert run(case).figures["rounds with one model"] == 13
 
 
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=FALLS_BEHIND), 1])
+def test_a_site_that_has_missed_a_rounds_averages_does_not_download_the_whole_model(run):
+    link = Link(512 * KBIT, (2,), 8 * KBIT)
+    outcome = run(case_with(link, route="reduce", width=512, rounds=7))
+    assert "s3" in depths(outcome, 6)
+
+
+def test_two_slow_sites_count_only_those_of_their_own_chunks_that_the_other_has_got(run):
+    link = Link(256 * KBIT, (3,), 16 * KBIT)
+    outcome = run(case_with(link, link, route="full", sites=2, width=400, rounds=4))
+    own = re.findall(r"(s\d) ROUND 3: .*\1:(\w+)", "\n".join(outcome.log))
+    assert len(own) == 2
+    assert "complete" not in dict(own).values()
+
+
+@pytest.mark.parametrize("seed", [0, 1])
 def test_a_seed_passes(seed, run):
     figures = run(draw_learning_case(seed)).figures
     assert rare_loss(figures) <= MOST_RARE_LOSS

@@ -78,6 +78,7 @@ def estimate_downlink(received: int, seconds: float) -> int:
 # --- downlinks -----------------------------------------------------------------------------------
 
 RECENT_ROUNDS = 3  # the best of so many shows what a link can do; one round may be held up
+LEAST_DOWNLINK_CHANGE = 1.5  # times the reported rate; a layer changes an update's size as much
 HOPELESS = 2.0  # deadlines for the least depth; estimates are rough, and the training adds time
 
 
@@ -606,6 +607,7 @@ def seconds_without_owner(grace_period: float) -> float:
 
 LATENCY = 0.5  # seconds for manifests and announcements, which do not grow with the depth
 MAX_LATENCY = 2.0  # the same at most; an update that takes no longer is not held up by its size
+FULL_SHARE = 0.7  # of the time until the deadline, which the least usual depth may take
 MIN_SECONDS = 0.05  # of a delivery; a tiny update does not show that a large one would be quick
 
 
@@ -622,6 +624,7 @@ def choose_fixed_depth(
     *,
     is_jump: bool,
     is_last_round: bool,
+    has_deadline: bool = False,
 ) -> Choice[int] | None:
     """Return the depth of a whole update if it does not follow from the links; else None.
 
@@ -635,7 +638,10 @@ def choose_fixed_depth(
     if layout.compression.asked_depth is not None:
         return Choice(layout.compression.asked_depth, choose_fixed_depth, ASKED)
     if not seen.own_spread:
-        return Choice(USUAL_DEPTH, choose_fixed_depth, "it has not seen yet what the links deliver")
+        # What a shallow update leaves out follows later. But peers that a deadline gives different
+        # models keep them, if their links cannot carry a model.
+        depth = MIN_AVERAGE_DEPTH if has_deadline else USUAL_DEPTH
+        return Choice(depth, choose_fixed_depth, "it has not seen yet what the links deliver")
     return None
 
 
@@ -646,6 +652,7 @@ def choose_depth(
     slowest: float,
     training_seconds: float,
     last: int,
+    usual: float = 0.0,
 ) -> Choice[int]:
     """Return the depth of a whole update from the time that the last one took.
 
@@ -655,6 +662,7 @@ def choose_depth(
     Args:
         slowest: as in ``choose_fixed_depth``.
         last: the depth that this function has returned before.
+        usual: as ``slowest``, but most members need at least so long.
     """
     codec = layout.compression.layers
     own = seen.own_spread[-1]
@@ -679,11 +687,13 @@ def choose_depth(
         # A deadline limits the share for the sake of the slowest member.
         share = min(share, limit / needed)
         # Below MIN_AVERAGE_DEPTH, all members lose most of this peer's training. Only its own
-        # uplink may force that, which the quickest delivery of the recent rounds shows. Neither a
-        # slow receiver nor a single slow round can.
+        # uplink may force that, which the quickest delivery of the recent rounds shows, or the
+        # links of most members. Neither a few slow receivers nor a single slow round can.
         quickest = min(each.first for each in seen.own_spread)
         sending = min(max(spare, codec.shares[USUAL_DEPTH] * allowed), limit)
         floor = min(codec.shares[MIN_AVERAGE_DEPTH], sending / quickest)
+        if usual:
+            floor = min(floor, FULL_SHARE * seconds_left / usual)
         depth = codec.depth_for(max(share, floor))
     # The time of a small update is mostly latency, so it would promise too much.
     if last < USUAL_DEPTH and depth > last + 1:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from statistics import median_high
 from typing import NamedTuple
 
 from p2pfl_torrent.core.adaptation import rules
@@ -131,6 +132,12 @@ class DeliveryTimes:
         exchange = self._exchange
         return rules.slowest_downlink(exchange.seen, exchange.live, self.least_downlink())
 
+    def _usual_downlink(self) -> float:
+        """Return the rate that over half of the members do not exceed; infinite for fast links."""
+        exchange = self._exchange
+        rates = exchange.seen.downlinks | {exchange.local: exchange.seen.downlink}
+        return median_high(rates.get(member) or math.inf for member in exchange.live)
+
     def _num_updates(self) -> int:
         """Return how many updates a member fetches in a round."""
         return max(1, len(self._exchange.training(self._exchange.live.keys())) - 1)
@@ -175,7 +182,7 @@ class DeliveryTimes:
         seen = self._exchange.seen
         if self._is_for_all:
             rate = rules.choose_downlink(self._estimates(now), self.least_downlink())
-            if max(rate, seen.downlink) > rules.LEAST_CHANGE * min(rate, seen.downlink):
+            if max(rate, seen.downlink) > rules.LEAST_DOWNLINK_CHANGE * min(rate, seen.downlink):
                 seen.downlink = rate
         return seen.downlink
 
@@ -205,10 +212,17 @@ class DeliveryTimes:
         # Without a deadline, the slowest member loses nothing by an update that must be exact.
         at_risk = slowest if exchange.round_terms.has_deadline else 0.0
         depth = rules.choose_fixed_depth(
-            seen, layout, seconds, at_risk, is_jump=is_jump, is_last_round=is_last
+            seen,
+            layout,
+            seconds,
+            at_risk,
+            is_jump=is_jump,
+            is_last_round=is_last,
+            has_deadline=exchange.round_terms.is_set("exchange_timeout"),
         )
         if depth is None:
-            depth = rules.choose_depth(seen, layout, seconds, slowest, training, self._depth)
+            usual = self._num_updates() * self._exact_bytes / self._usual_downlink()
+            depth = rules.choose_depth(seen, layout, seconds, slowest, training, self._depth, usual)
             self._depth = depth.value
         exchange.choices.add(exchange.round, "update", describe_depth(depth.value), depth)
         return depth.value

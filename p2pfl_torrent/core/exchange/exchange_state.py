@@ -16,6 +16,7 @@ from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
 from p2pfl_torrent.core.exchange.sampling import Draw
+from p2pfl_torrent.core.exchange.waiting import LONG_ROUND
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION
 from p2pfl_torrent.core.model.chunking import Layout
@@ -145,6 +146,23 @@ class ExchangeState:
     def allows_overtime(self) -> bool:
         """Whether a deadline can cut off layers, which are far cheaper to fetch than a model."""
         return self.round_terms.has_deadline and self.layout.compression.is_layered
+
+    @property
+    def has_tight_links(self) -> bool:
+        """Whether the deadline is short, and this peer or a live member reports a slow downlink.
+
+        Where a link carries only some tens of kilobytes in a round, gossip and other messages
+        would take as much of it as the updates.
+        """
+        terms = self.round_terms
+        is_short = terms.is_set("exchange_timeout") and terms.exchange_timeout < LONG_ROUND
+        return is_short and any([self.seen.downlink, *map(self.seen.downlinks.get, self.live)])
+
+    @property
+    def needs_its_links(self) -> bool:
+        """Whether such a deadline is running, so that messages which can wait should do so."""
+        is_running = self.clock is not None and self.clock.opened_at < math.inf
+        return is_running and self.phase == "exchanging" and self.has_tight_links
 
     def poll_overtime(self, now: float) -> bool:
         """As ``Overtime.poll``."""

@@ -11,13 +11,14 @@ is to merge exactly what that neighbour has merged.
   around the deadline would count at only some of them, and their next merge would mix models that
   the slow peer does not have.
 
-Where all links are equally slow, nobody follows, and each peer merges what has arrived.
+Where all links are equally slow, nobody follows, and each peer merges what has arrived. Of its own
+update, it then counts only what has reached its neighbours, again so that it does not run ahead.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 
 from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
@@ -68,7 +69,10 @@ class NeighbourMerge:
         return not is_left_out and chunks <= self._chunks(update)
 
     def _chunks(self, update: UpdateId) -> set[int]:
-        return set(self._exchange.downloader.announced_by(self._neighbour, update) or ())
+        downloader = self._exchange.downloader
+        if update in self.updates:
+            return set(downloader.merged_chunks(self._neighbour, update))
+        return set(downloader.announced_by(self._neighbour, update) or ())
 
     def as_registry(self) -> UpdateRegistry:
         """Return the updates that are here as the neighbour had them when it closed the round.
@@ -76,18 +80,13 @@ class NeighbourMerge:
         Selecting from these gives the neighbour's contributions, with the same older chunks in
         place of missing ones.
         """
-        exchange = self._exchange
-        registry = UpdateRegistry(exchange.num_files, exchange.round_terms.critical_share)
-        for known in exchange.registry:
-            manifest = known.manifest
-            is_excluded = exchange.registry.has_equivocated(manifest.owner, manifest.round)
-            if manifest.round > exchange.round or is_excluded:
-                continue
-            copy = registry.add(manifest, wanted=known.wanted)
-            for chunk in self._chunks(manifest.update).intersection(known.held):
-                registry.add_chunk(manifest.update, chunk)
-            if manifest.update not in self.updates or known.merged_in is not None:
-                copy.merged_in = 0  # which keeps it from being merged now
+        registry = copy_registry(
+            self._exchange,
+            lambda known: self._chunks(known.manifest.update).intersection(known.held),
+        )
+        for known in registry:
+            if known.manifest.update not in self.updates:
+                known.merged_in = 0  # which keeps it from being merged now
         return registry
 
 
@@ -131,6 +130,40 @@ class MergeAgreement:
             return self._follow_first(alone, now)
         return alone
 
+    def updates_to_merge(self) -> UpdateRegistry:
+        """Return the updates from which to select the round's contributions."""
+        exchange = self._exchange
+        if self.followed is not None:
+            return self.followed.as_registry()
+        own = exchange.registry.find(exchange.local, exchange.round)
+        if own is None or not self._is_one_of_many_slow():
+            return exchange.registry
+        delivered = self._delivered_chunks(own)
+        return copy_registry(exchange, lambda known: delivered if known is own else known.held)
+
+    def _is_one_of_many_slow(self) -> bool:
+        """Whether this peer lacks chunks of most others, and no neighbour can be followed.
+
+        In the last round, no training follows that its own model could spoil.
+        """
+        exchange = self._exchange
+        if not exchange.seen.downlink or exchange.round >= exchange.round_terms.total:
+            return False
+        others = [
+            each
+            for each in self._mergeable()
+            if each.manifest.round == exchange.round and each.manifest.owner != exchange.local
+        ]
+        num_cut = sum(not each.is_complete for each in others)
+        return self.waits_until == math.inf and 2 * num_cut > len(others)
+
+    def _delivered_chunks(self, own: KnownUpdate) -> list[int]:
+        """Return the chunks of this peer's update that over half of its neighbours have."""
+        downloader = self._exchange.downloader
+        neighbours = [peer for peer in self._exchange.live if downloader.has_holder(peer)]
+        held = [downloader.announced_by(peer, own.manifest.update) or () for peer in neighbours]
+        return [k for k in own.held if 2 * sum(k in each for each in held) > len(held)]
+
     def _neighbours(self) -> list[PeerId]:
         """Return the neighbours that announce their merges."""
         revision_of = self._exchange.downloader.revision_of
@@ -169,12 +202,12 @@ class MergeAgreement:
     def _follow_faster(
         self, merges: list[NeighbourMerge], alone: str | None, now: float
     ) -> str | None:
-        is_complete = alone == "complete" and any(map(self._has_everything, merges))
+        # This peer waits even if a neighbour has all updates, which may have come too late there.
         common = [merge for merge in merges if merge.is_common]
         self.followed = next((merge for merge in common if merge.is_here), None)
-        if is_complete:  # the neighbour cannot merge anything else, so there is no need to wait
-            return "complete"
         if self.followed is not None:
+            if alone == "complete" and self._has_everything(self.followed):
+                return "complete"
             return "deadline" if alone in (None, "complete", "extend") else alone
         if _may_follow(merges) and self._exchange.poll_overtime(now):
             return None
@@ -223,6 +256,23 @@ class MergeAgreement:
             each.manifest.update: set(each.held) for each in counting if each.held.count
         }
         return True
+
+
+def copy_registry(
+    exchange: ExchangeState, chunks_of: Callable[[KnownUpdate], Iterable[int]]
+) -> UpdateRegistry:
+    """Return the updates up to the current round, each with only some of its chunks."""
+    registry = UpdateRegistry(exchange.num_files, exchange.round_terms.critical_share)
+    for known in exchange.registry:
+        manifest = known.manifest
+        is_excluded = exchange.registry.has_equivocated(manifest.owner, manifest.round)
+        if manifest.round > exchange.round or is_excluded:
+            continue
+        copy = registry.add(manifest, wanted=known.wanted)
+        copy.merged_in = known.merged_in
+        for chunk in chunks_of(known):
+            registry.add_chunk(manifest.update, chunk)
+    return registry
 
 
 def _may_follow(merges: Iterable[NeighbourMerge]) -> bool:

@@ -91,6 +91,7 @@ class OwnActivity:
         self._has_ended = False
         self._waits = 0  # with overlap, an exchange also waits while the program trains
         self._announced: Activity | None = None
+        self._announced_downlink = 0
         self._recent: deque[float] = deque(maxlen=RECENT_TRAININGS)
         self._spent = 0.0  # outside the library, since the last exchange
         self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
@@ -180,8 +181,10 @@ class OwnActivity:
                 if self._task is Task.TRAINING:
                     self._excuse_if_too_late(now)
                     self._check_if_stuck(now)
-                self.announce()
-                self.announce_downlink()
+                if not self._state.needs_its_links:  # no activity can put off that deadline
+                    self.announce()
+                if not self._announced_downlink:  # a change can wait for the next round
+                    self.announce_downlink()
                 self._reports.report(
                     self._goal, is_long_round=self._long_round == self._state.round
                 )
@@ -204,7 +207,8 @@ class OwnActivity:
 
     def announce_downlink(self) -> None:
         """Announce a slow downlink, to which the other members adapt their updates."""
-        self._runtime.set_downlink(self._machine.route.review_downlink(self._runtime.now()))
+        self._announced_downlink = self._machine.route.review_downlink(self._runtime.now())
+        self._runtime.set_downlink(self._announced_downlink)
 
     def _activity(self, now: float) -> Activity | None:
         """Return the current activity; None if no other member needs to know it."""

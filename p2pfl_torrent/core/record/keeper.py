@@ -150,11 +150,14 @@ class RecordKeeper:
         """Merge with one neighbour after the other, until cancelled."""
         runtime, last = self._life.runtime, self._context.local
         quiet, size = FIRST_PAUSE, 0
-        due_at = runtime.now()
+        due_at = merged_at = runtime.now()
         while True:
             await runtime.sleep(FIRST_PAUSE)
             if self.record.size == size and runtime.now() < due_at:
                 continue
+            if self._life.machine.state.needs_its_links and runtime.now() < merged_at + MAX_PAUSE:
+                continue
+            merged_at = runtime.now()
             quiet = FIRST_PAUSE if self.record.size > size else min(MAX_PAUSE, 2 * quiet)
             size, due_at = self.record.size, runtime.now() + quiet
             if self._life.round > 1 and (members := runtime.neighbours() or runtime.others()):

@@ -103,6 +103,8 @@ class EverybodyRoute(Route):
         return sorted(chunks, key=manifest.ranks.__getitem__, reverse=True)
 
     def streams_work(self, since: float) -> bool:
+        # A full link is silent too, and gossip would add to its queue.
+        since = -math.inf if self.exchange.has_tight_links else since
         return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
 
     def choose_offer(self, now: float, is_jump: bool) -> OfferedFiles:
@@ -228,8 +230,8 @@ class EverybodyRoute(Route):
     def announce_merge(self, contributions: Sequence[ev.Contribution]) -> list[TransferEffect]:
         if self._agreement is None:
             return []
-        merged = [self.registry[each.manifest.update] for each in contributions]
-        return self.exchange.announcer.announce_together(self.exchange.live, merged)
+        merged = {each.manifest.update: each.chunks for each in contributions}
+        return self.exchange.announcer.announce_merged(self.exchange.live, merged)
 
     def rounds_to_lag(self) -> int:
         return 1 if self._agreement is None else self._agreement.rounds_to_lag()
@@ -324,12 +326,12 @@ class EverybodyRoute(Route):
 
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
         exchange = self.exchange
-        followed = None if self._agreement is None else self._agreement.followed
+        registry = self.registry if self._agreement is None else self._agreement.updates_to_merge()
         return select_contributions(
             local=self.local,
             round=exchange.round,
             round_terms=exchange.round_terms,
-            registry=self.registry if followed is None else followed.as_registry(),
+            registry=registry,
             dead=exchange.dead,
             weight=lambda owner, samples: self.weight(owner, exchange.round, samples),
             without_late=without_late,

@@ -11,10 +11,12 @@ can still request many other chunks from this peer gets fewer announcements.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -214,12 +216,16 @@ class Announcer:
             messages.insert(0, ManifestData(known.manifest.encode()))
         return [ToFetcher(peer, each) for peer in peers for each in messages]
 
-    def announce_together(
-        self, peers: Container[PeerId], updates: Sequence[KnownUpdate]
+    def announce_merged(
+        self, peers: Container[PeerId], merged: Mapping[UpdateId, Iterable[int]]
     ) -> list[TransferEffect]:
-        """Announce updates to some fetchers at once, in one message if they fit."""
+        """Announce the merged chunks of updates to some fetchers, in one message if they fit."""
+        entries = []
+        for update, chunks in merged.items():
+            bits = Bitfield.from_indices(self._num_chunks, chunks).to_bytes()
+            entries.append(replace(held_chunks(self._registry[update]), chunks=bits))
         fetchers = [peer for peer in sorted(self._fetchers) if peer in peers]
-        return [ToFetcher(peer, each) for each in _announcements(updates) for peer in fetchers]
+        return [ToFetcher(peer, each) for each in _batches(entries) for peer in fetchers]
 
     def audience(self, manifest: Manifest) -> list[PeerId]:
         """The fetchers that have any use for a manifest."""
@@ -356,7 +362,10 @@ class Announcer:
 
 def _announcements(updates: Sequence[KnownUpdate]) -> list[Availability]:
     """Announce updates in messages of limited size."""
-    entries = [held_chunks(known) for known in updates]
+    return _batches([held_chunks(known) for known in updates])
+
+
+def _batches(entries: Sequence[HeldChunks]) -> list[Availability]:
     size = ENTRY_BYTES + max((len(item.chunks) for item in entries), default=0)
     step = max(1, MAX_ANNOUNCEMENT_BYTES // size)
     return [

@@ -46,11 +46,13 @@ class _Holder:
         revision: of the protocol.
         announced: the chunks that it has, by update.
         merged_in: the round into whose aggregate it merged an update.
+        merged: the chunks in its first announcement of that. It may hold and announce more.
     """
 
     revision: int
     announced: dict[UpdateId, Bitfield] = field(default_factory=dict)
     merged_in: dict[UpdateId, int] = field(default_factory=dict)
+    merged: dict[UpdateId, frozenset[int]] = field(default_factory=dict)
 
 
 class Downloader:
@@ -157,6 +159,10 @@ class Downloader:
         known = (update for update, each in self._holders[peer].merged_in.items() if each == round)
         return {*known, *self._manifest_requests.merged_at(peer, round)}
 
+    def merged_chunks(self, peer: PeerId, update: UpdateId) -> frozenset[int]:
+        """The chunks of a known update that a holder announced as merged."""
+        return self._holders[peer].merged.get(update, frozenset())
+
     def have_most_closed(self, round: int, members: Container[PeerId]) -> bool:
         """Whether most of the holders that are members announced an update as merged in a round."""
         holders = [holder for peer, holder in self._holders.items() if peer in members]
@@ -204,8 +210,9 @@ class Downloader:
         announced = holder.announced.get(update)
         if announced is None:
             announced = holder.announced[update] = Bitfield(self._num_chunks)
-        if merged_in:
+        if merged_in and holder.merged_in.get(update) != merged_in:
             holder.merged_in[update] = merged_in
+            holder.merged[update] = frozenset(chunks)
         if announced.update(chunks) and update in self._announced:
             self._announced[update].update(chunks)
         self._picker.holder_has(peer, update, chunks)
@@ -263,6 +270,7 @@ class Downloader:
         for holder in self._holders.values():
             holder.announced.pop(update, None)
             holder.merged_in.pop(update, None)
+            holder.merged.pop(update, None)
         return self.stop_update(update)
 
     def stop_update(self, update: UpdateId) -> list[TransferEffect]:

@@ -258,6 +258,11 @@ class Picker:
 
     # --- requests ----------------------------------------------------------------------------
 
+    def owing_holders(self) -> set[PeerId]:
+        """The holders that have yet to answer a request, also one that was cancelled."""
+        pipelines = (holder.pipeline for holder in self._holders.values())
+        return {each.peer for each in pipelines if each.open or each.abandoned}
+
     def useful_holders(self) -> list[PeerId]:
         """The holders for which ``next_requests`` may return something, in order."""
         is_first = self._missing.num_begun < self._policy.random_first

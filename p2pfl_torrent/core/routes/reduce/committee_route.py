@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from p2pfl_torrent.core.adaptation.rules import SLOW
+from p2pfl_torrent.core.adaptation.rules import FAST_UPLINK_RATIO, SLOW
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.chunk_sources import importance_factor
@@ -527,9 +527,21 @@ class CommitteeRoute(Route):
         if not self.exchange.overtime.has_begun and should_extend(self.progress(), window, least):
             return "extend"
         is_underway = self._result.is_downloading and self.exchange.picker.useful_holders()
-        if is_underway and self.exchange.allows_overtime and self.exchange.poll_overtime(now):
+        may_arrive = is_underway or self._has_backlog()
+        if may_arrive and self.exchange.allows_overtime and self.exchange.poll_overtime(now):
             return None
         return "deadline"
+
+    def _has_backlog(self) -> bool:
+        """Whether a member with a far faster uplink has yet to answer this peer's requests.
+
+        This peer's own link is then the limit, and even the manifests of the averages may wait
+        behind earlier pieces. A slow holder is no reason to keep a round open.
+        """
+        uplinks = self.exchange.seen.uplinks
+        enough = FAST_UPLINK_RATIO * uplinks.get(self.local, math.inf)
+        owing = self.exchange.picker.owing_holders() & self.exchange.live.keys()
+        return any(uplinks.get(peer, 0) >= enough for peer in owing)
 
     def progress(self) -> RoundProgress:
         return self._result.progress()
