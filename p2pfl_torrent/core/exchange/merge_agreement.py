@@ -4,9 +4,9 @@ A peer on a slow link cannot download a model to mend a difference; ``overtime``
 costs. So each peer announces what it has merged, and two kinds of peers *follow* a neighbour, which
 is to merge exactly what that neighbour has merged.
 
-- A peer with a slow downlink follows a far faster neighbour, in overtime if need be. Its own update
-  matters as much as the others'. If it counted chunks of it that have not reached them in time, its
-  model would run ahead of theirs on its own data.
+- A peer with a slow downlink follows a far faster neighbour, or one that has merged everything, in
+  overtime if need be. Its own update matters as much as the others'. If it counted chunks of it
+  that have not reached them in time, its model would run ahead of theirs on its own data.
 - The other peers follow the first of them that closes the round. Otherwise a chunk that arrives
   around the deadline would count at only some of them, and their next merge would mix models that
   the slow peer does not have.
@@ -126,6 +126,8 @@ class MergeAgreement:
         self._review_downlink(now)
         if faster := self._faster_neighbours():
             return self._follow_faster(self._merges(faster), alone, now)
+        if alone != "complete" and (uncut := self._uncut_merges()):
+            return self._follow_faster(uncut, alone, now)
         if self.waits_until < math.inf or (alone == "deadline" and self._begin_waiting(now)):
             return self._follow_first(alone, now)
         return alone
@@ -198,6 +200,17 @@ class MergeAgreement:
             return []
         enough = FAR_FASTER * self._usable_downlink
         return [peer for peer in self._neighbours() if self._downlink(peer) >= enough]
+
+    def _uncut_merges(self) -> list[NeighbourMerge]:
+        """Return the merges that have everything, if this peer's downlink is slow.
+
+        Such a neighbour is faster in this round, whatever it reports. Its estimate may be that of a
+        slow peer through which it gets the updates.
+        """
+        if self._usable_downlink == math.inf:
+            return []
+        merges = self._merges(self._neighbours())
+        return [merge for merge in merges if merge.is_common and self._has_everything(merge)]
 
     def _follow_faster(
         self, merges: list[NeighbourMerge], alone: str | None, now: float
