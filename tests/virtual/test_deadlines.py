@@ -64,7 +64,6 @@ def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
 
 
 @pytest.mark.first_level
-@pytest.mark.xfail(reason="the site publishes 50 ms after the others' deadline, but before its own")
 def test_a_site_that_has_fallen_behind_has_the_common_model_within_three_rounds(passes):
     passes(draw_deadline_case(16))
 
