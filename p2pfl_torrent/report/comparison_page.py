@@ -120,6 +120,9 @@ def _plot(comparison: Comparison, stem: str, name: str, across: str) -> Plot:
         add_legend(axes, columns=1, handles=lines, labels=labels)
 
     title = name.capitalize() if name in LABELS else score_title(printable(name))
+    if name in comparison.extremes:
+        score, _, peer = name.rpartition(" of the ")
+        title = f"{score_title(printable(score))} of the {peer}"
     ranges = "Bands" if across == ROUND else "Bands and bars"
     return Plot(
         f"{stem}-by-{AXES[across]}",
