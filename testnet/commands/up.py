@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from argparse import Namespace
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TextIO
 
+import psutil
 from rich.console import Console
 
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
@@ -40,9 +40,11 @@ def run(arguments: Namespace) -> int:
     job = create_job(arguments, fleet, here)
     if job.plan.is_virtual:
         check_memory(job.plan, available_memory())
-    elif suggestion := suggest_virtual(fleet, job.plan, here.cores, os.getloadavg()[0]):
-        print(suggestion, file=progress_stream(arguments.json))
+    load = psutil.getloadavg()[0]  # before the preparation adds to it
     prepare(job, yes=arguments.yes, stream=progress_stream(arguments.json))
+    # Only now, so that a mistake gets its one sentence and no advice beside it.
+    if not job.plan.is_virtual and (advice := suggest_virtual(fleet, job.plan, here.cores, load)):
+        print(advice, file=progress_stream(arguments.json))
     if arguments.detach and not arguments.detached:
         return _detach(arguments, job.plan)
     signal.signal(signal.SIGHUP, interrupt)  # handle a closed terminal like Ctrl-C
