@@ -239,7 +239,7 @@ class _BoundedPubsub(Pubsub):
         self._counters = counters
         self._inbound: Counter[ID] = Counter()  # number of streams from each peer
         self._opening: set[ID] = set()  # peers to which a stream is being opened
-        self._readers: set[Stream] = set()
+        self._readers: dict[Stream, None] = {}  # ordered, so that a seeded run repeats
         self._network = host.network
         self._access_policy = host.access_policy
         # The listener that the constructor above has registered for this object.
@@ -342,7 +342,7 @@ class _BoundedPubsub(Pubsub):
         self.add_peer(peer_id)
         reader = Stream(cast(NetStream, stream), stream.get_protocol() or "")
         self._inbound[peer_id] += 1
-        self._readers.add(reader)
+        self._readers[reader] = None
         try:
             while self.manager.is_running:
                 await self._receive(peer_id, await _read_rpc(reader))
@@ -357,7 +357,7 @@ class _BoundedPubsub(Pubsub):
             log.warning("gossip from %s could not be handled", peer_id, exc_info=True)
         finally:
             self._inbound[peer_id] -= 1
-            self._readers.discard(reader)
+            self._readers.pop(reader, None)
             self._forget_all_subscriptions(peer_id)
         await reader.reset()
 
