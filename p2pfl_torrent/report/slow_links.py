@@ -174,8 +174,14 @@ def _find_slow_links(by_peer: Mapping[str, PeerRound]) -> Iterator[SlowLinkInRou
     for owner, times in () if slow else last.most_common(1):
         others = [peer for peer in by_peer if peer != owner]
         usual, own = median(waits[peer] for peer in others), waits.get(owner, 0.0)
-        if times >= LAST_SHARE * len(others) and usual >= MIN_RATIO * own + MIN_EXTRA_SECONDS:
+        if times < LAST_SHARE * len(others):
+            continue
+        if usual >= MIN_RATIO * own + MIN_EXTRA_SECONDS:
             yield owner, SENT, usual - own, [by_peer[peer] for peer in others]
+        elif own >= usual + MIN_EXTRA_SECONDS:
+            # A link that is slow both ways makes everybody wait, so no ratio stands out. But with
+            # equal links, the owner whose chunks arrive last would have waited least.
+            yield owner, RECEIVED, own - usual, [by_peer[owner]]
 
 
 def was_cut_short(done: PeerRound) -> bool:
