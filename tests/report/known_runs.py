@@ -55,7 +55,7 @@ PLANS = {
     "relayed": RunPlan(
         (SitePlan(keys={"network.relay": True}), *(SitePlan(is_hidden=True),) * 2), SWARM, rounds=2
     ),
-    "layers": RunPlan((SitePlan(rate=SLOW_RATE),) * 2, AUTO, rounds=2),
+    "layers": RunPlan((SitePlan(rate=SLOW_RATE),) * 2, AUTO, rounds=2, chunks=32),
     "slow uplink": RunPlan(
         (USUAL, USUAL, SitePlan(rate=5 * SLOW_RATE)), {"federate.mode": "reduce"}, chunks=64
     ),

@@ -376,7 +376,8 @@ def test_lossy_rounds_are_named_with_the_setting_that_makes_them_exact(page_of):
     assert page.says("For exact rounds, set chunk.compression: none.")
     (least,) = page.figures_in(r"counted with (\d+)% to 100% of their bytes")
     received = min(peer.reports[1].bytes_payload for peer in page.run.peers.values())
-    assert least == pytest.approx(100 * received / UPDATE_BYTES, abs=5)
+    update_bytes = 4 * VALUES * PLANS["layers"].chunks
+    assert least == pytest.approx(100 * received / update_bytes, abs=5)
 
     exact = page_of("layers", chunk__compression="none")
     assert exact.says("The average was exact in every round.")

@@ -14,7 +14,7 @@ from testnet import sites
 from testnet.plans import run_addresses
 from testnet.plans.description import BACKENDS, Fleet, from_mapping, swarm_config
 from testnet.plans.gpu import simulated_gpus
-from testnet.plans.plan import Plan
+from testnet.plans.plan import VIRTUAL, Plan
 from testnet.plans.planning import plan
 from testnet.testnet_errors import DescriptionError, Unavailable
 from tests.testnet.machines import a_machine
@@ -58,7 +58,7 @@ def test_a_plan_is_written_and_read() -> None:
 
 @pytest.mark.thorough
 @given(
-    st.sampled_from(BACKENDS),
+    st.sampled_from([each for each in BACKENDS if each != VIRTUAL]),  # its devices are simulated
     st.floats(0.25, 8),
     st.integers(10**8, 10**11),
     st.lists(st.booleans(), min_size=7, max_size=7),
