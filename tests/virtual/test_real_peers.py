@@ -46,8 +46,10 @@ def test_a_case_that_has_failed_passes(name, run):
     assert not run(FOUND[name]).problems
 
 
-@pytest.mark.xfail(reason="after a restart, a site waits without printing why")
-@pytest.mark.parametrize("seed", [82090, 82101])
+WAITS_IN_SILENCE = pytest.mark.xfail(reason="after a restart, a site waits without printing why")
+
+
+@pytest.mark.parametrize("seed", [82090, pytest.param(82101, marks=WAITS_IN_SILENCE)])
 def test_a_wait_after_a_restart_is_explained(seed, run):
     assert not run(with_holds(draw_case(seed))).problems
 
