@@ -459,7 +459,7 @@ async def ask_all(
 ) -> dict[_BootstrapNode, MemberResponse]:
     """Ask all nodes. Once one knows the swarm, the others get ``GRACE_PERIOD`` more seconds."""
     answers: dict[_BootstrapNode, MemberResponse] = {}
-    name = decode_terms(request.terms).name
+    terms = decode_terms(request.terms)
     async with trio.open_nursery() as nursery:
 
         async def ask_one(node: _BootstrapNode) -> None:
@@ -469,7 +469,10 @@ async def ask_all(
             except NotAdmittedError as error:
                 answer = Refused(str(error)[:MAX_REFUSAL])
             except (EdgeClosedError, RemoteProtocolError) as error:
-                refusal = await ask_refusal_reason(host, peer, name)
+                # A peer of a closed swarm has presented its credential, and would have got a
+                # refusal then. Asking without one would make a bootstrap node forget it.
+                is_open = terms.admission.policy == "open"
+                refusal = await ask_refusal_reason(host, peer, terms.name) if is_open else None
                 if refusal is None:
                     failures[addresses[0]] = str(error)
                     return

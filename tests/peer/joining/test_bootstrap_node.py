@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import logging
 import string
+from pathlib import Path
 
 import base58
 import pytest
@@ -13,13 +14,15 @@ import trio
 from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.core.membership.member_messages import PROTOCOL_ID as MEMBERS
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
+from p2pfl_torrent.peer.joining import swarm_discovery
 from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from tests.peer.strangers import counted
-from tests.peer.swarms import TEST_TIMEOUT, until
+from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, at_once, config, identities, until
 
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
 
@@ -42,8 +45,8 @@ async def test_an_address_may_contain_the_peer_id_as_a_cid(base: str, prefix: st
         prefix_of_address = node.addrs()[0].removesuffix(node.peer_id)
         address = prefix_of_address + _as_cid(node.peer_id, base)
         assert address.startswith(prefix_of_address + prefix)
-        config = PeerConfig().with_values(network__bootstrap=[address])
-        [(peer, found_address)] = parse_bootstrap(config.network.bootstrap)
+        settings = PeerConfig().with_values(network__bootstrap=[address])
+        [(peer, found_address)] = parse_bootstrap(settings.network.bootstrap)
         assert peer == node.peer_id
         async with open_host(Identity.ephemeral(), []) as host:
             await host.connect(peer, [found_address], TEST_TIMEOUT)
@@ -76,3 +79,32 @@ async def test_a_peer_that_breaks_a_protocol_is_disconnected_and_nothing_is_logg
                 await until(lambda: not stranger.connected_peers())
         nursery.cancel_scope.cancel()
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+async def test_listed_peers_are_admitted_although_their_first_answers_come_too_late(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask_peer = swarm_discovery.ask_peer
+    have_asked = set()
+
+    async def lose_first_answer(host, *arguments):
+        answer = await ask_peer(host, *arguments)
+        if host.peer_id not in have_asked:
+            have_asked.add(host.peer_id)
+            raise EdgeClosedError("no answer in time")
+        return answer
+
+    monkeypatch.setattr(swarm_discovery, "ask_peer", lose_first_answer)
+    sections = {"security": {"admission": "allowlist", "allow": identities(tmp_path, 2)}}
+    addresses = []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(serve_bootstrap, LOOPBACK, None, addresses.extend)
+        await until(lambda: bool(addresses))
+        members = [
+            Member(config(2, addresses, str(tmp_path / str(n)), sections), n) for n in (1, 2)
+        ]
+        for member in members:
+            nursery.start_soon(member.take_part, at_once)
+        await all_done(members)
+        nursery.cancel_scope.cancel()
+    assert [len(member.reports) for member in members] == [2, 2]
