@@ -103,7 +103,7 @@ class VirtualBackend:
         end.settimeout(self.patience)
         host = self._conductor.add(node, peer.address, end).host
         host.shape(peer.link)
-        if peer.site and not sites.KINDS[peer.site].forwards:
+        if _has_firewall(peer):
             host.inbound = errno.ECONNREFUSED if sites.KINDS[peer.site].resets else errno.ETIMEDOUT
         self._set_status(node, ProcessStatus("running"))
 
@@ -243,6 +243,7 @@ class VirtualBackend:
             process=self._starts.total(),
             seed=f"{self.plan.seed} {peer.name} {self._starts[peer.name]}",
             address=peer.address,
+            has_firewall=_has_firewall(peer),
             delay=max(MIN_DELAY, peer.link.delay),
             cores=peer.limits.cpus or 1.0,
             step_time=peer.step_time or 0.0,
@@ -271,3 +272,7 @@ class VirtualBackend:
         if status != self._status[node]:
             self._status[node] = status
             self._run.write(self.run_dir / NODES_FILE, msgspec.json.encode(self._status))
+
+
+def _has_firewall(peer: PeerPlan) -> bool:
+    return bool(peer.site) and not sites.KINDS[peer.site].forwards

@@ -94,13 +94,13 @@ class Credit(Message):
 
 
 class SetCores(Message):
-    """The device has this many cores from now on."""
+    """Sets the number of the device's cores."""
 
     cores: float
 
 
 class SetClockOffset(Message):
-    """The device's date is wrong by so many seconds from now on."""
+    """Sets the seconds by which the device's date is wrong."""
 
     seconds: float
 
@@ -150,6 +150,7 @@ class NodeRequest(msgspec.Struct):
         is_member: false for the bootstrap node.
         process: a number that no other process of the fleet has.
         seed: of all its randomness.
+        has_firewall: whether connections from outside are dropped or refused.
         delay: seconds of its link.
         step_time, round_time: seconds on one core.
     """
@@ -163,6 +164,7 @@ class NodeRequest(msgspec.Struct):
     process: int
     seed: str
     address: str
+    has_firewall: bool
     delay: float
     cores: float
     step_time: float

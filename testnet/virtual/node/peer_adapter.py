@@ -51,12 +51,13 @@ def replace(owner: object, name: str, value: object) -> None:
     setattr(owner, name, value)
 
 
-def adapt_network(sockets: Sockets, seed: str) -> None:
+def adapt_network(sockets: Sockets, seed: str, *, has_firewall: bool) -> None:
     """Adapt what every node needs, also the bootstrap node."""
     task_order.install(seed, trio_run.before_batch)
     isolation.rng.seed(f"{seed} libp2p")
     _adapt_trio(sockets)
     _adapt_socket_calls(sockets)
+    _adapt_interfaces(sockets.address, has_firewall=has_firewall)
     replace(bootstrap_node, "trio", _trio_with(sockets))
     replace(base_timed_cache, "threading", THREADING)
     replace(ciphers, "aes_is_fast", lambda: True)  # a measurement
@@ -204,10 +205,18 @@ def _adapt_socket_calls(sockets: Sockets) -> None:
     def refuse_real_port(*arguments: object) -> NoReturn:
         raise os_error(errno.EADDRNOTAVAIL)
 
-    own = SimpleNamespace(family=socket.AF_INET, address=sockets.address, netmask="255.255.0.0")
     replace(system_sockets, "receive_into", receive_into)
     replace(system_sockets, "send", send)
     replace(system_sockets, "wake_at_bytes", lambda end, size: setattr(end, "wake_at_bytes", size))
     replace(system_sockets, "limit_unsent", lambda end, size: setattr(end, "max_unsent", size))
     replace(punch_port, "bind_shared", refuse_real_port)
+
+
+def _adapt_interfaces(address: str, *, has_firewall: bool) -> None:
+    """Give the node one interface. Behind a firewall, it is alone in its subnet.
+
+    A peer tests whether it can be dialled only if the bootstrap node is in another subnet.
+    """
+    netmask = "255.255.255.255" if has_firewall else "255.255.0.0"
+    own = SimpleNamespace(family=socket.AF_INET, address=address, netmask=netmask)
     replace(addresses, "psutil", SimpleNamespace(net_if_addrs=lambda: {"eth0": [own]}))

@@ -53,7 +53,7 @@ def become_node(request: NodeRequest, end: socket.socket, calls: SystemCalls) ->
 
     scheduler.deliver = deliver
     calls.seed = request.seed
-    peer_adapter.adapt_network(sockets, request.seed)
+    peer_adapter.adapt_network(sockets, request.seed, has_firewall=request.has_firewall)
     if request.is_member:
         peer_adapter.adapt_training(sockets, processor)
     _seed_program(request.seed)

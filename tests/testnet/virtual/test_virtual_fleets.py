@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from p2pfl_torrent import ConfigError, Peer, cli
+from p2pfl_torrent.overlay.connection.dialing import DIAL_TIMEOUT
 from p2pfl_torrent.wording import NO_PRIVACY
 from testnet.entry import main
 from testnet.processes import process_tags
@@ -144,6 +145,18 @@ def test_a_seed_repeats_all_events_despite_faults(capsys):
     assert written("first", "run/events.jsonl") == written("the-second", "run/events.jsonl")
     assert '"via":"12D3' in written("first", "run/events.jsonl")[2]  # through the relay
     assert "All times are simulated, with step_time 100 ms" in capsys.readouterr().out
+
+
+def test_devices_behind_firewalls_use_the_relay_from_the_start():
+    Path("mine.py").write_text(TRAINS)
+    changes = ["--set=devices.slow=2", "--set=profiles.slow.site=symmetric"]
+    assert main(["up", "two.toml", "mine.py", *changes]) == 0
+    for log in written("two", "run/events.jsonl")[1:]:
+        events = [json.loads(line) for line in log.splitlines()]
+        [edge, *_] = (each for each in events if each["event"] == "EdgeChanged" and each["via"])
+        assert edge["seconds"] < DIAL_TIMEOUT
+        assert '"status":"hidden"' in log
+        assert "cannot reach" not in log
 
 
 @pytest.mark.first_level
